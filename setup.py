@@ -54,26 +54,12 @@ LIGHT_OPT_FLAGS = [
     "-fthread-jumps",
 ]
 FULL_OPT_FLAGS = ["-O2"]
-FULL_OPT_MODULES = {
-    "draft",
-    "grammar",
-    "lines",
-    "message",
-    "patching",
-    "scanner",
-    "siphash",
-    "values",
-}
+FULL_OPT_MODULES = {"draft", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"}
 COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]
 COMMON_HEADER = "proxy/cold_paths.h"  # included first in every module
 C_REWRITER = Path("setup_support/static_binding.py")
-DIRECTIVES = {
-    "language_level": 3,
-    "annotation_typing": False,
-    "binding": False,
-    "emit_code_comments": False,
-}
+DIRECTIVES = {"language_level": 3, "annotation_typing": False, "binding": False, "emit_code_comments": False}
 SHARED_UTILITY_MODULE = "proxy.shared_code"  # Cython's shared utility code
 LAST_INSTALLED_MODULE = "proxy.sip.message"  # installed last; see workers/system/pure_python.py
 LIBRARY = Path("proxy", f"libsipherd.{sysconfig.get_config_var('SOABI')}.so")
@@ -105,9 +91,7 @@ def package_files(ending):
 
 def compiled_sources():
     """Return every .pyx, and every .py that has a .pxd beside it."""
-    annotated = [
-        path.with_suffix(".py") for path in package_files(".pxd") if path.stem != "__init__"
-    ]
+    annotated = [path.with_suffix(".py") for path in package_files(".pxd") if path.stem != "__init__"]
     return package_files(".pyx") + [path for path in annotated if path.exists()]
 
 
@@ -140,11 +124,7 @@ def compiler_flags(source):
     """Return the C compiler flags for a module."""
     path = Path(source)
     return [
-        *(
-            FULL_OPT_FLAGS
-            if path.suffix == ".pyx" or path.stem in FULL_OPT_MODULES
-            else LIGHT_OPT_FLAGS
-        ),
+        *(FULL_OPT_FLAGS if path.suffix == ".pyx" or path.stem in FULL_OPT_MODULES else LIGHT_OPT_FLAGS),
         *COMPILE_FLAGS,
     ]
 
@@ -218,22 +198,16 @@ class SourceHasher:
         version = subprocess.check_output([compiler.compiler_so[0], "--version"])
         tools = [cython, sys.version, version, compiler.compiler_so, compiler.linker_so]
         headers = [header.read_bytes() for header in [*package_files(".h"), C_REWRITER]]
-        self._shared = repr(
-            [tools, LINK_FLAGS, DIRECTIVES, SHARED_UTILITY_MODULE, headers]
-        ).encode()
+        self._shared = repr([tools, LINK_FLAGS, DIRECTIVES, SHARED_UTILITY_MODULE, headers]).encode()
         self._tree = create_dependency_tree(quiet=True)
-        self._members = {
-            module_name(path) for path in compiled_sources() if path not in CYTHON_ONLY_SOURCES
-        }
+        self._members = {module_name(path) for path in compiled_sources() if path not in CYTHON_ONLY_SOURCES}
         gc.disable()  # parsing and translation create many objects, but little garbage
         self._project = Project(self._members)
 
     def pxd_dependencies(self, source):
         """Return the modules whose .pxd files this source depends on, including its own."""
         paths = map(Path, self._tree.all_dependencies(source))
-        return {
-            module_name(path) for path in paths if path.suffix == ".pxd" and is_project_file(path)
-        }
+        return {module_name(path) for path in paths if path.suffix == ".pxd" and is_project_file(path)}
 
     def static_bindings(self, name, source):
         """Return a module's direct calls and constants; None if it is not in the library."""
@@ -245,9 +219,7 @@ class SourceHasher:
     def hash_of(self, name, source):
         """Return the hash of a module's source, its dependencies and the build settings."""
         settings = [compiler_flags(source), cython_directives(source)]
-        found = hashlib.sha256(
-            self._shared + repr([name, *settings, self.static_bindings(name, source)]).encode()
-        )
+        found = hashlib.sha256(self._shared + repr([name, *settings, self.static_bindings(name, source)]).encode())
         for path in sorted(map(Path, self._tree.all_dependencies(source))):
             if is_project_file(path):
                 found.update(b"%s %s " % (bytes(path), hashlib.sha256(path.read_bytes()).digest()))
@@ -299,9 +271,7 @@ class CythonTranslator:
     def translate(self, name, source, target):
         """Translate a module to a C file in a forked process."""
         translate = self._translate_shared if name == SHARED_UTILITY_MODULE else self._translate
-        process = multiprocessing.get_context("fork").Process(
-            target=translate, args=[name, source, target]
-        )
+        process = multiprocessing.get_context("fork").Process(target=translate, args=[name, source, target])
         process.start()
         process.join()
         if process.exitcode:
@@ -354,17 +324,11 @@ class BuildModules(build_ext):
         delete_stale_modules()
         self.cache = usable_cache() or Path(self.build_temp).absolute()
         self.hasher = SourceHasher(self.compiler)
-        self.source_hashes = {
-            ext.name: self.hasher.hash_of(ext.name, *ext.sources) for ext in self.extensions
-        }
-        self.members = [
-            ext.name for ext in self.extensions if Path(*ext.sources) not in CYTHON_ONLY_SOURCES
-        ]
+        self.source_hashes = {ext.name: self.hasher.hash_of(ext.name, *ext.sources) for ext in self.extensions}
+        self.members = [ext.name for ext in self.extensions if Path(*ext.sources) not in CYTHON_ONLY_SOURCES]
         inputs = [linker_script(), *map(self.source_hashes.get, self.members)]
         self.library_hash = hashlib.sha256(repr(inputs).encode()).hexdigest()
-        self.must_link = self.members and (
-            self.force or not has_build_id(self.directory / LIBRARY, self.library_hash)
-        )
+        self.must_link = self.members and (self.force or not has_build_id(self.directory / LIBRARY, self.library_hash))
         if self.force:
             for ext in self.extensions:
                 self.installed_path(ext.name).unlink(missing_ok=True)
@@ -417,9 +381,7 @@ class BuildModules(build_ext):
     def link_stub(self, name):
         """Link the extension module of a member of the library, and return its path."""
         source, inner = Path(self.scratch, f"{name}.c"), library_init_function(name)
-        source.write_text(
-            f"void *{inner}(void);\nvoid *{init_function(name)}(void) {{ return {inner}(); }}\n"
-        )
+        source.write_text(f"void *{inner}(void);\nvoid *{init_function(name)}(void) {{ return {inner}(); }}\n")
         place = os.path.relpath(LIBRARY.parent, Path(*name.split(".")).parent)
         return self.link(
             f"{name}.so",
@@ -473,9 +435,7 @@ class BuildModules(build_ext):
         """Compile with one process per core, sharing the work with concurrent builds."""
         fork = multiprocessing.get_context("fork")
         cores = int(self.parallel or len(os.sched_getaffinity(0)))
-        workers = [
-            fork.Process(target=self.compile_unclaimed, args=[extensions]) for _ in range(cores)
-        ]
+        workers = [fork.Process(target=self.compile_unclaimed, args=[extensions]) for _ in range(cores)]
         for worker in workers:
             worker.start()
         try:

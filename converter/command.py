@@ -14,14 +14,10 @@ from converter.output.report import VERDICT_NEEDS_DECISION
 from converter.script.reading import read_script_text
 from proxy.errors import ConfigError, SipherdError
 
-_KEMI_SCRIPT_PATTERN: Final = re.compile(
-    r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))"
-)
+_KEMI_SCRIPT_PATTERN: Final = re.compile(r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))")
 
 
-def run(
-    script: Path, directory: Path, define_options: list[str], program: str | None = None
-) -> int:
+def run(script: Path, directory: Path, define_options: list[str], program: str | None = None) -> int:
     """Convert a script, print a summary and the next steps, and return the exit status."""
     if not script.is_file():
         raise SipherdError(f"{script} is not a file: give the path of opensips.cfg or kamailio.cfg")
@@ -35,9 +31,7 @@ def run(
         raise SipherdError(_explain_missing_routes(script))
     _write_converted_files(result, directory)
     print("\n".join([f"{result.summary}.", *result.general_notes]))
-    decisions = [
-        item for item in result.line_reports if item.report_entry.verdict == VERDICT_NEEDS_DECISION
-    ]
+    decisions = [item for item in result.line_reports if item.report_entry.verdict == VERDICT_NEEDS_DECISION]
     if decisions:
         print(f"{directory / 'convert.txt'} lists the lines that need your decision first.")
     print(f"Then: sipherd check -c {directory / 'sipherd.toml'}")
@@ -63,9 +57,7 @@ def _explain_missing_routes(script: Path) -> str:
     """Return the error message that explains why a script has no routes to convert."""
     for number, line in enumerate(read_script_text(script).split("\n"), 1):
         if _KEMI_SCRIPT_PATTERN.match(line):
-            location = (
-                f"{script}:{number}: the routing logic is in an external script: {line.strip()}."
-            )
+            location = f"{script}:{number}: the routing logic is in an external script: {line.strip()}."
             return f"{location} Only Kamailio's native language can be converted"
     return f"{script} has no main route: convert the file that includes it"
 
@@ -81,9 +73,7 @@ def _write_converted_files(result: ConversionResult, directory: Path) -> None:
     Raise SipherdError, writing none of them, if any of these files already exists.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    files = {
-        name: directory / name for name in (*result.output_text_by_file_name, "test_routing.py")
-    }
+    files = {name: directory / name for name in (*result.output_text_by_file_name, "test_routing.py")}
     for path in files.values():
         if path.exists():
             raise SipherdError(f"{path} already exists: choose another directory with -o")
@@ -95,7 +85,5 @@ def _write_converted_files(result: ConversionResult, directory: Path) -> None:
             directory, result.primary_sip_domain, result.output_text_by_file_name["routing.py"]
         )
     except (ConfigError, MemoryError, RecursionError) as error:  # Python's parser has limits too
-        raise SipherdError(
-            f"the result in {directory} needs editing before it loads: {error}"
-        ) from None
+        raise SipherdError(f"the result in {directory} needs editing before it loads: {error}") from None
     files["test_routing.py"].write_text(tests, encoding="utf-8")

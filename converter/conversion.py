@@ -12,10 +12,7 @@ from typing import Final, NamedTuple
 from converter.language.passes import translate_routes
 from converter.language.scope import SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT
 from converter.language.timers import find_periodic_routes, translate_timer_and_startup_routes
-from converter.language.unconverted_actions import (
-    called_functions,
-    severity_of_unconverted_route,
-)
+from converter.language.unconverted_actions import called_functions, severity_of_unconverted_route
 from converter.output.policy import PolicyBuilder
 from converter.output.report import (
     VERDICT_CONTINUATION_LINE,
@@ -58,11 +55,7 @@ class ConversionResult(NamedTuple):
 def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> None:
     """Report the lines that could not be parsed, and the route blocks that were not translated."""
     translated = {
-        first
-        for first, _, _ in (
-            *report.verdicts_with_line_ranges,
-            *report.forced_verdicts_with_line_ranges,
-        )
+        first for first, _, _ in (*report.verdicts_with_line_ranges, *report.forced_verdicts_with_line_ranges)
     }
     routes = {(block.route_type, block.name): block for block in parsed.blocks}
     for first, last in parsed.unparsed_lines:
@@ -125,15 +118,10 @@ def _list_problems_without_script_line(settings: SettingsBuilder, policy: str) -
     gaps = [NOTE_UNCONVERTED_STATEMENTS] if "NotImplementedError(" in policy else []
     if kinds := " and ".join(settings.pending_tls_listeners):
         gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
-    if (
-        "anchor_media(" in policy
-        and not settings.sections.get("media", {}).keys() & _MEDIA_RELAY_SETTING_NAMES
-    ):
+    if "anchor_media(" in policy and not settings.sections.get("media", {}).keys() & _MEDIA_RELAY_SETTING_NAMES:
         gaps.append(NOTE_NO_MEDIA_RELAY)
     values = settings.script_setting_values
-    names_database = any(
-        find_setting_conversion_rule(name, "").conversion_mode == "database" for name in values
-    )
+    names_database = any(find_setting_conversion_rule(name, "").conversion_mode == "database" for name in values)
     if (_DATABASE_USE_PATTERN.search(policy) or "domain.so" in values) and not names_database:
         gaps.append(NOTE_NO_DATABASE)
     if settings.is_kamailio and re.search(r"(?i)sql_query\(\s*.*\b(?:location|dialog)\b", policy):
@@ -145,9 +133,7 @@ def _list_problems_without_script_line(settings: SettingsBuilder, policy: str) -
         gaps.append("Check the TLS destinations: their certificates must now name their hosts.")
     if values.keys() & {"topoh.so", "topos.so"} and "hide_topology(" not in policy:
         gaps.append("Call request.hide_topology() in routing.py: the original hides every call.")
-    if settings.get_setting("dialog", "cdr_file") and not _DIALOG_TRACKING_CALL_PATTERN.search(
-        policy
-    ):
+    if settings.get_setting("dialog", "cdr_file") and not _DIALOG_TRACKING_CALL_PATTERN.search(policy):
         gaps.append(NOTE_DIALOGS_NOT_TRACKED)
     return gaps
 
@@ -159,8 +145,7 @@ def _list_preprocessor_remarks(preprocessor: Preprocessor, script: Path) -> list
         remarks.append(f"{script.name} was preprocessed with m4.")
     if names := unmet_ifdef_conditions(preprocessor.notes):
         reasons = ", ".join(
-            f"{text} until later" if text.split()[0] in preprocessor.defines else text
-            for text in names
+            f"{text} until later" if text.split()[0] in preprocessor.defines else text for text in names
         )
         remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
     return remarks
@@ -187,23 +172,16 @@ def convert_script(
             gc.enable()
 
 
-def _convert(
-    script: Path, defines: dict[str, str], interfaces: Mapping[str, list[str]]
-) -> ConversionResult:
+def _convert(script: Path, defines: dict[str, str], interfaces: Mapping[str, list[str]]) -> ConversionResult:
     preprocessor = Preprocessor(script, defines)
     source = TokenizedSource(preprocessor.lines, preprocessor.defines)
     parsed = ParsedScript(source, preprocessor.is_kamailio)
     script_index = ScriptIndex(parsed)
     report = ReportCollector(preprocessor.lines)
-    settings = SettingsBuilder(
-        report, script_index, script.parent, preprocessor.is_kamailio, interfaces
-    )
+    settings = SettingsBuilder(report, script_index, script.parent, preprocessor.is_kamailio, interfaces)
     settings.convert_global_settings()
     translator, route_report = translate_routes(
-        parsed.blocks,
-        preprocessor.lines,
-        script_index,
-        settings.constants_for_route_translation,
+        parsed.blocks, preprocessor.lines, script_index, settings.constants_for_route_translation
     )
     report.verdicts_with_line_ranges += route_report.verdicts_with_line_ranges
     report.forced_verdicts_with_line_ranges += route_report.forced_verdicts_with_line_ranges
@@ -238,9 +216,7 @@ def _convert(
     domain = (settings.get_list_setting("node", "domains") or [address.rpartition(":")[0]])[0]
     has_routes = any(block.route_type == "route" and not block.name for block in parsed.blocks)
     mode = preprocessor.file_permissions | 0o600
-    return ConversionResult(
-        files, line_reports, summary, remarks, domain, has_routes, mode, settings.referenced_files
-    )
+    return ConversionResult(files, line_reports, summary, remarks, domain, has_routes, mode, settings.referenced_files)
 
 
 NOTE_PRELOADED_ROUTE: Final = (
@@ -252,8 +228,7 @@ NOTE_SERVER_GUESSED: Final = (
 )
 
 NOTE_MAXIMUM_CALL_DURATION: Final = (
-    "Changed: a call ends with BYEs after [dialog] default_timeout (12 hours unless set)."
-    " The original left it up."
+    "Changed: a call ends with BYEs after [dialog] default_timeout (12 hours unless set). The original left it up."
 )
 
 NOTE_ACC_LACKS_DURATION: Final = (
@@ -270,8 +245,7 @@ NOTE_UNCONVERTED_STATEMENTS: Final = (
 )
 
 NOTE_NO_LISTEN_ADDRESS: Final = (
-    "Set this server's address in [listen] of sipherd.toml: the script names none, and phones"
-    " cannot reach 127.0.0.1."
+    "Set this server's address in [listen] of sipherd.toml: the script names none, and phones cannot reach 127.0.0.1."
 )
 
 _MEDIA_RELAY_SETTING_NAMES: Final = {"rtpengine", "table"}  # in [media]
@@ -279,9 +253,7 @@ NOTE_NO_MEDIA_RELAY: Final = (
     "Set [media] rtpengine in sipherd.toml: without it, media flows directly between endpoints."
 )
 
-NOTE_NO_DATABASE: Final = (
-    "Set [storage] urls in sipherd.toml: the script relies on the old server's default database."
-)
+NOTE_NO_DATABASE: Final = "Set [storage] urls in sipherd.toml: the script relies on the old server's default database."
 NOTE_DIALOGS_NOT_TRACKED: Final = (
     "Call request.record_route() in routing.py: only the calls that sipherd tracks get a CDR."
 )
@@ -289,9 +261,7 @@ _DATABASE_USE_PATTERN: Final = re.compile(
     r"check_user=False(?!,\s*password=)"  # authorize() with the table subscriber
     r"|\.(?:(?:check_source_address|check_trusted|routes|sql_query|translate)\(|source_group)"
 )
-_DIALOG_TRACKING_CALL_PATTERN: Final = re.compile(
-    r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)"
-)
+_DIALOG_TRACKING_CALL_PATTERN: Final = re.compile(r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)")
 # Route types that run only if another route names them.
 _ROUTE_TYPES_RUN_ONLY_IF_NAMED: Final = ("route", "failure_route", "branch_route", "onreply_route")
 
@@ -300,9 +270,7 @@ def _collect_line_reports(
     preprocessor: Preprocessor, report: ReportCollector, source: TokenizedSource
 ) -> list[LineConversionResult]:
     """Return the conversion report's entry for each script line that contains code."""
-    code_lines = {
-        row for token in source.tokens for row in range(token.first_line, token.last_line + 1)
-    }
+    code_lines = {row for token in source.tokens for row in range(token.first_line, token.last_line + 1)}
     # a line may be included twice or come from an m4 macro
     verdicts: dict[str, list[ReportEntry]] = {}
     for row, entries in enumerate(report.report_entries_by_line()):
@@ -312,15 +280,8 @@ def _collect_line_reports(
     for remark in preprocessor.notes:
         verdict = VERDICT_NEEDS_DECISION if remark.needs_manual_review else VERDICT_NOTHING_TO_DO
         verdicts.setdefault(remark.line.location, []).append(ReportEntry(verdict, remark.text))
-    lines = {
-        line.location: line
-        for line in preprocessor.active_and_skipped_lines
-        if line.location in verdicts
-    }
-    return [
-        LineConversionResult(line, _merge_report_entries_of_line(verdicts[key]))
-        for key, line in lines.items()
-    ]
+    lines = {line.location: line for line in preprocessor.active_and_skipped_lines if line.location in verdicts}
+    return [LineConversionResult(line, _merge_report_entries_of_line(verdicts[key])) for key, line in lines.items()]
 
 
 def _merge_report_entries_of_line(entries: list[ReportEntry]) -> ReportEntry:

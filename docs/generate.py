@@ -38,9 +38,7 @@ FILE_GENERATORS: dict[str, Callable[[], str]] = {
     "docs/reference/settings.md": render_settings,
     "docs/sipherd.1": render_man_page,
 }
-GENERATED_SECTION = re.compile(
-    r"(<!-- (\w+): written by docs/generate\.py -->\n).*?(?=<!-- end -->)", re.DOTALL
-)
+GENERATED_SECTION = re.compile(r"(<!-- (\w+): written by docs/generate\.py -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 
 def generate_files() -> dict[Path, str]:
@@ -51,9 +49,7 @@ def generate_files() -> dict[Path, str]:
         text = page.read_text()
         names = [match[2] for match in GENERATED_SECTION.finditer(text)]
         if names:
-            found[page] = GENERATED_SECTION.sub(
-                lambda match: f"{match[1]}\n{SECTION_GENERATORS[match[2]]()}\n", text
-            )
+            found[page] = GENERATED_SECTION.sub(lambda match: f"{match[1]}\n{SECTION_GENERATORS[match[2]]()}\n", text)
             used.update(names)
     assert used == set(SECTION_GENERATORS), f"no page shows {set(SECTION_GENERATORS) - used}"
     return found

@@ -55,12 +55,7 @@ def render_man_page() -> str:
 
 def _command(command: Subcommand) -> Iterator[str]:
     """Yield the roff lines of a subcommand and its own arguments."""
-    usage = [
-        "sipherd",
-        command.name,
-        *map(_usage, command.arguments),
-        command.usage_of_unparsed_args,
-    ]
+    usage = ["sipherd", command.name, *map(_usage, command.arguments), command.usage_of_unparsed_args]
     yield f'.SS "{_escape(" ".join(usage))}"'
     paragraphs = (inspect.getdoc(command.handler) or "").split("\n\n")
     yield "\n.PP\n".join(map(_escape, paragraphs))

@@ -11,11 +11,7 @@ from typing import Any
 from reference_markdown import code_block, page, paragraph, table
 
 from workers.control.commands import _opensips4_name, command_help, commands_by_topic
-from workers.control.commands.help_texts import (
-    describe_parameters,
-    describe_result,
-    describe_result_fields,
-)
+from workers.control.commands.help_texts import describe_parameters, describe_result, describe_result_fields
 
 INTRODUCTION = """\
 This page lists every management command of `sipherd ctl` with its parameters and result
@@ -56,9 +52,7 @@ def _command(name: str, method: Callable[..., Any]) -> Iterator[str]:
     meanings = describe_parameters(method)
     rows = [(*_parameter(each), _markdown(meanings[each.name])) for each in parameters]
     yield table(("Parameter", "Type", "Default", "Meaning"), rows)
-    fields = [
-        (f"`{field}`", _markdown(text)) for field, text in describe_result_fields(name).items()
-    ]
+    fields = [(f"`{field}`", _markdown(text)) for field, text in describe_result_fields(name).items()]
     if not fields:
         yield f"Result: {describe_result(name)}"
     yield table(("Result field", "Meaning"), fields)
@@ -76,7 +70,5 @@ def _parameter(parameter: inspect.Parameter) -> tuple[str, str, str]:
     if parameter.default is parameter.empty:
         default = "required"
     else:
-        default = (
-            "not set" if parameter.default in (None, "") else f"`{json.dumps(parameter.default)}`"
-        )
+        default = "not set" if parameter.default in (None, "") else f"`{json.dumps(parameter.default)}`"
     return f"`{parameter.name}`", TYPE_NAMES[parameter.annotation.removesuffix(" | None")], default

@@ -36,9 +36,7 @@ def render_metrics() -> str:
 def _statistic(name: str, text: str) -> tuple[str, str, str]:
     """Return the table row of a statistic."""
     kind = "counter" if statistics.is_monotonic_counter(name) else "gauge"
-    if name.startswith(
-        statistics.PKMEM_GROUP_PREFIX
-    ):  # per process, so not exported under this name
+    if name.startswith(statistics.PKMEM_GROUP_PREFIX):  # per process, so not exported under this name
         return f"`{name}`", kind, text
     return code_list((name, _exposed_name(metrics.to_prometheus_name(name), kind))), kind, text
 

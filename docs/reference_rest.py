@@ -35,9 +35,7 @@ def render_rest_api() -> str:
                 blocks.append(f"### `{method.upper()} {path}`")
                 blocks += _operation(operation, item.get("parameters", []))
     blocks += ["## Error responses", "The body of an error response is a [Problem](#problem)."]
-    blocks.append(
-        table(("Status", "Meaning"), ((str(c), text) for c, text in ERROR_DESCRIPTIONS.items()))
-    )
+    blocks.append(table(("Status", "Meaning"), ((str(c), text) for c, text in ERROR_DESCRIPTIONS.items())))
     blocks.append("## Schemas")
     for name, schema in sorted(document["components"]["schemas"].items()):
         blocks += _schema(name, schema)
@@ -75,12 +73,7 @@ def _schema(name: str, schema: JsonObject) -> Iterator[str]:
     yield paragraph(schema.get("description", ""))
     required = schema.get("required", [])
     rows = (
-        (
-            f"`{key}`",
-            _describe(each),
-            "yes" if key in required else "no",
-            each.get("description", ""),
-        )
+        (f"`{key}`", _describe(each), "yes" if key in required else "no", each.get("description", ""))
         for key, each in schema.get("properties", {}).items()
     )
     yield table(("Field", "Type", "Required", "Meaning"), rows)

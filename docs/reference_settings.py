@@ -65,6 +65,4 @@ def _default(field: FieldInfo) -> str:
     if isinstance(field.default, Path) and field.default.is_absolute():  # depends on the machine
         return f"Default: the bundled `conf/{field.default.name}`"
     default = tables.default_of(field)
-    return "Default: " + (
-        "not set" if default is None else f"`{tables.format_toml_value(default)}`"
-    )
+    return "Default: " + ("not set" if default is None else f"`{tables.format_toml_value(default)}`")

@@ -19,8 +19,7 @@ from mkdocs.structure.pages import Page
 SOURCE = "source"
 # Matches code first, so that text in code that looks like a link is left alone.
 CODE_OR_LINK = re.compile(
-    r"^(?P<fence>`{3,}).*?^(?P=fence)|`[^`\n]*`|(?<=\]\()(?P<path>[^)\s#:]+)(?=[)#])",
-    re.MULTILINE | re.DOTALL,
+    r"^(?P<fence>`{3,}).*?^(?P=fence)|`[^`\n]*`|(?<=\]\()(?P<path>[^)\s#:]+)(?=[)#])", re.MULTILINE | re.DOTALL
 )
 TABLE_ROW = re.compile(r"^\|.*", re.MULTILINE)
 CODE_SPAN = re.compile(r"`[^`]*`")
@@ -99,9 +98,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     if page.file.src_uri.startswith(f"{SOURCE}/"):  # such as CONTRIBUTING.md: rank below the manual
         page.meta["search"] = {"boost": 0.2}
     markdown = FENCE_OR_LIST_ITEM.sub(_indent_list_content, markdown)
-    return TABLE_ROW.sub(
-        lambda row: CODE_SPAN.sub(lambda code: code[0].replace(r"\|", "|"), row[0]), markdown
-    )
+    return TABLE_ROW.sub(lambda row: CODE_SPAN.sub(lambda code: code[0].replace(r"\|", "|"), row[0]), markdown)
 
 
 def _indent_list_content(match: re.Match[str]) -> str:

@@ -40,10 +40,7 @@ FILE_HEADER = """\
 # and calls.
 """
 EXAMPLE_GATEWAY = 'north = { uri = "sip:192.0.2.50", weight = 3, calls = 200, per_second = 20 }'
-NAMED_SECTIONS: dict[str, type[SettingsSection]] = {
-    "gateways": GatewaySetSettings,
-    "tables": TableSettings,
-}
+NAMED_SECTIONS: dict[str, type[SettingsSection]] = {"gateways": GatewaySetSettings, "tables": TableSettings}
 
 
 def sections() -> Iterator[tuple[str, type[SettingsSection]]]:
@@ -85,9 +82,7 @@ def describe_values(field: FieldInfo) -> str:
 
 def _describe_type(kind: Any, notes: list[Any]) -> str:
     kind, notes = _unwrap_type(kind, notes)
-    what = next(
-        (note.text for note in reversed(notes) if isinstance(note, SettingUnitAnnotation)), ""
-    )
+    what = next((note.text for note in reversed(notes) if isinstance(note, SettingUnitAnnotation)), "")
     least = next((note.ge for note in notes if isinstance(note, Ge)), None)
     most = next((note.le for note in notes if isinstance(note, Le)), None)
     if kind is bool:
@@ -213,11 +208,7 @@ def format_toml_key(key: object) -> str:
 def format_toml_value(value: Any) -> str:
     """Format a value as readable TOML."""
     if isinstance(value, dict) and value:
-        return (
-            "{ "
-            + ", ".join(f"{format_toml_key(k)} = {format_toml_value(v)}" for k, v in value.items())
-            + " }"
-        )
+        return "{ " + ", ".join(f"{format_toml_key(k)} = {format_toml_value(v)}" for k, v in value.items()) + " }"
     if isinstance(value, (list, tuple)):
         return "[" + ", ".join(map(format_toml_value, value)) + "]"
     if isinstance(value, int) and not isinstance(value, bool) and value >= 10_000:
@@ -247,10 +238,7 @@ COMMON_SCRIPT_NAMES = {
 def render_equivalents() -> str:
     """Render tables of the converter's equivalents for common OpenSIPS/Kamailio names."""
     out = []
-    for title, known in (
-        ("Settings", CONVERSION_RULE_BY_SETTING),
-        ("Functions", CONVERSION_BY_FUNCTION_NAME),
-    ):
+    for title, known in (("Settings", CONVERSION_RULE_BY_SETTING), ("Functions", CONVERSION_BY_FUNCTION_NAME)):
         rows: dict[str, list[str]] = {}
         for word in map(known.__getitem__, COMMON_SCRIPT_NAMES[title].split()):
             rows.setdefault(word.sipherd_equivalent, []).append(f"`{word.original_name}`")
@@ -264,12 +252,7 @@ def render_differences() -> str:
     """Render the known differences of converted policies, with one table per topic."""
     lines = []
     for title, differences in load_behaviour_differences().items():
-        lines += [
-            f"## {title}",
-            "",
-            "| Concerns | In the old server | In sipherd |",
-            "|---|---|---|",
-        ]
+        lines += [f"## {title}", "", "| Concerns | In the old server | In sipherd |", "|---|---|---|"]
         for names, old, new in differences:
             concerns = " ".join(f"`{name}`" for name in names.split()) or "Every script"
             lines.append(f"| {concerns} | {old} | {new} |")

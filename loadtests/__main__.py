@@ -18,8 +18,6 @@ if __name__ == "__main__":
         first, *commands = sorted((_LOADTESTS_DIR / directory).glob("*.py"))
         print(f"\n{_module_summary(first)}\n")
         modules = {path.stem: path for path in commands}
-        modules |= {
-            path.parent.name: path for path in (_LOADTESTS_DIR / directory).glob("*/__main__.py")
-        }
+        modules |= {path.parent.name: path for path in (_LOADTESTS_DIR / directory).glob("*/__main__.py")}
         for name, path in sorted(modules.items()):
             print(f"python -m loadtests.{f'{directory}.{name}':29} {_module_summary(path)}")

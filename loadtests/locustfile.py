@@ -20,12 +20,7 @@ from locust import between, constant, events, task
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from loadtests.phones.agents import TrafficCounters
-from loadtests.phones.sip_user import (
-    REGISTER_EXPIRES_S,
-    SipUser,
-    parse_server_address,
-    run_on_phone_event_loop,
-)
+from loadtests.phones.sip_user import REGISTER_EXPIRES_S, SipUser, parse_server_address, run_on_phone_event_loop
 from loadtests.results.charts import Timeline, draw_timeline
 
 REGISTRATION_STORM_INTERVAL_S = 15.0
@@ -65,15 +60,11 @@ class RegistrationStormPhone(SipUser):
     @run_on_phone_event_loop
     async def reboot_and_register(self) -> None:
         await asyncio.sleep(
-            REGISTRATION_STORM_INTERVAL_S
-            - time.time() % REGISTRATION_STORM_INTERVAL_S
-            + random.uniform(0, 0.2)
+            REGISTRATION_STORM_INTERVAL_S - time.time() % REGISTRATION_STORM_INTERVAL_S + random.uniform(0, 0.2)
         )
         await self.change_port()
         self.phone.restart()
-        await self.register(
-            "storm", STORM_REGISTER_EXPIRES_S
-        )  # so that bindings for earlier ports expire soon
+        await self.register("storm", STORM_REGISTER_EXPIRES_S)  # so that bindings for earlier ports expire soon
 
 
 class PhoneMakingMixedCalls(SipUser):
@@ -138,16 +129,10 @@ class PhoneWithBackupServer(SipUser):
 
 @events.init_command_line_parser.add_listener
 def _add_command_line_options(parser: object) -> None:
-    parser.add_argument(
-        "--picture", default="", help="PNG file for a chart of rate, latency and failures"
-    )
-    parser.add_argument(
-        "--sip-second", default="", help="PhoneWithBackupServer's second server, like --host"
-    )
+    parser.add_argument("--picture", default="", help="PNG file for a chart of rate, latency and failures")
+    parser.add_argument("--sip-second", default="", help="PhoneWithBackupServer's second server, like --host")
     parser.add_argument("--sip-domain", default="", help="SIP domain; default: the server's host")
-    parser.add_argument(
-        "--sip-user", default="", help="prefix of numbered users; default: unique names"
-    )
+    parser.add_argument("--sip-user", default="", help="prefix of numbered users; default: unique names")
     parser.add_argument("--sip-password", default="", help="digest password of all users")
 
 
@@ -160,9 +145,7 @@ def _record_timeline(environment: object, **_: object) -> None:
 
     @environment.events.request.add_listener
     def record(response_time: float, exception: object, **_: object) -> None:
-        timeline.record_operation(
-            time.monotonic() - started_at, response_time, exception is not None
-        )
+        timeline.record_operation(time.monotonic() - started_at, response_time, exception is not None)
 
     @environment.events.quitting.add_listener
     def draw(**_: object) -> None:

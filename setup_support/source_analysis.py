@@ -171,9 +171,7 @@ class Project:
                 base = ast.unparse(node.bases[0]) if node.bases else ""
                 parents[ClassName(name, node.name)] = module.resolve_class(base)
                 methods[ClassName(name, node.name)] = {
-                    item.name
-                    for item in _statements(node.body)
-                    if isinstance(item, ast.FunctionDef)
+                    item.name for item in _statements(node.body) if isinstance(item, ast.FunctionDef)
                 }
             for subclass in module.declared_subclasses():
                 if parents.get(ClassName(name, subclass)) is None:

@@ -42,9 +42,7 @@ def mangle(dotted_name: str) -> str:
     return "".join(f"{len(part)}{part}_" for part in dotted_name.split("."))
 
 
-def find_static_bindings(
-    project: Project, name: str, source: Path, library_modules: Iterable[str]
-) -> StaticBindings:
+def find_static_bindings(project: Project, name: str, source: Path, library_modules: Iterable[str]) -> StaticBindings:
     """Return the bindings of a module; `library_modules` are those whose .pxd it depends on.
 
     Only what the module mentions is included, so that other changes do not make it outdated.

@@ -19,9 +19,7 @@ from workers.system.pure_python import PurePythonImportFinder
 pytest.register_assert_rewrite("tests.support")  # detailed assertion messages there too
 
 # No deadlines, so that tests do not fail on a loaded machine.
-settings.register_profile(
-    "sipherd", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
-)
+settings.register_profile("sipherd", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
 settings.load_profile("sipherd")
 raise_open_file_limit()  # each worker that a test creates opens a dozen files
 gc.set_threshold(50_000)  # otherwise a tenth of the time is spent scanning live objects
@@ -33,15 +31,9 @@ if authority := next(Path("/etc/ssl/certs").glob("*.pem"), None):
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
-    parser.addoption(
-        "--pure", action="store_true", help="run the Python sources, not the compiled modules"
-    )
-    parser.addoption(
-        "--rewrite", action="store_true", help="update the recordings with the current output"
-    )
-    parser.addoption(
-        "--outcomes", metavar="PREFIX", help="list tests in PREFIX.failed and PREFIX.skipped"
-    )
+    parser.addoption("--pure", action="store_true", help="run the Python sources, not the compiled modules")
+    parser.addoption("--rewrite", action="store_true", help="update the recordings with the current output")
+    parser.addoption("--outcomes", metavar="PREFIX", help="list tests in PREFIX.failed and PREFIX.skipped")
 
     # This must precede option parsing: the conftest.py next to a named test imports modules.
     if "--pure" in pluginmanager.getplugin("pytestconfig").invocation_params.args:

@@ -217,10 +217,7 @@ def package_of(module: str) -> str | None:
 
 def is_excepted(importer: str, imported: str) -> bool:
     """Return True if `EXCEPTIONS` allows an import or its parent module."""
-    return any(
-        importer == who and (imported == what or imported.startswith(what + "."))
-        for who, what in EXCEPTIONS
-    )
+    return any(importer == who and (imported == what or imported.startswith(what + ".")) for who, what in EXCEPTIONS)
 
 
 def test_imports_follow_the_layers():
@@ -355,11 +352,7 @@ def test_features_import_each_other_in_one_order():
 def test_released_import_paths_only_re_export():
     for path in ROOT.glob("proxy/routing/**/*.py"):
         statements = ast.parse(path.read_text(encoding="utf-8")).body
-        assert {type(statement) for statement in statements} <= {
-            ast.Expr,
-            ast.ImportFrom,
-            ast.Assign,
-        }, path
+        assert {type(statement) for statement in statements} <= {ast.Expr, ast.ImportFrom, ast.Assign}, path
 
 
 def test_no_process_imports_another():
@@ -397,9 +390,7 @@ def test_extern_c_declarations_are_only_in_listed_files():
 
 def test_class_directives_are_not_in_pxd_files():
     """In a .pxd next to a .py they have no effect; they belong above `@cython.cclass`."""
-    idle = re.compile(
-        r"^\s*@cython\.(?:freelist|no_gc|no_gc_clear|internal|trashcan)\b", re.MULTILINE
-    )
+    idle = re.compile(r"^\s*@cython\.(?:freelist|no_gc|no_gc_clear|internal|trashcan)\b", re.MULTILINE)
     found = [
         str(path.relative_to(ROOT))
         for path in sources()
@@ -438,17 +429,8 @@ def test_every_exception_is_still_needed():
 def test_import_scanner_finds_cython_imports(tmp_path):
     """A rule that never fires would be indistinguishable from a clean tree."""
     sample = tmp_path / "sample.pyx"
-    sample.write_text(
-        "cimport cython\nfrom proxy.core.proxy_core cimport (\n    ProxyCore,\n)\n"
-        "    import os, re\n"
-    )
-    assert imports(sample) == [
-        "proxy.core.proxy_core",
-        "proxy.core.proxy_core.ProxyCore",
-        "cython",
-        "os",
-        "re",
-    ]
+    sample.write_text("cimport cython\nfrom proxy.core.proxy_core cimport (\n    ProxyCore,\n)\n    import os, re\n")
+    assert imports(sample) == ["proxy.core.proxy_core", "proxy.core.proxy_core.ProxyCore", "cython", "os", "re"]
     tree = ast.parse("def f():\n    from proxy import routing\n    import socket\n")
     assert list(python_imports(tree, "x")) == ["proxy", "proxy.routing", "socket"]
     assert package_of("proxy.routing") == "proxy.routing"

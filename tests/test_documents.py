@@ -98,9 +98,7 @@ def test_every_settings_example_is_valid(page, text, tmp_path):
     Config.model_validate(tomllib.loads(text), context={"folder": tmp_path})
 
 
-@pytest.mark.parametrize(
-    ("page", "text"), [each for each in SNIPPETS if "PolicyKit" not in each[1]]
-)
+@pytest.mark.parametrize(("page", "text"), [each for each in SNIPPETS if "PolicyKit" not in each[1]])
 def test_every_policy_snippet_runs(page, text, tmp_path):
     """Each snippet is wrapped in a full script and run for a call to a gateway number."""
     script = tmp_path / "routing.py"
@@ -138,30 +136,22 @@ def test_every_exit_status_is_documented():
 
 def test_statistics_mentioned_in_docs_exist():
     for path in [ROOT / "SECURITY.md", ROOT / "README.md", *DOCS.glob("*.md")]:
-        for name in re.findall(
-            r"`((?:core|sl|tm|usrloc|registrar|sipherd):\w[\w-]*)`", path.read_text()
-        ):
-            assert name in counters.COUNTER_NAMES or name in COMPUTED_STATISTICS, (
-                f"{path.name}: {name}"
-            )
+        for name in re.findall(r"`((?:core|sl|tm|usrloc|registrar|sipherd):\w[\w-]*)`", path.read_text()):
+            assert name in counters.COUNTER_NAMES or name in COMPUTED_STATISTICS, f"{path.name}: {name}"
 
 
 def test_log_events_in_troubleshooting_guide_exist():
     explained = re.findall(r"^- (`.*?`): ", TROUBLE, re.MULTILINE)
     named = {event for line in explained for event in re.findall(r"`(.*?)`", line)}
     assert len(named) > 10
-    sources = [
-        path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py")
-    ]
+    sources = [path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py")]
     code = "".join(path.read_text() for path in sources)
     assert not [event for event in named if f'"{event}"' not in code]
 
 
 def test_rules_cited_in_code_exist_in_architecture():
     written = set(re.findall(r"^\*\*(R\d+) ", (ROOT / "ARCHITECTURE.md").read_text(), re.MULTILINE))
-    sources = [
-        path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py*")
-    ]
+    sources = [path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py*")]
     texts = [path.read_text() for path in sources if path.suffix in {".py", ".pyx", ".pxd"}]
     named = {rule for text in texts for rule in re.findall(r"\bR[1-9]\d?\b", text)}
     assert named
@@ -217,9 +207,7 @@ class Harness:
 
     def call(self, user: str, **options: str) -> list[str]:
         """Send an INVITE from Alice and return a summary of what the proxy sent."""
-        return self.send(
-            self.alice, self.alice.request("INVITE", f"sip:{user}@example.com", **options)
-        )
+        return self.send(self.alice, self.alice.request("INVITE", f"sip:{user}@example.com", **options))
 
     def send(self, phone: ScriptedPhone, data: bytes) -> list[str]:
         """Deliver a phone's datagram and return "address start-line" for each message sent."""
@@ -246,10 +234,7 @@ def test_examples_load(example, tmp_path):
 def test_voicemail_example_forwards_busy_and_unknown_users(tmp_path):
     harness = Harness(tmp_path, VOICEMAIL)
     harness.register()
-    assert harness.call("bob") == [
-        "192.0.2.1:5060 100",
-        "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060",
-    ]
+    assert harness.call("bob") == ["192.0.2.1:5060 100", "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"]
     assert "192.0.2.20:5060 INVITE sip:voicemail@192.0.2.20:5060" in harness.send(
         harness.bob, harness.bob.reply(486, "INVITE")
     )

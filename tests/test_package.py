@@ -53,18 +53,11 @@ def test_installed_package_works_with_empty_configuration(installed):
     (installed / "s.toml").write_text("")
     result = run(installed, "-m", "workers", "check", "-c", "s.toml")
     assert (result.returncode, result.stdout, result.stderr) == (0, "s.toml: no errors.\n", "")
-    stdout = run(
-        installed,
-        "-c",
-        "from workers.settings.routing import DEFAULT_SCRIPT; print(DEFAULT_SCRIPT)",
-    ).stdout
+    stdout = run(installed, "-c", "from workers.settings.routing import DEFAULT_SCRIPT; print(DEFAULT_SCRIPT)").stdout
     assert stdout == f"{installed}/lib/workers/conf/routing.py\n"
     assert (installed / "lib/workers/conf/sipherd.toml").exists()
     assert shipped(installed / "lib/workers/conf/examples") == shipped(ROOT / "conf/examples")
-    kit = (
-        "from workers.policy_kit import PolicyKit\n"
-        "from workers.settings.routing import DEFAULT_SCRIPT\n"
-    )
+    kit = "from workers.policy_kit import PolicyKit\nfrom workers.settings.routing import DEFAULT_SCRIPT\n"
     played = "print(PolicyKit(DEFAULT_SCRIPT).request('OPTIONS', 'sip:example.com'))"
     assert run(installed, "-c", kit + played).stdout == "[192.0.2.1:5060 200 OK]\n"
 
@@ -109,9 +102,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
         (directory / "proxy/__init__.pxd").touch()
         (directory / "proxy/digits.pxd").write_text("cdef int base\n")
         (directory / "proxy/digits.py").write_text("base = 10\n")
-        (directory / "proxy/numbers.pyx").write_text(
-            "from proxy.digits cimport base\ndef ten(): return base\n"
-        )
+        (directory / "proxy/numbers.pyx").write_text("from proxy.digits cimport base\ndef ten(): return base\n")
         return directory
 
     return make
@@ -124,11 +115,7 @@ def build(directory: Path) -> list[str]:
     subprocess.run(
         [sys.executable, "setup.py", "-q", "build_ext", "--inplace"],
         cwd=directory,
-        env={
-            **os.environ,
-            "CC": str(directory.parent / "cc"),
-            "XDG_CACHE_HOME": str(directory.parent),
-        },
+        env={**os.environ, "CC": str(directory.parent / "cc"), "XDG_CACHE_HOME": str(directory.parent)},
         check=True,
     )
     return sorted(re.findall(r"-c \S*?(\w+)\.c ", calls.read_text()))

@@ -38,14 +38,10 @@ getconf() {{ echo 0; }}
 """
 
 
-def run_script_on_flaky_test(
-    directory: Path, test_directory: str
-) -> subprocess.CompletedProcess[str]:
+def run_script_on_flaky_test(directory: Path, test_directory: str) -> subprocess.CompletedProcess[str]:
     """Run ./test, reduced to the group of one directory, on a test that fails only once."""
     script = (ROOT / "test").read_text().replace("\\\n", "")
-    script = re.sub(
-        rf"(?m)^    (?:server_)?group (?=\w)(?!\w+ \d+ \S+ {test_directory}$).*\n", "", script
-    )
+    script = re.sub(rf"(?m)^    (?:server_)?group (?=\w)(?!\w+ \d+ \S+ {test_directory}$).*\n", "", script)
     (directory / "test").write_text(script)
     (directory / ".ci").mkdir()
     (directory / ".ci/prepare").write_text(PREPARE.format(venv=sys.prefix))
@@ -55,9 +51,7 @@ def run_script_on_flaky_test(
     (directory / "pytest.ini").touch()
     (directory / "tests/__init__.py").touch()
     shutil.copy(ROOT / "tests/outcome_log.py", directory / "tests")
-    return subprocess.run(
-        ["bash", "test"], cwd=directory, capture_output=True, text=True, check=False
-    )
+    return subprocess.run(["bash", "test"], cwd=directory, capture_output=True, text=True, check=False)
 
 
 def test_server_test_is_repeated_and_listed(tmp_path):

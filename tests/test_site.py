@@ -40,9 +40,7 @@ def test_headings_have_the_same_anchors_as_on_github(site):
 
 
 def test_linked_files_outside_docs_are_part_of_the_site(site):
-    assert (
-        'href="../source/conf/sipherd-toml.html"' in (site / "reference/settings.html").read_text()
-    )
+    assert 'href="../source/conf/sipherd-toml.html"' in (site / "reference/settings.html").read_text()
     assert "runtime_dir" in (site / "source/conf/sipherd-toml.html").read_text()
 
 
@@ -101,11 +99,7 @@ def test_cdr_reference_has_exactly_the_fields_that_are_written():
 
 
 def test_source_cites_every_rfc_that_the_manual_lists():
-    files = [
-        path
-        for name in ("converter", "proxy", "workers")
-        for path in (DOCS.parent / name).rglob("*.py")
-    ]
+    files = [path for name in ("converter", "proxy", "workers") for path in (DOCS.parent / name).rglob("*.py")]
     citations = re.findall(r"RFCs? ?[\d, and]+", " ".join(path.read_text() for path in files))
     listed = re.findall(r"^\| ([\d, ]+) \|", (DOCS / "interop.md").read_text(), re.MULTILINE)
     numbers = set(re.findall(r"\d{4}", " ".join(listed)))

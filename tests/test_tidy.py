@@ -17,7 +17,7 @@ from tests.support.markdown import FENCED, anchors
 
 ROOT = Path(__file__).resolve().parent.parent
 LINES_OF_A_FUNCTION = 60
-COLUMNS = 100
+COLUMNS = 120
 
 LONG_FUNCTIONS = {"tests/e2e/sipp_runner.py::Sipp.__init__": 70}
 LONG_LINES: dict[str, int] = {}  # files that ruff does not check
@@ -25,18 +25,14 @@ LONG_LINES: dict[str, int] = {}  # files that ruff does not check
 NOT_OURS = {"build", "var", "__pycache__"}
 TEXT = {".c", ".cfg", ".md", ".pxd", ".py", ".pyi", ".pyx", ".toml", ".txt", ".xml", ".yaml"}
 SCRIPTS = ("run", "test", ".ci/prepare", ".ci/run")
-BANNED_NAMES = re.compile(
-    r"(^|_)(common|data\d+|helpers?|managers?|mgr|misc|stuff|te?mp|utils?\d*)(_|$)"
-)
+BANNED_NAMES = re.compile(r"(^|_)(common|data\d+|helpers?|managers?|mgr|misc|stuff|te?mp|utils?\d*)(_|$)")
 LEFTOVERS = re.compile(r"\b(?:TO" + r"DO|FIX" + r"ME|XX" + r"X|HA" + r"CK)\b")
 
 # The functions that may sleep, with the reason. All others use deadlines in their loop.
 ALLOWED_SLEEPS = {
     "workers/control/health.py::check_health": "in `sipherd health`, which does nothing else",
     "workers/control/health.py::watch_health": "the same",
-    "workers/control/client.py::_connect": (
-        "in the command: until a server that has just begun takes commands"
-    ),
+    "workers/control/client.py::_connect": ("in the command: until a server that has just begun takes commands"),
     "workers/control/reload.py::reload_server": "in the command: until the server has tried it",
     "workers/control/stop.py::stop_server": "in the command: until the server has ended",
     "workers/storage/database.py::Database.run_in_transaction": (
@@ -135,9 +131,7 @@ def test_documented_arguments_exist():
 def test_every_test_directory_is_a_package():
     """pytest needs packages to tell same-named test files apart, or it collects nothing."""
     directories = {path.parent for path in PYTHON if path.name.startswith("test_")}
-    assert [
-        named(directory) for directory in directories if not (directory / "__init__.py").exists()
-    ] == []
+    assert [named(directory) for directory in directories if not (directory / "__init__.py").exists()] == []
 
 
 def test_enum_members_have_unique_values():

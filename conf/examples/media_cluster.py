@@ -13,9 +13,7 @@ async def on_invite(request: sipherd.Request) -> None:
     """Send a call to a media server."""
     if request.is_for_us:
         user = request.uri.user
-        await request.relay_to(
-            "media", key=user if user.startswith(CONFERENCE_ROOM_PREFIX) else None
-        )
+        await request.relay_to("media", key=user if user.startswith(CONFERENCE_ROOM_PREFIX) else None)
     else:
         request.reply(403, "Relay Forbidden")
 

@@ -41,9 +41,7 @@ async def on_invite(request: sipherd.Request) -> None:
         return
     name = request.source.host
     call_limit = int(trunk.context_info) if trunk.context_info.isdecimal() else DEFAULT_CALL_LIMIT
-    if not request.join_profile(
-        "trunk", name, limit=call_limit
-    ):  # emergency calls ignore the limit
+    if not request.join_profile("trunk", name, limit=call_limit):  # emergency calls ignore the limit
         request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
         return
     request.headers["X-Trunk"] = name

@@ -16,11 +16,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from converter.compare.isolated_network import (
-    SimulatedPeerSockets,
-    run_isolated,
-    running_server,
-)
+from converter.compare.isolated_network import SimulatedPeerSockets, run_isolated, running_server
 from converter.compare.message_diff import describe_message, find_differences
 from converter.compare.scenarios import (
     SIP_PORT,
@@ -53,12 +49,8 @@ _SETTINGS_OMITTED_FOR_TEST_PATTERN: Final = re.compile(
     r"|\s*(?:loadmodule|modparam)\W[^,#]*\b(?:tls|\w+_tls|tls_\w+|ctl|mi_\w+|sipdump)\b"
     r"|\s*modparam\W*jsonrpcs"
 )
-_DATABASE_URL_PATTERN: Final = re.compile(
-    r"(?:mysql|postgres|postgresql|sqlite|unixodbc|text|flatstore):/[^\"'\s]+"
-)
-_IPV4_ADDRESS_PATTERN: Final = re.compile(
-    r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])"
-)
+_DATABASE_URL_PATTERN: Final = re.compile(r"(?:mysql|postgres|postgresql|sqlite|unixodbc|text|flatstore):/[^\"'\s]+")
+_IPV4_ADDRESS_PATTERN: Final = re.compile(r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])")
 _MAX_PEER_ADDRESSES: Final = 200
 _MAX_MISSING_MODULE_RETRIES: Final = 20
 _MAX_DERIVED_SCENARIOS: Final = 60
@@ -95,19 +87,11 @@ def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool
     if preprocessor.is_opensips if program == "kamailio" else preprocessor.is_kamailio:
         raise SipherdError(f"{script} is not a script for {program}")
     plan = build_comparison_plan(conversion, preprocessor)
-    with (
-        tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name,
-        ThreadPoolExecutor() as pool,
-    ):
+    with tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name, ThreadPoolExecutor() as pool:
         directory = Path(name)
         lines = adapt_original_script_for_test(directory, preprocessor, conversion, plan, program)
-        jobs = (
-            (_run_on_original_server, lines, program),
-            (_run_on_sipherd, conversion.output_text_by_file_name),
-        )
-        old, new = pool.map(
-            lambda job: run_isolated(*job, directory, plan, timeout_s=_COMPARISON_TIMEOUT_S), jobs
-        )
+        jobs = ((_run_on_original_server, lines, program), (_run_on_sipherd, conversion.output_text_by_file_name))
+        old, new = pool.map(lambda job: run_isolated(*job, directory, plan, timeout_s=_COMPARISON_TIMEOUT_S), jobs)
     differing = 0
     for scenario, theirs, ours in zip(plan.scenarios, old, new, strict=True):
         if diff := find_differences(theirs, ours):
@@ -134,9 +118,7 @@ def find_peer_addresses(text: str) -> list[tuple[str, int]]:
     return list(found)[:_MAX_PEER_ADDRESSES]
 
 
-def build_comparison_plan(
-    conversion: ConversionResult, script: Preprocessor
-) -> ComparisonTestSetup:
+def build_comparison_plan(conversion: ConversionResult, script: Preprocessor) -> ComparisonTestSetup:
     """Return the test set-up for `--compare`, with scenarios for the script's conditions, and peers
     at the addresses that the script and its referenced files mention.
     """
@@ -177,27 +159,16 @@ def adapt_original_script_for_test(
     referenced files.
     """
     tables = directory / "tables"
-    empty_tables = (
-        _installation_prefix(server_binary) / f"share/{server_binary}/dbtext/{server_binary}"
-    )
+    empty_tables = _installation_prefix(server_binary) / f"share/{server_binary}/dbtext/{server_binary}"
     if empty_tables.is_dir():
         shutil.copytree(empty_tables, tables)
         columns = re.findall(r"(\w+)\(", (tables / "subscriber").read_text())
         with (tables / "subscriber").open("a") as file:
             for number, user in enumerate(_TEST_USERS):
-                ha1 = hashlib.md5(
-                    f"{user}:{plan.domain}:{TEST_USER_PASSWORD}".encode(), usedforsecurity=False
-                )
-                row = {
-                    "id": number,
-                    "username": user,
-                    "domain": plan.domain,
-                    "password": TEST_USER_PASSWORD,
-                }
+                ha1 = hashlib.md5(f"{user}:{plan.domain}:{TEST_USER_PASSWORD}".encode(), usedforsecurity=False)
+                row = {"id": number, "username": user, "domain": plan.domain, "password": TEST_USER_PASSWORD}
                 print(*(row.get(column, ha1.hexdigest()) for column in columns), sep=":", file=file)
-    copies = {
-        name: directory / f"side-file-{n}" for n, name in enumerate(conversion.referenced_files)
-    }
+    copies = {name: directory / f"side-file-{n}" for n, name in enumerate(conversion.referenced_files)}
     for name, copy in copies.items():
         copy.write_text(read_script_text(conversion.referenced_files[name]))
     out = [
@@ -216,11 +187,7 @@ def adapt_original_script_for_test(
         text = re.sub(r"db_(?:mysql|postgres|sqlite|unixodbc)(?=\.so)", "db_text", text)
         for name, copy in copies.items():
             text = text.replace(f'"{name}"', f'"{copy}"')
-        lines.append(
-            line._replace(
-                text="" if line.number and _SETTINGS_OMITTED_FOR_TEST_PATTERN.match(text) else text
-            )
-        )
+        lines.append(line._replace(text="" if line.number and _SETTINGS_OMITTED_FOR_TEST_PATTERN.match(text) else text))
     return lines
 
 
@@ -236,9 +203,7 @@ def find_opensips_modules() -> Path:
     return paths[0]
 
 
-def write_script_without_missing_modules(
-    lines: list[SourceLine], server_binary: str, file: Path
-) -> None:
+def write_script_without_missing_modules(lines: list[SourceLine], server_binary: str, file: Path) -> None:
     """Write a copy of the original script that omits the modules which are not installed.
 
     Raise `SipherdError` if OpenSIPS or Kamailio still rejects the script.
@@ -265,25 +230,19 @@ def _run_on_original_server(
     lines: list[SourceLine], program: str, directory: Path, plan: ComparisonTestSetup
 ) -> list[list[ScenarioStep]]:
     file = directory / f"{program}.cfg"
-    write_script_without_missing_modules(
-        lines, program, file
-    )  # resolves host names, so it must be isolated too
+    write_script_without_missing_modules(lines, program, file)  # resolves host names, so it must be isolated too
     words = SERVER_COMMAND_ARGUMENTS[program].format(file=file, folder=directory).split()
     return _run_scenarios_on_server([program, *words], directory / f"{program}.log", plan)
 
 
-def _run_on_sipherd(
-    files: dict[str, str], directory: Path, plan: ComparisonTestSetup
-) -> list[list[ScenarioStep]]:
+def _run_on_sipherd(files: dict[str, str], directory: Path, plan: ComparisonTestSetup) -> list[list[ScenarioStep]]:
     """Play the comparison scenarios against sipherd with the converted policy. The configuration is
     changed to use the listen address of `plan`, the test users and no media relay.
     """
     settings = tomllib.loads(files["sipherd.toml"])
     for section in ("media", "tls", "trace", "push", "log"):
         settings.pop(section, None)
-    settings["listen"] = {
-        kind: [f"{plan.server_address[0]}:{plan.server_address[1]}"] for kind in ("udp", "tcp")
-    }
+    settings["listen"] = {kind: [f"{plan.server_address[0]}:{plan.server_address[1]}"] for kind in ("udp", "tcp")}
     settings["workers"] = {"udp": 1}
     settings.setdefault("node", {})["runtime_dir"] = str(directory / "var")
     settings.setdefault("storage", {})["urls"] = [f"sqlite:///{directory / 'sipherd.db'}"]
@@ -292,29 +251,21 @@ def _run_on_sipherd(
     command, config = [sys.executable, "-m", "workers"], ["-c", str(directory / "sipherd.toml")]
     for words in ("create", *(f"add-user {user}@{plan.domain}" for user in _TEST_USERS)):
         whole = [*command, "db", *words.split(), *config]
-        ran = subprocess.run(
-            whole, input=TEST_USER_PASSWORD, capture_output=True, text=True, check=False
-        )
+        ran = subprocess.run(whole, input=TEST_USER_PASSWORD, capture_output=True, text=True, check=False)
         if ran.returncode:
             raise SipherdError(f"sipherd db {words} failed: {ran.stderr.strip()}")
     return _run_scenarios_on_server([*command, "run", *config], directory / "sipherd.log", plan)
 
 
-def _run_scenarios_on_server(
-    command: list[str], log: Path, plan: ComparisonTestSetup
-) -> list[list[ScenarioStep]]:
+def _run_scenarios_on_server(command: list[str], log: Path, plan: ComparisonTestSetup) -> list[list[ScenarioStep]]:
     """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
     # The probes have their own source, because flood protection may ban it.
     probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "probe")
     with closing(SimulatedPeerSockets(plan.server_address, plan.peers)) as network:
-        prober, player = (
-            ScenarioPlayer(network, plan.domain, item) for item in ("probe", "scenario")
-        )
+        prober, player = (ScenarioPlayer(network, plan.domain, item) for item in ("probe", "scenario"))
         try:
             with running_server(command, log, lambda: bool(prober.play(probe)[0][1])):
-                player.earlier_scenario_call_ids = {
-                    b"probe-%d" % (n + 1) for n in range(prober.scenario_number)
-                }
+                player.earlier_scenario_call_ids = {b"probe-%d" % (n + 1) for n in range(prober.scenario_number)}
                 return [player.play(item) for item in plan.scenarios]
         except SipherdError as error:
             raise SipherdError(f"{log.stem} does not start with this script: {error}") from None

@@ -26,9 +26,7 @@ from proxy.errors import BadMessage, SipherdError
 from proxy.sip.message import parse
 
 # With its own PID namespace, the kernel kills all servers when this process exits.
-_UNSHARE_COMMAND: Final = (
-    "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-proc --kill-child"
-)
+_UNSHARE_COMMAND: Final = "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-proc --kill-child"
 START_TIMEOUT_S: Final = 20.0
 RECEIVE_BUFFER_BYTES: Final = 65_535
 ResultT = TypeVar("ResultT")
@@ -74,18 +72,14 @@ class SimulatedPeerSockets:
         found: list[CapturedMessage] = []
         start = time.monotonic()
         while time.monotonic() < start + wait_s + 3 and (
-            ready := self.selector.select(
-                self.idle_timeout_s if found else max(wait_s, self.idle_timeout_s)
-            )
+            ready := self.selector.select(self.idle_timeout_s if found else max(wait_s, self.idle_timeout_s))
         ):
             for flow, data in (item for key, _ in ready for item in self._read_ready_socket(key)):
                 with suppress(BadMessage):  # such as a keepalive
                     found.append(CapturedMessage(flow, parse(data).data, time.monotonic() - start))
         return found
 
-    def _read_ready_socket(
-        self, key: selectors.SelectorKey
-    ) -> Iterator[tuple[TransportFlow, bytes]]:
+    def _read_ready_socket(self, key: selectors.SelectorKey) -> Iterator[tuple[TransportFlow, bytes]]:
         source = cast("socket.socket", key.fileobj)
         if source.type == socket.SOCK_DGRAM:
             data, server = source.recvfrom(RECEIVE_BUFFER_BYTES)
@@ -97,9 +91,9 @@ class SimulatedPeerSockets:
             (flow, buffer), data = key.data, b""
             with suppress(OSError):
                 buffer += (data := source.recv(RECEIVE_BUFFER_BYTES))
-            while (head := _HEADERS_WITH_CONTENT_LENGTH_PATTERN.match(buffer)) and len(
-                buffer
-            ) >= head.end() + int(head[1]):
+            while (head := _HEADERS_WITH_CONTENT_LENGTH_PATTERN.match(buffer)) and len(buffer) >= head.end() + int(
+                head[1]
+            ):
                 yield flow, bytes(buffer[: (end := head.end() + int(head[1]))]).lstrip()
                 del buffer[:end]
             if not data:
@@ -113,18 +107,14 @@ class SimulatedPeerSockets:
         self.selector.close()
 
 
-_HEADERS_WITH_CONTENT_LENGTH_PATTERN: Final = re.compile(
-    rb"(?is).*?\n(?:content-length|l) *: *(\d+).*?\r\n\r\n"
-)
+_HEADERS_WITH_CONTENT_LENGTH_PATTERN: Final = re.compile(rb"(?is).*?\n(?:content-length|l) *: *(\d+).*?\r\n\r\n")
 
 
 @contextmanager
 def running_server(command: list[str], log: Path, is_up: Callable[[], bool]) -> Iterator[None]:
     """Run a server. Raise SipherdError with its first errors if it exits before `is_up()`."""
     with log.open("wb") as out:
-        process = subprocess.Popen(
-            command, stdout=out, stderr=out, cwd=log.parent, start_new_session=True
-        )
+        process = subprocess.Popen(command, stdout=out, stderr=out, cwd=log.parent, start_new_session=True)
     try:
         deadline = time.monotonic() + START_TIMEOUT_S
         while not is_up() and time.monotonic() < deadline:
@@ -147,9 +137,7 @@ def run_isolated(function: Callable[..., ResultT], *arguments: Any, timeout_s: f
     job = pickle.dumps((os.readlink("/proc/self/ns/net"), function, arguments))
     command = [*_UNSHARE_COMMAND.split(), sys.executable, "-m", __name__]
     try:
-        ran = subprocess.run(
-            command, input=job, capture_output=True, timeout=timeout_s, check=False
-        )
+        ran = subprocess.run(command, input=job, capture_output=True, timeout=timeout_s, check=False)
     except subprocess.TimeoutExpired:
         raise SipherdError(f"the comparison did not finish within {timeout_s:.0f} s") from None
     if ran.returncode:
@@ -163,11 +151,7 @@ def main() -> None:
     if os.readlink("/proc/self/ns/net") == outer:
         sys.exit("the comparison did not get its own network namespace")
     # An empty /run hides the Unix sockets of the databases, media relays and servers of this host.
-    for command in (
-        "ip link set lo up",
-        "ip route add local 0.0.0.0/0 dev lo",
-        "mount -t tmpfs - /run",
-    ):
+    for command in ("ip link set lo up", "ip route add local 0.0.0.0/0 dev lo", "mount -t tmpfs - /run"):
         subprocess.run(command.split(), check=True)
     try:
         pickle.dump(function(*arguments), sys.stdout.buffer)

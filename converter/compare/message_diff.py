@@ -12,14 +12,7 @@ from proxy.sip.message import parse
 
 _DELAY_TOLERANCE_S, _DELAY_TOLERANCE_FRACTION = 0.4, 0.1  # of a delay
 # Headers that each server fills in its own way. docs/migrate.md lists what is not compared.
-_IGNORED_HEADERS: Final = (
-    "content-length",
-    "max-forwards",
-    "max-breadth",
-    "server",
-    "warning",
-    "p-registrar-error",
-)
+_IGNORED_HEADERS: Final = ("content-length", "max-forwards", "max-breadth", "server", "warning", "p-registrar-error")
 # Header name, and what is removed from its value: tokens that only their author reads.
 _IGNORED_TOKEN_REGEX_BY_HEADER: Final = {
     "via": r"(?::5060)?;.*",
@@ -48,23 +41,12 @@ def describe_message(captured: CapturedMessage) -> list[str]:
     if method == "CANCEL" or is_internal or (method == "ACK" and len(message.named(b"Via")) == 1):
         return found  # the server's own message
     ignored = _IGNORED_HEADERS + (
-        ("accept", "allow", "supported")
-        if method in ("OPTIONS", "REGISTER") and not message.is_request
-        else ()
+        ("accept", "allow", "supported") if method in ("OPTIONS", "REGISTER") and not message.is_request else ()
     )
-    headers = [
-        (name.strip().lower(), value) for name, _, value in (h.partition(":") for h in lines)
-    ]
+    headers = [(name.strip().lower(), value) for name, _, value in (h.partition(":") for h in lines)]
     for name, value in sorted(headers, key=lambda item: item[0]):
-        for item in (
-            re.split(r",\s*(?=<|SIP/)", value)
-            if name in _IGNORED_TOKEN_REGEX_BY_HEADER
-            else [value]
-        ):
-            line = (
-                f"  {name}: "
-                f"{re.sub(_IGNORED_TOKEN_REGEX_BY_HEADER.get(name, '$^'), '', item.strip())}"
-            )
+        for item in re.split(r",\s*(?=<|SIP/)", value) if name in _IGNORED_TOKEN_REGEX_BY_HEADER else [value]:
+            line = f"  {name}: {re.sub(_IGNORED_TOKEN_REGEX_BY_HEADER.get(name, '$^'), '', item.strip())}"
             if name not in ignored and not (name.endswith("-authenticate") and line in found):
                 found.append(line)
     return [*found, *(f"  | {line}" for line in body.splitlines())]
@@ -87,10 +69,7 @@ def find_differences(old: list[ScenarioStep], new: list[ScenarioStep]) -> list[s
     for theirs, ours in zip_longest(old, new):
         lines = list(
             unified_diff(
-                format_messages_of_scenario_step(theirs),
-                format_messages_of_scenario_step(ours),
-                n=999,
-                lineterm="",
+                format_messages_of_scenario_step(theirs), format_messages_of_scenario_step(ours), n=999, lineterm=""
             )
         )
         if lines:

@@ -13,12 +13,7 @@ from proxy.sip.patching import build_ack, build_cancel
 from workers.testing.policy_kit import credentials
 
 TEST_USER_PASSWORD: Final = "secret"
-PHONE_HOSTS: Final = {
-    "alice": "10.77.0.1",
-    "bob": "10.77.0.2",
-    "eve": "10.77.0.9",
-    "probe": "10.77.0.8",
-}
+PHONE_HOSTS: Final = {"alice": "10.77.0.1", "bob": "10.77.0.2", "eve": "10.77.0.9", "probe": "10.77.0.8"}
 SIP_PORT: Final = 5060
 MAX_STEPS_PER_SCENARIO: Final = 60  # ends a scenario in which the server retries for ever
 SDP_TEMPLATE: Final = (
@@ -105,9 +100,7 @@ def _header_value(message: Message, name: str) -> str:
 class ScenarioPlayer:
     """Simulates the caller and every peer that the server sends a request to."""
 
-    def __init__(
-        self, network: ScenarioTransport, domain: str, call_id_prefix: str = "scenario"
-    ) -> None:
+    def __init__(self, network: ScenarioTransport, domain: str, call_id_prefix: str = "scenario") -> None:
         self.network = network
         self.domain = domain
         self.call_id_prefix = call_id_prefix  # makes Call-IDs and branches unique among players
@@ -121,9 +114,7 @@ class ScenarioPlayer:
         source = scenario.source_ip or PHONE_HOSTS[scenario.caller], SIP_PORT
         self.flow = TransportFlow(scenario.transport, source, self.network.server)
         self.queue: deque[tuple[str, TransportFlow, bytes]] = deque()
-        self.branches: dict[
-            bytes, CapturedMessage | None
-        ] = {}  # by Via branch; None once it is final
+        self.branches: dict[bytes, CapturedMessage | None] = {}  # by Via branch; None once it is final
         # the first INVITE to get 2xx, and that
         self.answer: tuple[CapturedMessage, Message] | None = None
         self.remaining_in_dialog_requests: list[str] = []
@@ -154,15 +145,9 @@ class ScenarioPlayer:
         waited_s = 0.0
         while not found and waited_s <= wait_s and (got := self.network.receive(wait_s - waited_s)):
             for item in got:
-                is_old = (
-                    item[:2] in self.seen_messages
-                    or parse(item.data).call_id in self.earlier_scenario_call_ids
-                )
+                is_old = item[:2] in self.seen_messages or parse(item.data).call_id in self.earlier_scenario_call_ids
                 self.seen_messages.add(item[:2])
-                if (
-                    item.data.startswith(b"OPTIONS ")
-                    and self.call_id_prefix.encode() not in item.data
-                ):
+                if item.data.startswith(b"OPTIONS ") and self.call_id_prefix.encode() not in item.data:
                     self.network.send(item.flow, self._build_response(item, 200))  # a ping
                 elif not is_old and not item.data.startswith(b"SIP/2.0 100 "):
                     found.append(item._replace(delay_s=waited_s + item.delay_s))
@@ -191,9 +176,7 @@ class ScenarioPlayer:
         ]
         offer = SDP_TEMPLATE.format(host) if scenario.method == "INVITE" else ""
         body = offer if scenario.body is None else scenario.body
-        self.initial_request = parse(
-            _build_message(lines, [*scenario.headers, *extra_headers], body)
-        )
+        self.initial_request = parse(_build_message(lines, [*scenario.headers, *extra_headers], body))
         name = scenario.method + (" with credentials" if extra_headers else "")
         self.queue.append((name, self.flow, self.initial_request.data))
 
@@ -249,16 +232,9 @@ class ScenarioPlayer:
             self._send_initial_request(proof)
             return
         if is_initial and self.is_pending and self.answer and response.status < 300:
-            self.dialog, self.remaining_in_dialog_requests = (
-                response,
-                list(self.scenario.in_dialog_requests),
-            )
+            self.dialog, self.remaining_in_dialog_requests = (response, list(self.scenario.in_dialog_requests))
         self.is_pending = False
-        if (
-            self.remaining_in_dialog_requests
-            and response.cseq_method == "INVITE"
-            and response.status < 300
-        ):
+        if self.remaining_in_dialog_requests and response.cseq_method == "INVITE" and response.status < 300:
             self._send_in_dialog("ACK" if captured.flow.peer == self.flow.peer else "callee:ACK")
         if self.remaining_in_dialog_requests:
             self._send_in_dialog(self.remaining_in_dialog_requests.pop(0))
@@ -271,9 +247,7 @@ class ScenarioPlayer:
         is_callee, _, method = name.rpartition(":")
         flow, learned = self.flow, parse(self.answer[0].data) if is_callee else self.dialog
         routes = [item.decode() for item in learned.values(RECORD_ROUTE)]
-        parties = [
-            _header_value(self.answer[1] if is_callee else learned, n) for n in ("From", "To")
-        ]
+        parties = [_header_value(self.answer[1] if is_callee else learned, n) for n in ("From", "To")]
         if is_callee:
             flow, routes, parties = self.answer[0].flow, routes[::-1], parties[::-1]
         target = re.sub(r"^.*?<|>.*", "", _header_value(learned, "Contact"))
@@ -305,9 +279,7 @@ def standard_scenarios(domain: str, additional: list[Scenario], wait_s: float) -
         Scenario("wrong password", "REGISTER", server, password="wrong"),
         Scenario("registration", "REGISTER", server, "bob", ["Expires: 600"]),
         Scenario("answered call", "INVITE", bob),
-        Scenario(
-            "re-INVITE, callee hangs up", "INVITE", bob, in_dialog_requests=["INVITE", "callee:BYE"]
-        ),
+        Scenario("re-INVITE, callee hangs up", "INVITE", bob, in_dialog_requests=["INVITE", "callee:BYE"]),
         Scenario("call through an outbound proxy", "INVITE", bob, outbound_proxy=True),
         Scenario("busy call", "INVITE", bob, responses=["486"]),
         Scenario("cancelled call", "INVITE", bob, responses=["180 CANCEL"]),

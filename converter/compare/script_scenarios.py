@@ -47,11 +47,7 @@ _SETTABLE_VALUE_PATTERN: Final = re.compile(
     r"|\$hdr\((?!(?i:Via|From|To|Call-ID|CSeq|Cont[\w-]+|[\w-]*Route|[\w-]*Authorization|\w)\))"
     r"[\w-]+\)=[!-~][ -~]*"
 )
-_ROUTE_TYPE_BY_FUNCTION: Final = {
-    "route": "route",
-    "t_on_failure": "failure_route",
-    "t_on_branch": "branch_route",
-}
+_ROUTE_TYPE_BY_FUNCTION: Final = {"route": "route", "t_on_failure": "failure_route", "t_on_branch": "branch_route"}
 _MAX_VISITS_PER_ROUTE: Final = 4
 _MAX_DEPTH: Final = 100
 
@@ -109,13 +105,9 @@ class _ConditionWalker:
         earlier = self._entry_values.setdefault((route_type, route_name), [])
         if required_request_values not in earlier and len(earlier) < _MAX_VISITS_PER_ROUTE:
             earlier.append(dict(required_request_values))
-            yield from self._walk_block(
-                self._bodies.get((route_type, route_name), []), required_request_values, depth
-            )
+            yield from self._walk_block(self._bodies.get((route_type, route_name), []), required_request_values, depth)
 
-    def _walk_block(
-        self, statements: list[Statement], values: dict[str, str], depth: int
-    ) -> Iterator[_RequestValues]:
+    def _walk_block(self, statements: list[Statement], values: dict[str, str], depth: int) -> Iterator[_RequestValues]:
         if depth > _MAX_DEPTH:
             return
         for statement in statements:
@@ -132,11 +124,7 @@ class _ConditionWalker:
                         # After a `return`, the calling route continues without these values.
                         values = dict(values) if jump.kind == "return" else values
                         values |= self._values_for(statement.test, not result)[0]
-            elif (
-                isinstance(call, FunctionCall)
-                and call.name in _ROUTE_TYPE_BY_FUNCTION
-                and call.arguments
-            ):
+            elif isinstance(call, FunctionCall) and call.name in _ROUTE_TYPE_BY_FUNCTION and call.arguments:
                 route = _ROUTE_TYPE_BY_FUNCTION[call.name], expression_text(call.arguments[0], {})
                 inner = values | {_STATUS: "503"} if call.name == "t_on_failure" else values
                 yield from self.walk_route(*route, inner, depth + 1)

@@ -15,22 +15,12 @@ from converter.language.arguments import (
     translate_argument,
     translate_argument_to_str,
 )
-from converter.language.assignments import (
-    emit_conditional_assignments,
-    emit_lookup_and_assign_results,
-)
+from converter.language.assignments import emit_conditional_assignments, emit_lookup_and_assign_results
 from converter.language.flow_state import DataFlowFact
 from converter.language.matching import build_method_test
 from converter.language.outcomes import ScriptPathOutcome, predict_script_outcome
-from converter.language.scope import (
-    ROUTING_PHASE_REPLY,
-    ROUTING_PHASE_REQUEST,
-    TranslationScope,
-)
-from converter.language.unconverted_actions import (
-    find_unconverted_actions,
-    is_called_conditionally,
-)
+from converter.language.scope import ROUTING_PHASE_REPLY, ROUTING_PHASE_REQUEST, TranslationScope
+from converter.language.unconverted_actions import find_unconverted_actions, is_called_conditionally
 from converter.language.variables import translate_variable
 from converter.output.code import (
     AND_PRECEDENCE,
@@ -53,9 +43,7 @@ from converter.script.grammar import FunctionCall, IfStatement, format_expressio
 from converter.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from converter.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 
-IS_AUTHENTICATED_EXPRESSION: Final = PythonExpression(
-    "user is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
-)
+IS_AUTHENTICATED_EXPRESSION: Final = PythonExpression("user is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 _MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
 _MAX_FLOOD_SAMPLING_SECONDS: Final = 60  # the limit of [flood] sampling_time_unit
 _MAX_RATE_LIMIT_PIPES: Final = 65_536  # the limit of [ratelimit] capacity
@@ -70,9 +58,7 @@ def _convert_authorize(scope: TranslationScope, call: FunctionCall) -> PythonExp
     Unlike the original functions, `authorize()` sends the challenge or rejection itself.
     """
     if scope.routing_phase != ROUTING_PHASE_REQUEST:
-        return reject_script_function_call(
-            scope, call, "only the request route can authenticate", SEVERITY_SECURITY
-        )
+        return reject_script_function_call(scope, call, "only the request route can authenticate", SEVERITY_SECURITY)
     report_ignored_message_edits(scope, call)
     report_ignored_auth_failure(scope)
     scope.constants["[auth] check_uri"] = "false"  # neither server checks it
@@ -80,9 +66,7 @@ def _convert_authorize(scope: TranslationScope, call: FunctionCall) -> PythonExp
     arguments = [*_challenge_arguments(scope, call), "check_user=False"]
     if password := translate_password_for_authorize(scope, call):
         arguments.append(f"password={password}")
-    scope.emit_line(
-        f'user = request.values["user"] = await request.authorize({", ".join(arguments)})'
-    )
+    scope.emit_line(f'user = request.values["user"] = await request.authorize({", ".join(arguments)})')
     is_pv = call.name.startswith("pv_")
     flags = argument_text(scope, call, 2 + is_pv) if call.name.endswith("auth_check") else ""
     if flags in ("1", "3"):
@@ -96,10 +80,7 @@ def _convert_authorize(scope: TranslationScope, call: FunctionCall) -> PythonExp
     scope.return_code = AUTH_FAILURE_RETURN_CODE
     scope.update_data_flow_facts(
         _AUTHORIZED_BY + _challenge_kind(call),
-        removed=[
-            *scope.flow_state.facts_with_prefix(_AUTHORIZED_BY),
-            DataFlowFact.NOT_AUTHENTICATED,
-        ],
+        removed=[*scope.flow_state.facts_with_prefix(_AUTHORIZED_BY), DataFlowFact.NOT_AUTHENTICATED],
     )
     if "REGISTER" in scope.flow_state.possible_sip_methods:
         record_script_property(scope, _AUTHENTICATES_REGISTER_FLAG)
@@ -112,9 +93,7 @@ def report_registration_without_authentication(scope: TranslationScope) -> None:
     unchecked = state.restricted_to_request_types(
         state.request_types_where_fact_may_hold(DataFlowFact.NOT_AUTHENTICATED)
     )
-    if "REGISTER" in unchecked.possible_sip_methods and scope.is_variable_assigned(
-        _AUTHENTICATES_REGISTER_FLAG
-    ):
+    if "REGISTER" in unchecked.possible_sip_methods and scope.is_variable_assigned(_AUTHENTICATES_REGISTER_FLAG):
         text = (
             "authenticate every REGISTER: one for user@OWN-ADDRESS, or without use_domain for any"
             " domain, registers the local user of that name"
@@ -169,9 +148,7 @@ def _report_different_challenge(scope: TranslationScope, call: FunctionCall) -> 
     state = scope.flow_state
     rejected = state.request_types_where_fact_may_hold(DataFlowFact.AUTH_REJECTION_ALREADY_SENT)
     for fact in state.facts_with_prefix(_AUTHORIZED_BY):
-        affected = state.restricted_to_request_types(
-            rejected & state.request_types_where_fact_may_hold(fact)
-        )
+        affected = state.restricted_to_request_types(rejected & state.request_types_where_fact_may_hold(fact))
         for method in sorted(affected.possible_sip_methods):
             old = _challenge_status(_challenge_kind(call), method)
             new = _challenge_status(fact.removeprefix(_AUTHORIZED_BY), method)
@@ -216,10 +193,7 @@ def _convert_check_identity(scope: TranslationScope, call: FunctionCall) -> Pyth
     """Translate `db_check_to()`: the authenticated user must be the one in To or From."""
     user = as_str(translate_variable(scope, "$tU" if call.name.endswith("to") else "$fU"))
     verified = 'request.values.get("user")'
-    text = (
-        f"{verified} and {verified}.name.lower() == "
-        f"{user.as_parenthesized_operand(ATOM_PRECEDENCE)}.lower()"
-    )
+    text = f"{verified} and {verified}.name.lower() == {user.as_parenthesized_operand(ATOM_PRECEDENCE)}.lower()"
     return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
 
 
@@ -230,23 +204,15 @@ def _convert_local_domain_check(scope: TranslationScope, call: FunctionCall) -> 
         host = as_str(translate_variable(scope, text)).text
         return PythonExpression(f"request.is_local_domain({host})", BOOL_TYPE)
     if call.name != "is_myself":
-        return PythonExpression(
-            f"request.is_local_domain({translate_argument_to_str(scope, call).text})", BOOL_TYPE
-        )
+        return PythonExpression(f"request.is_local_domain({translate_argument_to_str(scope, call).text})", BOOL_TYPE)
     text = argument_text(scope, call)
     # Unlike `uri == myself`, which also ends up here, OpenSIPS' function takes only a host.
-    if not scope.is_kamailio and any(
-        each.node is call for each in scope.script.find_function_calls("is_myself")
-    ):
+    if not scope.is_kamailio and any(each.node is call for each in scope.script.find_function_calls("is_myself")):
         if text in ("$ru", "$fu", "$tu", "$du", "$ou"):
             scope.add_report_note("as in OpenSIPS, this is false for a URI", SEVERITY_MINOR)
         host = translate_argument_to_str(scope, call).text
         return PythonExpression(f"is_myself(request, {host}, accepts_uri=False)", BOOL_TYPE)
-    uris = {
-        "$ru": "request.uri",
-        "$fu": "request.received.from_uri",
-        "$tu": "request.received.to_uri",
-    }
+    uris = {"$ru": "request.uri", "$fu": "request.received.from_uri", "$tu": "request.received.to_uri"}
     uri = uris.get({"uri": "$ru", "from_uri": "$fu", "to_uri": "$tu"}.get(text, text))
     if uri and scope.routing_phase != ROUTING_PHASE_REPLY:
         test = "request.is_for_us" if uri == "request.uri" else f"request.is_local({uri})"
@@ -254,28 +220,18 @@ def _convert_local_domain_check(scope: TranslationScope, call: FunctionCall) -> 
         has_any_port = any(not re.search(r":\d", alias) for alias in aliases)
         if not (has_any_port or scope.is_modparam_enabled("domain.register_myself")):
             return PythonExpression(test, BOOL_TYPE)
-        return PythonExpression(
-            f"{test} or request.is_local_domain({uri}.host)", BOOL_TYPE, OR_PRECEDENCE
-        )
-    return PythonExpression(
-        f"is_myself(request, {translate_argument_to_str(scope, call).text})", BOOL_TYPE
-    )
+        return PythonExpression(f"{test} or request.is_local_domain({uri}.host)", BOOL_TYPE, OR_PRECEDENCE)
+    return PythonExpression(f"is_myself(request, {translate_argument_to_str(scope, call).text})", BOOL_TYPE)
 
 
 def _convert_check_address(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `check_source_address()`, `allow_source_address()` and similar."""
     if scope.routing_phase == ROUTING_PHASE_REPLY:
-        return reject_script_function_call(
-            scope, call, _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE, SEVERITY_SECURITY
-        )
+        return reject_script_function_call(scope, call, _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE, SEVERITY_SECURITY)
     text = argument_text(scope, call).removeprefix("default:") or "1"
     if not re.fullmatch(r"\d+|\$.*", text):
-        return reject_script_function_call(
-            scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY
-        )
-    argument_code = (
-        text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
-    )
+        return reject_script_function_call(scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY)
+    argument_code = text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
     if scope.is_kamailio and not re.fullmatch(r"[1-9]\d*", argument_code):
         argument_code = f"({argument_code}) or -1"  # group 0 would match every group
     output = scope.modparam("permissions.peer_tag_avp")
@@ -302,9 +258,7 @@ def _convert_check_address(scope: TranslationScope, call: FunctionCall) -> Pytho
     return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
-def _emit_address_table_tag_lookup(
-    scope: TranslationScope, lookup_code: str, target: str
-) -> PythonExpression:
+def _emit_address_table_tag_lookup(scope: TranslationScope, lookup_code: str, target: str) -> PythonExpression:
     """Emit code that looks up a row of the `address` table and assigns its tag to the script
     variable `target`. For a Kamailio script, the variable is left unchanged if the tag is empty.
     Return an expression that is true if a row was found.
@@ -321,12 +275,8 @@ def _convert_get_source_group(scope: TranslationScope, call: FunctionCall) -> Py
     source IP address in the `address` table.
     """
     if scope.routing_phase == ROUTING_PHASE_REPLY:
-        return reject_script_function_call(
-            scope, call, _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE, SEVERITY_SECURITY
-        )
-    is_listed = PythonExpression(
-        "request.source_group is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
-    )
+        return reject_script_function_call(scope, call, _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE, SEVERITY_SECURITY)
+    is_listed = PythonExpression("request.source_group is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
     if call.name == "get_source_group":
         group = PythonExpression("request.source_group", INT_TYPE)
         emit_conditional_assignments(scope, is_listed, {argument_text(scope, call): group})
@@ -356,9 +306,7 @@ def _convert_flood_check(scope: TranslationScope, call: FunctionCall) -> PythonE
     scope.constants["[flood] sampling_time_unit"] = unit
     scope.constants["[flood] reqs_density_per_unit"] = limit
     scope.constants["[flood] remove_latency"] = str(seconds)
-    return scope.skip_statement(
-        "[flood] drops the traffic of a flooding address before the policy runs"
-    )
+    return scope.skip_statement("[flood] drops the traffic of a flooding address before the policy runs")
 
 
 def _is_statement_conditional(scope: TranslationScope) -> bool:
@@ -368,9 +316,7 @@ def _is_statement_conditional(scope: TranslationScope) -> bool:
     tests = [format_expression(item) for item in scope.enclosing_conditions]
     if scope.flow_state_at_returns or any(item != "src_ip != myself" for item in tests):
         return True
-    return is_called_conditionally(
-        scope.current_function.name.partition("[")[2][:-1], scope.route_blocks
-    )
+    return is_called_conditionally(scope.current_function.name.partition("[")[2][:-1], scope.route_blocks)
 
 
 def _flood_ban_seconds(scope: TranslationScope) -> int:
@@ -397,9 +343,7 @@ def _convert_rate_limit(scope: TranslationScope, call: FunctionCall) -> PythonEx
     """Translate `rl_check(name, limit, algorithm)` and `pl_check(name, algorithm, limit)`."""
     limit_at, algorithm_at = (2, 1) if call.name == "pl_check" else (1, 2)
     if len(call.arguments) <= limit_at or (call.name == "rl_check" and scope.is_kamailio):
-        return reject_script_function_call(
-            scope, call, "pass the pipe's limit to request.rate_limit()"
-        )
+        return reject_script_function_call(scope, call, "pass the pipe's limit to request.rate_limit()")
     if scope.is_kamailio:
         scope.constants["[ratelimit] limit_per_interval"] = "true"
     if "$" in argument_text(scope, call):  # a full table denies the requests of new pipes

@@ -16,11 +16,7 @@ from converter.language.arguments import (
 )
 from converter.language.assignments import emit_lookup_and_assign_results
 from converter.language.flow_state import DataFlowFact
-from converter.language.scope import (
-    ROUTING_PHASE_FAILURE,
-    ROUTING_PHASE_REPLY,
-    TranslationScope,
-)
+from converter.language.scope import ROUTING_PHASE_FAILURE, ROUTING_PHASE_REPLY, TranslationScope
 from converter.language.transformations import translate_sed_substitution
 from converter.language.variable_reads import MSG_APPLY_CHANGES_USED_MARKER
 from converter.language.variables import translate_format_string, translate_variable
@@ -70,9 +66,7 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
     default = '"UDP"' if is_kamailio else '"tls" if request.uri.scheme == "sips" else "udp"'
     transport = f'request.uri.params.get("transport", {default})'
     return {
-        "rU": PythonExpression(
-            f"{_RURI_USER_EXPRESSION} or None", OPTIONAL_STR_TYPE, OR_PRECEDENCE
-        ),
+        "rU": PythonExpression(f"{_RURI_USER_EXPRESSION} or None", OPTIONAL_STR_TYPE, OR_PRECEDENCE),
         "rd": PythonExpression("uri_host(request.uri)", STR_TYPE),
         "rp": as_str(port) if is_kamailio else port,
         "rP": PythonExpression(transport, STR_TYPE),
@@ -92,21 +86,15 @@ def _emit_uri_change(scope: TranslationScope, text: str) -> PythonExpression:
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
-    scope.update_data_flow_facts(
-        DataFlowFact.URI_OR_NEXT_HOP_CHANGED, removed=[NO_NEW_TARGET_SINCE_RELAY_FACT]
-    )
+    scope.update_data_flow_facts(DataFlowFact.URI_OR_NEXT_HOP_CHANGED, removed=[NO_NEW_TARGET_SINCE_RELAY_FACT])
     return TRUE_LITERAL
 
 
 def _build_uri_assignment(uri: str) -> str:
     """Return the statement that assigns the Python expression `uri` to the Request-URI."""
     # A computed part may bring a second transport parameter, which sipherd would reject.
-    may_have_two = (
-        "transport=" in uri.lower() and str_literal_value(PythonExpression(uri, STR_TYPE)) is None
-    )
-    return (
-        f"request.uri = {f'drop_duplicate_transport_params(str({uri}))' if may_have_two else uri}"
-    )
+    may_have_two = "transport=" in uri.lower() and str_literal_value(PythonExpression(uri, STR_TYPE)) is None
+    return f"request.uri = {f'drop_duplicate_transport_params(str({uri}))' if may_have_two else uri}"
 
 
 def _as_optional_str(code: PythonExpression) -> str:
@@ -154,10 +142,7 @@ def _convert_change_user(scope: TranslationScope, call: FunctionCall) -> PythonE
             else f"{_RURI_USER_EXPRESSION}[: -{size} or None]"
         )
     elif call.name == "prefix":
-        user = (
-            f"{as_str(value).as_parenthesized_operand(ADDITION_PRECEDENCE)} "
-            f"+ {_RURI_USER_EXPRESSION}"
-        )
+        user = f"{as_str(value).as_parenthesized_operand(ADDITION_PRECEDENCE)} + {_RURI_USER_EXPRESSION}"
     else:
         user = as_str(value).text
     return _emit_uri_change(scope, f"change_user(request, {user})")
@@ -197,9 +182,7 @@ def _convert_substitute_uri(scope: TranslationScope, call: FunctionCall) -> Pyth
     if new is None:
         return reject_script_function_call(scope, call, "use re.sub() on request.uri")
     if call is not scope.current_call_if_result_unused:
-        return reject_script_function_call(
-            scope, call, "use re.subn() on request.uri to see whether it matches"
-        )
+        return reject_script_function_call(scope, call, "use re.subn() on request.uri to see whether it matches")
     text = f"{new.as_parenthesized_operand(OR_PRECEDENCE)} or {old.text}"
     change = f"change_user(request, {text})" if is_user else _build_uri_assignment(text)
     return _emit_uri_change(scope, change)
@@ -250,9 +233,7 @@ def _convert_dialplan(scope: TranslationScope, call: FunctionCall) -> PythonExpr
     assigned = {name: value for name, value in zip(outputs, values, strict=True) if name}
     number = as_str(translate_format_string(scope, first)).text
     plan_argument = "" if plan == "1" else f", plan={plan}"
-    return emit_lookup_and_assign_results(
-        scope, f"request.translate({number}{plan_argument})", assigned
-    )
+    return emit_lookup_and_assign_results(scope, f"request.translate({number}{plan_argument})", assigned)
 
 
 # -- registered contacts --------------------------------------------------------------------------
@@ -264,19 +245,13 @@ def _convert_lookup(scope: TranslationScope, call: FunctionCall) -> PythonExpres
         return FALSE_LITERAL
     _define_ignores_user_case_constant(scope)
     flags, index = ("", 1) if scope.is_kamailio else (argument_text(scope, call, 1), 2)
-    uri = (
-        f", {translate_argument_to_str(scope, call, index).text}"
-        if argument_text(scope, call, index)
-        else ""
-    )
+    uri = f", {translate_argument_to_str(scope, call, index).text}" if argument_text(scope, call, index) else ""
     is_filtered = scope.is_modparam_enabled("registrar.method_filtering") or "m" in flags
     is_single = scope.modparam("registrar.append_branches") == "0" or "b" in flags
     is_loose_routed = _report_removal_of_routes(scope)
     scope.return_code = PythonExpression("-1", INT_TYPE) if uri else LOOKUP_FAILURE_RETURN_CODE
     scope.update_data_flow_facts(
-        DataFlowFact.NEXT_HOP_SET,
-        DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
-        DataFlowFact.MULTIPLE_BRANCHES,
+        DataFlowFact.NEXT_HOP_SET, DataFlowFact.URI_OR_NEXT_HOP_CHANGED, DataFlowFact.MULTIPLE_BRANCHES
     )
     if scope.script.find_function_calls("fix_nated_register"):
         scope.update_data_flow_facts(_NEXT_HOP_FROM_NAT_FACT)
@@ -316,9 +291,7 @@ def _convert_registered(scope: TranslationScope, call: FunctionCall) -> PythonEx
     if _report_if_location_table_never_filled(scope, call):
         return FALSE_LITERAL
     if call.name == "reg_fetch_contacts" and scope.script.find_variable_reads("ulc"):
-        return reject_script_function_call(
-            scope, call, "read the contacts from request.lookup(uri)"
-        )
+        return reject_script_function_call(scope, call, "read the contacts from request.lookup(uri)")
     _define_ignores_user_case_constant(scope)
     if argument_text(scope, call, 1):
         uri = translate_argument_to_str(scope, call, 1).text
@@ -333,9 +306,7 @@ def _convert_registered(scope: TranslationScope, call: FunctionCall) -> PythonEx
 def _convert_append_branch(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     uri = f", {translate_argument_to_str(scope, call).text}" if argument_text(scope, call) else ""
     if call.name == "append_msg_branch":  # it does not copy the next hop
-        scope.emit_line(
-            f'request.values.setdefault("branches", []).append(sipherd.Target({uri[2:]}))'
-        )
+        scope.emit_line(f'request.values.setdefault("branches", []).append(sipherd.Target({uri[2:]}))')
     else:
         scope.emit_line(f"append_branch(request{uri})")
     scope.update_data_flow_facts(DataFlowFact.NEXT_HOP_SET, DataFlowFact.MULTIPLE_BRANCHES)
@@ -355,9 +326,7 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     if code.kind == NONE_TYPE or str_literal_value(code) == "":
         if _report_removal_of_routes(scope):
             scope.emit_line("request.remove_routes()")
-            scope.update_data_flow_facts(
-                DataFlowFact.MESSAGE_EDITED, removed=[DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE]
-            )
+            scope.update_data_flow_facts(DataFlowFact.MESSAGE_EDITED, removed=[DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE])
         if scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_SET):
             scope.emit_line('request.values["destination"] = None')
             scope.update_data_flow_facts(removed=removed)
@@ -371,9 +340,7 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
         scope.emit_line(f'request.values["destination"] = {value}')
     _emit_new_target_mark(scope)
     removed.append(NO_NEW_TARGET_SINCE_RELAY_FACT)
-    scope.update_data_flow_facts(
-        DataFlowFact.NEXT_HOP_SET, DataFlowFact.URI_OR_NEXT_HOP_CHANGED, removed=removed
-    )
+    scope.update_data_flow_facts(DataFlowFact.NEXT_HOP_SET, DataFlowFact.URI_OR_NEXT_HOP_CHANGED, removed=removed)
 
 
 def _report_removal_of_routes(scope: TranslationScope) -> bool:
@@ -381,9 +348,7 @@ def _report_removal_of_routes(scope: TranslationScope) -> bool:
     because `loose_route()` may have made one of them the next hop.
     """
     is_request = scope.routing_phase != ROUTING_PHASE_REPLY
-    if is_removed := is_request and scope.may_data_flow_fact_hold(
-        DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE
-    ):
+    if is_removed := is_request and scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE):
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
     return is_removed
 
@@ -414,10 +379,7 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
 
 def _convert_set_next_hop(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
-    _emit_next_hop(
-        scope,
-        NONE_LITERAL if call.name == "resetdsturi" else translate_argument_to_str(scope, call),
-    )
+    _emit_next_hop(scope, NONE_LITERAL if call.name == "resetdsturi" else translate_argument_to_str(scope, call))
     return TRUE_LITERAL
 
 
@@ -488,7 +450,5 @@ VARIABLE_READ_TRANSLATORS: Final[dict[str, Callable[..., PythonExpression]]] = {
 ASSIGNMENT_TRANSLATORS_BY_VARIABLE: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp"), _assign_uri),
     "du": lambda scope, variable, code: _emit_next_hop(scope, code),
-    **dict.fromkeys(
-        ("fs", "socket_out"), lambda scope, variable, code: _emit_set_send_socket(scope, code)
-    ),
+    **dict.fromkeys(("fs", "socket_out"), lambda scope, variable, code: _emit_set_send_socket(scope, code)),
 }

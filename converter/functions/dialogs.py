@@ -35,11 +35,7 @@ from converter.language.scope import (
     CannotInlineOperandError,
     TranslationScope,
 )
-from converter.language.variables import (
-    python_flag_name,
-    translate_interpolated_string,
-    translate_variable,
-)
+from converter.language.variables import python_flag_name, translate_interpolated_string, translate_variable
 from converter.output.code import (
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
@@ -59,19 +55,9 @@ from converter.output.code import (
 )
 from converter.output.layout import CodeNodes, IfNode, SimpleStatementNode
 from converter.output.report import VERDICT_CONVERTED
-from converter.script.grammar import (
-    BinaryOperation,
-    FunctionCall,
-    Literal,
-    Variable,
-    format_expression,
-)
+from converter.script.grammar import BinaryOperation, FunctionCall, Literal, Variable, format_expression
 from converter.script.variable_syntax import ParsedVariable, parse_variable
-from converter.tables.mappings import (
-    SEVERITY_MINOR,
-    SEVERITY_RECORD_KEEPING,
-    SEVERITY_ROUTING,
-)
+from converter.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORD_KEEPING, SEVERITY_ROUTING
 
 _ROUTE_PARAMS_VARIABLE: Final = "$dlg_var(route_params)"
 _REQUEST_AND_BRANCH_ROUTE_CONTEXTS: Final = (ROUTING_PHASE_REQUEST, ROUTING_PHASE_BRANCH)
@@ -80,9 +66,7 @@ _SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY: Final = "the script hides the topology of subs
 _SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG: Final = "the script record-routes calls without a dialog"
 _SCRIPT_RECORD_ROUTES_CALLS: Final = "the script record-routes calls or hides their topology"
 _BRANCH_RECORD_ROUTES_KEY: Final = "a branch route calls record_route()"
-_HAS_DIALOG_EXPRESSION: Final = PythonExpression(
-    "request.dialog is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
-)
+_HAS_DIALOG_EXPRESSION: Final = PythonExpression("request.dialog is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 _STATE_ACCOUNTING_ENABLED: Final = "the script accounts for the request"
 _SCRIPT_STARTS_CDRS: Final = "do_accounting() has the flag cdr for an initial INVITE"
 _STATE_DIALOG_WITHOUT_BYE: Final = "create_dialog() has run, but not with the flag B"
@@ -101,16 +85,12 @@ def _convert_loose_route(scope: TranslationScope, call: FunctionCall) -> PythonE
     It is true for an in-dialog request with this server's own Route, and for an initial request
     with a further Route.
     """
-    if scope.may_data_flow_fact_hold(
-        DataFlowFact.NEXT_HOP_SET
-    ):  # a further Route entry replaces the next hop
+    if scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_SET):  # a further Route entry replaces the next hop
         scope.emit_conditional_line(
             PythonExpression("request.has_route", BOOL_TYPE), 'request.values["destination"] = None'
         )
     if scope.may_data_flow_fact_hold(DataFlowFact.ROUTE_HEADERS_REMOVED):
-        scope.add_report_note(
-            "the original follows a Route even after remove_hf(); sipherd does not"
-        )
+        scope.add_report_note("the original follows a Route even after remove_hf(); sipherd does not")
     scope.update_data_flow_facts(DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE)
     if scope.flow_state.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL_TYPE)
@@ -119,9 +99,7 @@ def _convert_loose_route(scope: TranslationScope, call: FunctionCall) -> PythonE
         scope.write_variable("follows_route", TRUE_LITERAL)
         scope.update_data_flow_facts(removed=[DataFlowFact.PRELOADED_ROUTE_UNCHECKED])
     if scope.flow_state.in_dialog is None:
-        return PythonExpression(
-            "request.came_by_our_route or request.has_route", BOOL_TYPE, OR_PRECEDENCE
-        )
+        return PythonExpression("request.came_by_our_route or request.has_route", BOOL_TYPE, OR_PRECEDENCE)
     return PythonExpression("request.has_route", BOOL_TYPE)
 
 
@@ -131,9 +109,7 @@ def _convert_record_route(scope: TranslationScope, call: FunctionCall) -> Python
         _convert_advertised_address(scope, call)
     if parameters := re.sub(r"^[^;]*|;(?:lr|r2|transport)\b[^;]*", "", argument_text(scope, call)):
         _add_route_parameters(scope, parameters)
-    if scope.flow_state.is_reachable_by_initial_invite and not scope.script.find_function_calls(
-        "create_dialog"
-    ):
+    if scope.flow_state.is_reachable_by_initial_invite and not scope.script.find_function_calls("create_dialog"):
         record_script_property(scope, _SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG)
     if scope.routing_phase == ROUTING_PHASE_BRANCH:
         record_script_property(scope, _BRANCH_RECORD_ROUTES_KEY)
@@ -193,9 +169,7 @@ def _convert_topology_hiding_match(scope: TranslationScope, call: FunctionCall) 
         return is_ours
     hides_subscriptions = scope.is_variable_assigned(_SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY)
     if hides_subscriptions or scope.is_variable_assigned(_SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG):
-        severity = (
-            SEVERITY_MINOR if scope.script.find_function_calls("loose_route") else SEVERITY_ROUTING
-        )
+        severity = SEVERITY_MINOR if scope.script.find_function_calls("loose_route") else SEVERITY_ROUTING
         scope.add_report_note("this is also true for record-routed dialogs", severity)
     return is_ours if hides_subscriptions else logical_and(is_ours, _HAS_DIALOG_EXPRESSION)
 
@@ -205,12 +179,8 @@ def _convert_add_path(scope: TranslationScope, call: FunctionCall) -> PythonExpr
     `mid_registrar_save()` is supported only in the mode that forwards every REGISTER.
     """
     if call.name == "mid_registrar_save":
-        if scope.routing_phase == ROUTING_PHASE_REPLY or scope.is_modparam_enabled(
-            "mid_registrar.mode"
-        ):
-            return reject_script_function_call(
-                scope, call, "this mid-registrar feature is not supported"
-            )
+        if scope.routing_phase == ROUTING_PHASE_REPLY or scope.is_modparam_enabled("mid_registrar.mode"):
+            return reject_script_function_call(scope, call, "this mid-registrar feature is not supported")
         if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
             scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
     scope.skip_statement("only a REGISTER needs a Path")
@@ -223,9 +193,7 @@ def _convert_route_parameter(scope: TranslationScope, call: FunctionCall) -> Pyt
     """Translate `add_rr_param()` and `check_route_param()` by means of a dialog variable."""
     if call.name == "check_route_param":
         if re.search(r"\b(?:lr|ftag|did|r2|transport)\b", argument_text(scope, call)):
-            return reject_script_function_call(
-                scope, call, "sipherd's Record-Route has other parameters"
-            )
+            return reject_script_function_call(scope, call, "sipherd's Record-Route has other parameters")
         test = BinaryOperation("=~", Variable(_ROUTE_PARAMS_VARIABLE), call.arguments[0])
         is_in_dialog = negate_expression(build_out_of_dialog_condition(scope))
         return logical_and(is_in_dialog, scope.translate_as_condition(test))
@@ -239,10 +207,7 @@ def _add_route_parameters(scope: TranslationScope, text: str) -> None:
     elif not scope.script.find_function_calls("check_route_param"):
         scope.add_report_note("Record-Route does not get these parameters", SEVERITY_MINOR)
     elif scope.flow_state.is_reachable_by_initial_invite:
-        parts = [
-            translate_variable(scope, _ROUTE_PARAMS_VARIABLE),
-            translate_interpolated_string(scope, text),
-        ]
+        parts = [translate_variable(scope, _ROUTE_PARAMS_VARIABLE), translate_interpolated_string(scope, text)]
         scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
 
 
@@ -300,9 +265,7 @@ def _flag_name(scope: TranslationScope, kind: str, text: str, value: str) -> str
     return names[kind, f"={value}"]
 
 
-def _translate_isflagset(
-    scope: TranslationScope, call: FunctionCall, name: str, is_nat: bool
-) -> PythonExpression:
+def _translate_isflagset(scope: TranslationScope, call: FunctionCall, name: str, is_nat: bool) -> PythonExpression:
     """Return the Python expression that tests the script's flag `name`. If `lookup()` may have run,
     it also tests the branch flag stored with the registered contact.
     """
@@ -316,9 +279,7 @@ def _translate_isflagset(
         why = "the original hides the request's flags from the default reply route, and vice versa"
         scope.add_report_note(f"{name}: {why}")
     is_cleared = scope.routing_phase == ROUTING_PHASE_FAILURE and not scope.is_kamailio
-    if is_cleared and any(
-        scope.is_variable_assigned(f"{at} {name}") for at in _REQUEST_AND_BRANCH_ROUTE_CONTEXTS
-    ):
+    if is_cleared and any(scope.is_variable_assigned(f"{at} {name}") for at in _REQUEST_AND_BRANCH_ROUTE_CONTEXTS):
         scope.add_report_note(f"{name}: OpenSIPS 3.6 clears branch flags for the failure route")
     if (
         not scope.is_kamailio
@@ -331,9 +292,7 @@ def _translate_isflagset(
     if not scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_SET):
         return flag
     target = ", reply.target" * (scope.routing_phase == ROUTING_PHASE_REPLY)
-    tests = [
-        f"is_contact_behind_nat(request{target})"
-    ] * is_nat  # also for bindings from the old server
+    tests = [f"is_contact_behind_nat(request{target})"] * is_nat  # also for bindings from the old server
     if scope.is_variable_assigned(f"saved {name}"):
         record_script_property(scope, f"looked up {name}")
         scope.constants["[tables.branch_flags] capacity"] = "100_000"
@@ -370,9 +329,7 @@ def _build_conditional_function_call(
     return TRUE_LITERAL
 
 
-def _create_dialog(
-    scope: TranslationScope, flags: str, call: FunctionCall | None = None
-) -> PythonExpression:
+def _create_dialog(scope: TranslationScope, flags: str, call: FunctionCall | None = None) -> PythonExpression:
     """Generate the code that starts dialog tracking for the call. The returned expression is false
     for any request other than an initial INVITE.
     """
@@ -385,9 +342,7 @@ def _create_dialog(
     is_short = seconds.isdecimal() and int(seconds) < _LONGEST_USUAL_CALL_S
     _report_bye_at_dialog_timeout(scope, is_short or bool(avp and _may_be_set(scope, avp)))
     text = f"create_dialog(request{flags and ', ' + quote_python_string(flags)})"
-    return _build_conditional_function_call(
-        scope, build_initial_invite_condition(scope), text, call
-    )
+    return _build_conditional_function_call(scope, build_initial_invite_condition(scope), text, call)
 
 
 def _may_be_set(scope: TranslationScope, avp: str) -> bool:
@@ -402,9 +357,7 @@ def _report_bye_at_dialog_timeout(scope: TranslationScope, is_chosen: bool) -> N
     original script did not. The note is added only if `is_chosen` is True, which means that the
     script sets its own timeout.
     """
-    sends_bye = any(
-        "B" in call.argument_text() for call in scope.script.find_function_calls("create_dialog")
-    )
+    sends_bye = any("B" in call.argument_text() for call in scope.script.find_function_calls("create_dialog"))
     sends_bye &= not scope.is_variable_assigned(_SCRIPT_RELAYS_WITHOUT_BYE)
     values = [each.text for each in scope.script.assignments_to("$dlg_ctx(timeout_bye)")]
     if sends_bye or scope.is_modparam_enabled("dialog.send_bye") or (values and "0" not in values):
@@ -447,9 +400,7 @@ def _assign_dialog_timeout(scope: TranslationScope, _: object, code: PythonExpre
     scope.emit_line(f"set_dialog_timeout(request, {seconds})")
 
 
-def _assign_dialog_context(
-    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
-) -> None:
+def _assign_dialog_context(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
     if variable.argument == "timeout":
         _assign_dialog_timeout(scope, variable, code)
         scope.add_report_note("Kamailio 5.6 does not apply this timeout, but sipherd does")
@@ -459,9 +410,7 @@ def _assign_dialog_context(
         scope.add_report_note(f"$dlg_ctx({variable.argument}) is not converted")
 
 
-def _convert_dialog_profile_function(
-    scope: TranslationScope, call: FunctionCall
-) -> PythonExpression:
+def _convert_dialog_profile_function(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `set_dlg_profile("caller", "$fU")` and the other functions for profiles."""
     name = quote_python_string(argument_text(scope, call).partition("/")[0])
     is_size = call.name == "get_profile_size"
@@ -486,9 +435,7 @@ def _convert_dialog_profile_function(
             return FALSE_LITERAL
         return PythonExpression(f"request.leave_profile({arguments})", BOOL_TYPE)
     is_pending = not scope.may_data_flow_fact_hold(_STATE_AFTER_DLG_MANAGE)
-    scope.update_data_flow_facts(
-        DataFlowFact.DIALOG_TRACKED, *[_STATE_PROFILE_SET_BEFORE_DIALOG] * is_pending
-    )
+    scope.update_data_flow_facts(DataFlowFact.DIALOG_TRACKED, *[_STATE_PROFILE_SET_BEFORE_DIALOG] * is_pending)
     is_call = logical_or(build_initial_invite_condition(scope), _HAS_DIALOG_EXPRESSION)
     test = logical_and(is_call, build_null_check_for_arguments(scope, call))
     return _build_conditional_function_call(scope, test, f"request.join_profile({arguments})", call)
@@ -505,10 +452,7 @@ def _convert_accounting(scope: TranslationScope, call: FunctionCall) -> PythonEx
     if "db" in argument_text(scope, call):
         scope.constants["[dialog] cdr_tables"] = "true"
     scope.report.record_verdict(
-        scope.statement_first_line,
-        scope.statement_first_line,
-        VERDICT_CONVERTED,
-        "[dialog]: every call gets a CDR",
+        scope.statement_first_line, scope.statement_first_line, VERDICT_CONVERTED, "[dialog]: every call gets a CDR"
     )
     _mark_request_as_accounted(scope, call)
     return TRUE_LITERAL
@@ -517,14 +461,10 @@ def _convert_accounting(scope: TranslationScope, call: FunctionCall) -> PythonEx
 def _mark_request_as_accounted(scope: TranslationScope, call: FunctionCall) -> None:
     scope.update_data_flow_facts(_STATE_ACCOUNTING_ENABLED)
     if scope.flow_state.possible_sip_methods.isdisjoint(("INVITE", "BYE")):
-        scope.add_report_note(
-            f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORD_KEEPING
-        )
+        scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORD_KEEPING)
 
 
-def _assign_cdr_field(
-    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
-) -> None:
+def _assign_cdr_field(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
     """Translate `$acc_extra(name) = value` into a dialog variable, which the CDR can include.
 
     With the flag "cdr", an in-dialog request changes the call's record in OpenSIPS too. Otherwise
@@ -561,8 +501,7 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     untracked &= state.request_types_where_fact_may_hold(DataFlowFact.NOT_RECORD_ROUTED)
     untracked &= ~state.request_types_where_fact_may_hold(DataFlowFact.DIALOG_TRACKED)
     if state.restricted_to_request_types(untracked).is_reachable_by_initial_invite and not (
-        state.facts_with_prefix("branch_route[")
-        and scope.is_variable_assigned(_BRANCH_RECORD_ROUTES_KEY)
+        state.facts_with_prefix("branch_route[") and scope.is_variable_assigned(_BRANCH_RECORD_ROUTES_KEY)
     ):
         scope.add_report_note("a call gets a CDR only with record_route()", SEVERITY_RECORD_KEEPING)
     # Storing the fields starts tracking the call, and so adds Record-Route.
@@ -573,9 +512,7 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     if not is_needed or SCRIPT_PROPERTY_EXTRA_CDR_FIELDS not in scope.constants:
         return
     lines: CodeNodes = []
-    for name, variable in dict(
-        re.findall(r"(\w+)=(\S+)", scope.constants[SCRIPT_PROPERTY_EXTRA_CDR_FIELDS])
-    ).items():
+    for name, variable in dict(re.findall(r"(\w+)=(\S+)", scope.constants[SCRIPT_PROPERTY_EXTRA_CDR_FIELDS])).items():
         value = translate_variable(scope, variable)
         lines.append(SimpleStatementNode(f'set_dialog_variable(request, "{name}", {value.text})'))
     is_call = build_initial_invite_condition(scope)

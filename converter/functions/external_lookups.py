@@ -7,10 +7,7 @@ from keyword import iskeyword
 from typing import Final
 
 from converter.language.arguments import argument_text, translate_argument
-from converter.language.assignments import (
-    emit_conditional_assignments,
-    emit_variable_assignment,
-)
+from converter.language.assignments import emit_conditional_assignments, emit_variable_assignment
 from converter.language.flow_state import DataFlowFact
 from converter.language.outcomes import ScriptPathOutcome, predict_script_outcome
 from converter.language.scope import TranslationScope
@@ -60,17 +57,11 @@ _SQL_READ_PATTERN: Final = re.compile(r"\s*(?:select|with)\b", re.I)
 _SQL_WRITE_PATTERN: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
 # In a statement under analysis, each variable is its number between these two characters.
 _VARIABLE_PLACEHOLDER_PATTERN: Final = re.compile("\x01(\\d+)\x02")
-_SQL_VALUE_PATTERN: Final = re.compile(
-    r"""'((?:[^'\\]|''|\\.)*)'|"([^"]*\x01[^"]*)"|(\x01\d+\x02)""", re.S
-)
+_SQL_VALUE_PATTERN: Final = re.compile(r"""'((?:[^'\\]|''|\\.)*)'|"([^"]*\x01[^"]*)"|(\x01\d+\x02)""", re.S)
 _SQL_OPERATOR_REGEX: Final = r"[=<>|*/+-]|\b(?:[ri]?like|regexp|between|limit|offset)\b"
 _SQL_KEYWORD_REGEX: Final = r"[,(]|\b(?:select|where|having|on|and|or|not|when|then|else|escape)"
-_UNTYPED_SQL_PARAM_PATTERN: Final = re.compile(
-    r"(?i)\b(?:concat\w*|format|jsonb?_build_\w+) ?\([^()]*:\w"
-)
-_LOCATION_OR_DIALOG_SQL_PATTERN: Final = re.compile(
-    r"(?i)\b(?:from|join|update) `?(location|dialog)\b"
-)
+_UNTYPED_SQL_PARAM_PATTERN: Final = re.compile(r"(?i)\b(?:concat\w*|format|jsonb?_build_\w+) ?\([^()]*:\w")
+_LOCATION_OR_DIALOG_SQL_PATTERN: Final = re.compile(r"(?i)\b(?:from|join|update) `?(location|dialog)\b")
 _SQL_SESSION_STATE_PATTERN: Final = re.compile(
     r"(?i)@\w|\b(?:last_insert_\w*id|lastval|currval|row_count|found_rows|get_lock) ?\("
 )
@@ -80,9 +71,7 @@ _SQL_MAY_WRITE_PATTERN: Final = re.compile(
     r"(?!(?:now|uuid|md5|concat|unix_timestamp|date_format|inet_aton|exists|cast)\b)[\w.]+ ?\("
 )
 _SQL_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "%": "\\%", "_": "\\_"}
-_SQL_ESCAPE_TRANSFORMATION: Final = re.compile(
-    r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$"
-)
+_SQL_ESCAPE_TRANSFORMATION: Final = re.compile(r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$")
 
 
 class UnsafeStatementError(ValueError):
@@ -121,21 +110,14 @@ def convert_sql_query(scope: TranslationScope, call: FunctionCall) -> PythonExpr
         scope.emit_line(_build_python_call_for_sql(statement, values))
         return TRUE_LITERAL if is_sqlops else FALSE_LITERAL
     if not scope.can_await:
-        return scope.report_unsupported(
-            format_expression(call), "this route cannot wait", SEVERITY_RECORD_KEEPING
-        )
+        return scope.report_unsupported(format_expression(call), "this route cannot wait", SEVERITY_RECORD_KEEPING)
     if is_read or not scope.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED):
         scope.emit_line(f"lookup_result = {generate_sql_call_code(statement, values)}")
     else:  # a lost write must not end a call that is already under way
         scope.emit_line(f"lookup_result = await {_build_python_call_for_sql(statement, values)}")
     if is_read:
         _emit_sql_result_assignments(scope, call, outputs)
-    elif (
-        is_sqlops
-        and call.name == "sql_query"
-        and outputs
-        and scope.script.find_variable_reads("dbr")
-    ):
+    elif is_sqlops and call.name == "sql_query" and outputs and scope.script.find_variable_reads("dbr"):
         scope.emit_line(f"request.values.pop({sql_result_key(outputs)}, None)")
     # without rows, sqlops succeeds and the other modules fail
     no_rows = f"({2 if is_sqlops else -2} if lookup_result.ok else -1)"
@@ -144,9 +126,7 @@ def convert_sql_query(scope: TranslationScope, call: FunctionCall) -> PythonExpr
         f"({with_rows} if lookup_result.rows else {no_rows})" if is_read else no_rows, INT_TYPE
     )
     if is_sqlops or is_read:
-        return PythonExpression(
-            "lookup_result.ok" if is_sqlops else "lookup_result.rows", BOOL_TYPE
-        )
+        return PythonExpression("lookup_result.ok" if is_sqlops else "lookup_result.rows", BOOL_TYPE)
     return FALSE_LITERAL
 
 
@@ -157,12 +137,8 @@ def _build_python_call_for_sql(statement: str, values: dict[str, str]) -> str:
     method = "sql_query" if _SQL_READ_PATTERN.match(statement) else "sql_execute"
     arguments = [quote_python_string(statement), *map("=".join, values.items())]
     code = f"request.{method}({', '.join(arguments)}, timeout={SQL_TIMEOUT_SECONDS})"
-    has_unquoted_text = any(
-        value.startswith("to_numeric_sql_parameter(") for value in values.values()
-    )
-    return (
-        f"run_sql_with_unquoted_variables(request, lambda: {code})" if has_unquoted_text else code
-    )
+    has_unquoted_text = any(value.startswith("to_numeric_sql_parameter(") for value in values.values())
+    return f"run_sql_with_unquoted_variables(request, lambda: {code})" if has_unquoted_text else code
 
 
 def generate_sql_call_code(statement: str, values: dict[str, str]) -> str:
@@ -232,9 +208,7 @@ def _emit_sql_result_assignments(scope: TranslationScope, call: FunctionCall, ou
     for at, target in enumerate(targets):
         if parse_variable(target).variable_class == "avp" and call.name != "sql_query_one":
             skipped = '(None, "")' if call.name == "avp_db_query" else "(None,)"
-            emit_sql_column_to_avp_assignment(
-                scope, target, at, skipped if scope.is_kamailio else ""
-            )
+            emit_sql_column_to_avp_assignment(scope, target, at, skipped if scope.is_kamailio else "")
         else:
             others[target] = PythonExpression(f"sql_cell(lookup_result, 0, {at})", ANY_TYPE)
     emit_conditional_assignments(scope, PythonExpression("lookup_result.rows"), others)
@@ -250,19 +224,13 @@ def emit_sql_column_to_avp_assignment(
     """
     variable = parse_variable(avp)
     if "$" in script_variable_name(variable):
-        scope.emit_expression_as_statement(
-            scope.report_unsupported(avp, "the name is computed at run time")
-        )
+        scope.emit_expression_as_statement(scope.report_unsupported(avp, "the name is computed at run time"))
         return
-    values = (
-        f'if_null(value, "<null>") for value in sql_column_values(lookup_result, {column_index})'
-    )
+    values = f'if_null(value, "<null>") for value in sql_column_values(lookup_result, {column_index})'
     if ignored_values_code:
         column = f"sql_column_values(lookup_result, {column_index})"
         values = f"value for value in {column} if value not in {ignored_values_code}"
-    scope.emit_line(
-        f"{build_avp_list_expression(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]"
-    )
+    scope.emit_line(f"{build_avp_list_expression(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]")
 
 
 def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
@@ -270,24 +238,18 @@ def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str
     Return the new statement and the Python code for each parameter.
     """
     parts = list(split_format_string(text))
-    masked = "".join(
-        item if isinstance(item, str) else f"\x01{at}\x02" for at, item in enumerate(parts)
-    )
+    masked = "".join(item if isinstance(item, str) else f"\x01{at}\x02" for at, item in enumerate(parts))
     variables = {str(at): item.text for at, item in enumerate(parts) if isinstance(item, Variable)}
     values: dict[str, str] = {}
 
     def bind(literal: re.Match[str]) -> str:
         before = masked[: literal.start()].rstrip()
         if not _can_bind_parameter(before, masked[literal.end() :], is_quoted=not literal[3]):
-            raise UnsafeStatementError(
-                "a variable or string is part of the SQL syntax, not a value"
-            )
+            raise UnsafeStatementError("a variable or string is part of the SQL syntax, not a value")
         if literal[3]:
             code = _translate_unquoted_variable(scope, variables[literal[3][1:-1]])
         else:
-            inner = re.sub(
-                r"''|\\(.)", _resolve_sql_escape, literal[1] or literal[2] or "", flags=re.S
-            )
+            inner = re.sub(r"''|\\(.)", _resolve_sql_escape, literal[1] or literal[2] or "", flags=re.S)
             inner = inner.replace("$", "$$")
             inner = _VARIABLE_PLACEHOLDER_PATTERN.sub(
                 lambda at: _unescape_quoted_variable(scope, variables[at[1]]), inner
@@ -295,11 +257,7 @@ def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str
             code = translate_interpolated_string(scope, inner).text
         column = re.search(r"([A-Za-z]\w*)\W*(?:\b(?i:like)\s*|[=<>]\s*)$", before)
         name = column[1].lower() if column else "value"
-        while (
-            name in ("self", "timeout", "statement")
-            or iskeyword(name)
-            or values.get(name, code) != code
-        ):
+        while name in ("self", "timeout", "statement") or iskeyword(name) or values.get(name, code) != code:
             name = f"{name}_{len(values) + 1}"
         values[name] = code
         return f":{name}"
@@ -313,14 +271,10 @@ def _can_bind_parameter(before: str, after: str, is_quoted: bool) -> bool:
         return False
     if re.search(rf"(?i)(?:{_SQL_OPERATOR_REGEX}|\bbetween \S+ and)$", before):
         return True
-    is_list = (
-        re.search(r"(?i)\b(?:in|values|where|and|or) ?\($", before) and after.strip()[:1] == ")"
-    )
+    is_list = re.search(r"(?i)\b(?:in|values|where|and|or) ?\($", before) and after.strip()[:1] == ")"
     is_argument = before[-1] in ",(" and before.count("(") > before.count(")") and not is_list
     is_operand = is_quoted or re.match(rf"(?i)\s*(?:{_SQL_OPERATOR_REGEX})", after)
-    return bool(
-        is_argument or (is_operand and re.search(rf"(?i)(?:{_SQL_KEYWORD_REGEX})$", before))
-    )
+    return bool(is_argument or (is_operand and re.search(rf"(?i)(?:{_SQL_KEYWORD_REGEX})$", before)))
 
 
 def _resolve_sql_escape(match: re.Match[str]) -> str:
@@ -329,11 +283,7 @@ def _resolve_sql_escape(match: re.Match[str]) -> str:
 
 def _strip_sql_escaping(variable: str) -> str:
     """Return a variable as `$(name)`, without the escaping that a bound value does not need."""
-    return (
-        _SQL_ESCAPE_TRANSFORMATION.sub(")", variable)
-        if variable[1] == "("
-        else f"$({variable[1:]})"
-    )
+    return _SQL_ESCAPE_TRANSFORMATION.sub(")", variable) if variable[1] == "(" else f"$({variable[1:]})"
 
 
 def _unescape_quoted_variable(scope: TranslationScope, variable: str) -> str:
@@ -346,17 +296,11 @@ def _unescape_quoted_variable(scope: TranslationScope, variable: str) -> str:
         is_own
         and not _SQL_ESCAPE_TRANSFORMATION.search(variable)
         and any(
-            "{s.escape.common}" in assignment.text
-            for assignment in scope.script.assignments(*SCRIPT_VARIABLE_CLASSES)
+            "{s.escape.common}" in assignment.text for assignment in scope.script.assignments(*SCRIPT_VARIABLE_CLASSES)
         )
     )
     if is_undone:
-        return re.sub(
-            rf"(\{{{NULL_AS_EMPTY_TRANSFORMATION}\}})?\)$",
-            r"{s.unescape.common}\1)",
-            plain,
-            count=1,
-        )
+        return re.sub(rf"(\{{{NULL_AS_EMPTY_TRANSFORMATION}\}})?\)$", r"{s.unescape.common}\1)", plain, count=1)
     return plain
 
 
@@ -410,10 +354,7 @@ def convert_subscriber_query(scope: TranslationScope, call: FunctionCall) -> Pyt
         values["domain"] = domain
     if is_group:
         values["grp"] = as_str(translate_argument(scope, call.arguments[1])).text
-    columns = {
-        name: scope.modparam(f"{module}.{name.removesuffix('name')}_column") or name
-        for name in values
-    }
+    columns = {name: scope.modparam(f"{module}.{name.removesuffix('name')}_column") or name for name in values}
     tests = " AND ".join(f"{column} = :{name}" for name, column in columns.items())
     statement = f"SELECT {columns['username']} FROM {table} WHERE {tests} LIMIT 1"
     has_row = PythonExpression(f"{generate_sql_call_code(statement, values)}.rows", BOOL_TYPE)
@@ -423,9 +364,7 @@ def convert_subscriber_query(scope: TranslationScope, call: FunctionCall) -> Pyt
 # -- HTTP -----------------------------------------------------------------------------------------
 
 
-def _emit_http_request(
-    scope: TranslationScope, call: FunctionCall, body: str, content_type: str, timeout: str
-) -> None:
+def _emit_http_request(scope: TranslationScope, call: FunctionCall, body: str, content_type: str, timeout: str) -> None:
     """Emit an HTTP GET, or a POST if `body` is not empty.
 
     The generated policy stores the response in its variable `lookup_result`.
@@ -433,14 +372,10 @@ def _emit_http_request(
     url = as_str(translate_argument(scope, call.arguments[0]))
     if not re.fullmatch("https?://[!-~]+", str_literal_value(url) or ""):
         url = PythonExpression(f"normalize_http_url({url.text})", STR_TYPE)
-    timeout = str(
-        min(to_int_or_zero(timeout) or MAX_POLICY_LOOKUP_SECONDS, MAX_POLICY_LOOKUP_SECONDS)
-    )  # 0: no limit
+    timeout = str(min(to_int_or_zero(timeout) or MAX_POLICY_LOOKUP_SECONDS, MAX_POLICY_LOOKUP_SECONDS))  # 0: no limit
     code = f"http_get({url.text}, timeout={timeout})"
     if body:
-        kind = translate_interpolated_string(
-            scope, content_type or "application/x-www-form-urlencoded"
-        ).text
+        kind = translate_interpolated_string(scope, content_type or "application/x-www-form-urlencoded").text
         sent = as_str(translate_format_string(scope, body)).text
         code = f"http_post({url.text}, {sent}, timeout={timeout}, content_type={kind})"
     scope.constants["[lookups] answer_bytes"] = str(_MAX_HTTP_RESPONSE_BYTES)
@@ -449,16 +384,12 @@ def _emit_http_request(
 
 def convert_http_client_query(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate Kamailio's `http_client_query(url, [body, [headers,]] result)`."""
-    _, *options, result = (
-        argument_text(scope, call, at) for at in range(max(len(call.arguments), 2))
-    )
+    _, *options, result = (argument_text(scope, call, at) for at in range(max(len(call.arguments), 2)))
     body, headers = [*options, "", ""][:2]
     content_type = re.fullmatch(r"(?i)(?:content-type:\s*([^\r\n]+?))?\s*", headers)
     if not content_type or not scope.can_await or (body and call.name == "http_client_get"):
         reason = "a policy cannot " + (
-            "send custom HTTP headers, or a body with GET"
-            if scope.can_await
-            else "wait in this route"
+            "send custom HTTP headers, or a body with GET" if scope.can_await else "wait in this route"
         )
         return scope.report_unsupported(format_expression(call), reason)
     timeout = scope.modparam("http_client.connection_timeout") or "4"
@@ -489,9 +420,7 @@ def convert_rest_request(scope: TranslationScope, call: FunctionCall) -> PythonE
     if not scope.can_await or (call.name == "rest_post" and not body):
         return scope.report_unsupported(format_expression(call), "use request.http_post()")
     is_used = predict_script_outcome(scope, call, False) is not ScriptPathOutcome.CONTINUES
-    is_used |= _is_read(scope, result) or bool(
-        scope.script.find_variable_reads("rc", "retcode", "?")
-    )
+    is_used |= _is_read(scope, result) or bool(scope.script.find_variable_reads("rc", "retcode", "?"))
     is_new = any(isinstance(each, Variable) for each in call.arguments)  # unquoted only since 3.0
     if is_used and not is_new and scope.script.is_before_opensips_3_1() is not False:
         text = "HTTP status 400 or more succeeds and sets the body, unlike in early OpenSIPS 2"

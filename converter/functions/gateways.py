@@ -45,25 +45,14 @@ from converter.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from converter.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 
 # What the hashing algorithms of dispatcher hash.
-_HASH_KEY_BY_ALGORITHM: Final = {
-    "0": "$ci",
-    "1": "$fU@$fd",
-    "2": "$tU@$td",
-    "3": "$rU@$rd",
-    "5": "$au",
-}
+_HASH_KEY_BY_ALGORITHM: Final = {"0": "$ci", "1": "$fU@$fd", "2": "$tU@$td", "3": "$rU@$rd", "5": "$au"}
 _URI_FAILOVER_CODE_BY_FUNCTION: Final = {
     "ds_next_domain": "next_gateway(request, in_uri=True)",
     "use_next_gw": "use_next_gateway(request)",
     "next_gw": "use_next_gateway(request, keeps_params=False)",
 }
 _SELECTED_BY_FACT_PREFIX: Final = "gateways are selected by "
-_MODULE_BY_FUNCTION_PREFIX: Final = {
-    "ds": "dispatcher",
-    "lb": "load_balancer",
-    "is": "drouting",
-    "dr": "drouting",
-}
+_MODULE_BY_FUNCTION_PREFIX: Final = {"ds": "dispatcher", "lb": "load_balancer", "is": "drouting", "dr": "drouting"}
 
 
 def _build_gateway_selection_expression(
@@ -76,10 +65,7 @@ def _build_gateway_selection_expression(
         return reject_script_function_call(scope, call, "gateways are selected before the relay")
     _report_selection_by_two_modules(scope, call)
     scope.update_data_flow_facts(
-        DataFlowFact.NEXT_HOP_SET,
-        DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
-        DataFlowFact.GATEWAY_SELECTED,
-        *facts,
+        DataFlowFact.NEXT_HOP_SET, DataFlowFact.URI_OR_NEXT_HOP_CHANGED, DataFlowFact.GATEWAY_SELECTED, *facts
     )
     return PythonExpression(code, BOOL_TYPE)
 
@@ -88,12 +74,8 @@ def _report_selection_by_two_modules(scope: TranslationScope, call: FunctionCall
     """Report a selection that replaces the failover list or the attributes of another module's."""
     mode = CONVERSION_BY_FUNCTION_NAME[call.name].conversion_mode
     fact = f"{_SELECTED_BY_FACT_PREFIX}{mode}"
-    is_needed_later = scope.script.find_function_calls("t_on_failure") or scope.modparam(
-        "dispatcher.attrs_avp"
-    )
-    if is_needed_later and set(scope.flow_state.facts_with_prefix(_SELECTED_BY_FACT_PREFIX)) - {
-        fact
-    }:
+    is_needed_later = scope.script.find_function_calls("t_on_failure") or scope.modparam("dispatcher.attrs_avp")
+    if is_needed_later and set(scope.flow_state.facts_with_prefix(_SELECTED_BY_FACT_PREFIX)) - {fact}:
         scope.add_report_note(
             f"{call.name}() replaces the gateways that another module has selected:"
             " the earlier gateways can no longer be used for failover, marked down or read"
@@ -146,9 +128,7 @@ def _convert_dispatch(scope: TranslationScope, call: FunctionCall) -> PythonExpr
         scope, call, code, *[DataFlowFact.GATEWAY_IN_REQUEST_URI] * is_in_uri
     )
     count = 'len(request.values["gateways"]) + 1' if has_failover else "0"
-    outputs = _dispatcher_result_variables(
-        scope, group, PythonExpression(count, INT_TYPE, ADDITION_PRECEDENCE)
-    )
+    outputs = _dispatcher_result_variables(scope, group, PythonExpression(count, INT_TYPE, ADDITION_PRECEDENCE))
     return emit_lookup_and_assign_results(scope, selection.text, outputs) if outputs else selection
 
 
@@ -164,9 +144,7 @@ def _build_algorithm_argument(scope: TranslationScope, algorithm: str, set_name_
         scope.constants[SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY] = ""
         selections = scope.script.find_function_calls("ds_select_dst", "ds_select_domain")
         if {each.argument_text(1) for each in selections} - {algorithm, "4"}:
-            text = (
-                "priorities now apply to all dispatcher sets, also to those with other algorithms"
-            )
+            text = "priorities now apply to all dispatcher sets, also to those with other algorithms"
             scope.add_report_note(text)
     elif algorithm in ("9", "11"):
         scope.constants[SCRIPT_PROPERTY_DISPATCHES_BY_WEIGHT] = ""
@@ -192,23 +170,17 @@ def _dispatcher_result_variables(
     left out.
     """
     context = scope.modparam("dispatcher.xavp_ctx") or "_dsctx_"
-    reads_context = any(
-        context in each.argument for each in scope.script.find_variable_reads("xavp")
-    )
+    reads_context = any(context in each.argument for each in scope.script.find_variable_reads("xavp"))
     outputs = {
         scope.modparam("dispatcher.grp_avp"): as_int(group),
         scope.modparam("dispatcher.cnt_avp"): count,
         f"$xavp({context}=>cnt)" if reads_context else "": count,
     }
-    return {
-        target: value for target, value in outputs.items() if _script_reads_variable(scope, target)
-    }
+    return {target: value for target, value in outputs.items() if _script_reads_variable(scope, target)}
 
 
 def _script_reads_variable(scope: TranslationScope, variable: str) -> bool:
-    return variable.startswith("$") and scope.is_variable_read(
-        resolved_variable_name(scope, parse_variable(variable))
-    )
+    return variable.startswith("$") and scope.is_variable_read(resolved_variable_name(scope, parse_variable(variable)))
 
 
 def _convert_load_balance(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -223,9 +195,7 @@ def _convert_load_balance(scope: TranslationScope, call: FunctionCall) -> Python
     ):
         text = "a call with a send socket or disable_6xx_block is not counted as load"
         scope.add_report_note(text)
-    continues = call.name != "lb_start" and scope.may_data_flow_fact_hold(
-        DataFlowFact.GATEWAY_SELECTED
-    )
+    continues = call.name != "lb_start" and scope.may_data_flow_fact_hold(DataFlowFact.GATEWAY_SELECTED)
     resource = translate_argument_to_str(scope, call, 1).text
     arguments = f"{name}, {resource}, {_build_skip_argument(scope, 'load_balancer')}"
     code = _build_gateway_selection_expression(scope, call, f"load_balance(request, {arguments})")
@@ -244,22 +214,14 @@ def _convert_do_routing(scope: TranslationScope, call: FunctionCall) -> PythonEx
     elif not scope.modparam("drouting.default_group"):
         text = "do_routing() failed for a caller who is not in dr_groups; here group 0 applies"
         scope.add_report_note(text, SEVERITY_SECURITY)
-    code = (
-        f"do_routing(request, request.routes({group}), {_build_skip_argument(scope, 'drouting')})"
-    )
+    code = f"do_routing(request, request.routes({group}), {_build_skip_argument(scope, 'drouting')})"
     code = f"({guard}{code})" if guard else code
-    return _build_gateway_selection_expression(
-        scope, call, code, DataFlowFact.GATEWAY_IN_REQUEST_URI
-    )
+    return _build_gateway_selection_expression(scope, call, code, DataFlowFact.GATEWAY_IN_REQUEST_URI)
 
 
 def _convert_load_gws(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate lcr's `load_gws(1)`, which leaves it to `next_gw()` to choose the first gateway."""
-    number = (
-        f"{translate_argument_to_str(scope, call, 1).text}, "
-        if argument_text(scope, call, 1)
-        else ""
-    )
+    number = f"{translate_argument_to_str(scope, call, 1).text}, " if argument_text(scope, call, 1) else ""
     group = as_int(translate_argument(scope, call.arguments[0])).text
     arguments = f"request.routes({number}group={group}), {_build_skip_argument(scope, 'lcr')}"
     _report_selection_by_two_modules(scope, call)
@@ -271,9 +233,7 @@ def _convert_load_gws(scope: TranslationScope, call: FunctionCall) -> PythonExpr
 def _convert_next_gateway(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `ds_next_dst()` and similar."""
     scope.update_data_flow_facts(
-        DataFlowFact.NEXT_HOP_SET,
-        DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
-        DataFlowFact.GATEWAY_SELECTED,
+        DataFlowFact.NEXT_HOP_SET, DataFlowFact.URI_OR_NEXT_HOP_CHANGED, DataFlowFact.GATEWAY_SELECTED
     )
     if call.name not in _URI_FAILOVER_CODE_BY_FUNCTION:
         return PythonExpression("next_gateway(request)", BOOL_TYPE)
@@ -327,9 +287,7 @@ def _convert_find_gateway(scope: TranslationScope, call: FunctionCall) -> Python
     if group not in ("", "-1"):
         arguments.append(_gateway_set_name(scope, module, translate_format_string(scope, group)))
     elif module == "dispatcher" and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in scope.constants:
-        has_other_sets = scope.script.loads_any_module(
-            "load_balancer", "drouting", "lcr", "uac_registrant"
-        )
+        has_other_sets = scope.script.loads_any_module("load_balancer", "drouting", "lcr", "uac_registrant")
         if has_other_sets or scope.modparam("uac.reg_db_url"):
             return reject_script_function_call(
                 scope, call, "name each set in request.find_gateway()", SEVERITY_SECURITY

@@ -7,12 +7,7 @@ from typing import Final
 from converter.language.arguments import literal_argument_text
 from converter.language.scope import TranslationScope
 from converter.language.variables import join_format_parts, translate_format_string_part
-from converter.output.code import (
-    TRUE_LITERAL,
-    PythonExpression,
-    str_literal,
-    str_literal_value,
-)
+from converter.output.code import TRUE_LITERAL, PythonExpression, str_literal, str_literal_value
 from converter.output.report import VERDICT_NEEDS_DECISION
 from converter.script.grammar import FunctionCall, Variable
 from converter.script.variable_syntax import split_format_string
@@ -40,9 +35,7 @@ def convert_log(scope: TranslationScope, call: FunctionCall) -> PythonExpression
     option = "" if level == "info" else f', level="{level}"'
     if str_literal_value(message) is None:  # the log is rate-limited by its constant phrase
         option += f", text={message.text}"
-        message = str_literal(
-            f"xlog at {scope.source_location_by_line[scope.statement_first_line]}"
-        )
+        message = str_literal(f"xlog at {scope.source_location_by_line[scope.statement_first_line]}")
     scope.emit_line(f"request.log({message.text}{option})")
     return TRUE_LITERAL
 
@@ -63,17 +56,14 @@ def _prints_debug_lines(scope: TranslationScope) -> bool:
     return level.isdigit() and _parse_log_level(scope, level) == "debug"
 
 
-def _translate_log_part(
-    scope: TranslationScope, part: str | Variable, is_printed: bool
-) -> PythonExpression:
+def _translate_log_part(scope: TranslationScope, part: str | Variable, is_printed: bool) -> PythonExpression:
     """Translate a part of a log text. A variable that has no exact translation is logged by name,
     which is reported if the old server prints the line.
     """
     verdict_count = len(scope.report.verdicts_with_line_ranges)
     code = translate_format_string_part(scope, part)
     is_open = any(
-        entry.verdict == VERDICT_NEEDS_DECISION
-        for *_, entry in scope.report.verdicts_with_line_ranges[verdict_count:]
+        entry.verdict == VERDICT_NEEDS_DECISION for *_, entry in scope.report.verdicts_with_line_ranges[verdict_count:]
     )
     if not is_open or isinstance(part, str):
         return code

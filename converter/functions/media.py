@@ -33,10 +33,7 @@ from converter.language.scope import (
     TranslationScope,
 )
 from converter.language.variable_reads import python_expression_for_received_message
-from converter.language.variables import (
-    translate_interpolated_string,
-    translate_variable,
-)
+from converter.language.variables import translate_interpolated_string, translate_variable
 from converter.output.code import (
     ATOM_PRECEDENCE,
     BOOL_TYPE,
@@ -59,9 +56,7 @@ _SCRIPT_ANCHORS_MEDIA_FLAG: Final = "the policy calls anchor_media()"
 _SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG: Final = "a test of the body precedes anchor_media()"
 _SCRIPT_ANCHORS_LATE_OFFERS_FLAG: Final = "a reply route anchors late offers"
 _REJECTS_WITHOUT_RELAY_KEY: Final = "the script rejects a call that no media relay accepts"
-_NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG: Final = (
-    "a receiver's transport does not imply all media options"
-)
+_NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG: Final = "a receiver's transport does not imply all media options"
 _FIRST_OFFER_OPTION_FLAG_PREFIX: Final = "the initial INVITE may get the media option "
 _RELAYED_WITHOUT_RECORD_ROUTE_PREFIX: Final = "relayed without Record-Route or Path: "
 _STATE_CONTACT_HAS_PARAMETER: Final = "the original has added the source address as a parameter"
@@ -87,19 +82,14 @@ def _convert_nat_test(scope: TranslationScope, call: FunctionCall) -> PythonExpr
     """Translate `nat_uac_test("19")` and `client_nat_test("3")`."""
     text = argument_text(scope, call)
     names = re.split(r"\s*,\s*", text)
-    bits = (
-        _NAT_TEST_BITS.get(call.name)
-        or _NAT_TEST_BITS["kamailio" if scope.is_kamailio else "opensips"]
-    )
+    bits = _NAT_TEST_BITS.get(call.name) or _NAT_TEST_BITS["kamailio" if scope.is_kamailio else "opensips"]
     flags = parse_script_number(text) if re.fullmatch(r"\d+|0x[0-9a-f]+", text) else -1
     if not flags >> len(bits):
         tests = sum(test for at, test in enumerate(bits) if flags >> at & 1)
     elif set(names) <= _NAT_TEST_NAMES.keys():
         tests = sum(map(_NAT_TEST_NAMES.__getitem__, set(names)))
     else:
-        return reject_script_function_call(
-            scope, call, "these tests are not converted; see request.behind_nat"
-        )
+        return reject_script_function_call(scope, call, "these tests are not converted; see request.behind_nat")
     message = request_or_reply_variable_name(scope)
     return PythonExpression(f"nat_test({message}.received, {message}.source, {tests})", BOOL_TYPE)
 
@@ -109,14 +99,9 @@ def _convert_fix_contact(scope: TranslationScope, call: FunctionCall) -> PythonE
     or Path, so Contact is changed only for the methods that may be relayed without them.
     """
     is_parameter = "alias" in call.name or call.name == "add_rcv_param"
-    scope.update_data_flow_facts(
-        DataFlowFact.NAT_CONTACT_FIXED, *[_STATE_CONTACT_HAS_PARAMETER] * is_parameter
-    )
+    scope.update_data_flow_facts(DataFlowFact.NAT_CONTACT_FIXED, *[_STATE_CONTACT_HAS_PARAMETER] * is_parameter)
     message = request_or_reply_variable_name(scope)
-    needed = {
-        *_DIALOG_CREATING_METHODS,
-        *["REGISTER"] * (message == "request" and not is_parameter),
-    }
+    needed = {*_DIALOG_CREATING_METHODS, *["REGISTER"] * (message == "request" and not is_parameter)}
     methods = {
         method
         for method in needed & scope.flow_state.possible_sip_methods
@@ -141,9 +126,7 @@ def report_missing_record_route_or_path(scope: TranslationScope) -> None:
         if route := scope.previous_pass_route_summaries.get(key):
             later_facts |= route.added_request_facts
             if key.startswith("branch") and (after := route.flow_state_after_return):
-                still_unrouted = after.request_types_where_fact_may_hold(
-                    DataFlowFact.NOT_RECORD_ROUTED
-                )
+                still_unrouted = after.request_types_where_fact_may_hold(DataFlowFact.NOT_RECORD_ROUTED)
                 unrouted &= still_unrouted | ~state.request_types_where_fact_may_hold(key)
 
     def methods_with(fact: str, kinds: int) -> set[str]:
@@ -194,19 +177,13 @@ def _convert_fix_nated_sdp(scope: TranslationScope, call: FunctionCall) -> Pytho
     flags = parse_script_number(text) if re.fullmatch(r"\d+|0x[0-9a-fA-F]+", text) else 0
     lines = "c" * bool(flags & 2 or "media-ip" in text) + "o" * bool(flags & 8 or "origin" in text)
     is_given = bool(argument_text(scope, call, 1))
-    address = (
-        translate_argument_to_str(scope, call, 1)
-        if is_given
-        else as_str(translate_variable(scope, "$si"))
-    )
+    address = translate_argument_to_str(scope, call, 1) if is_given else as_str(translate_variable(scope, "$si"))
     anchors_media = scope.script.calls_matching(r"rtp(engine|proxy)_(manage|answer|engage)")
     if "c" in lines and anchors_media and scope.routing_phase == ROUTING_PHASE_REPLY:
         scope.add_report_note("in an anchored call, this overwrites the media relay's address")
     if lines:
         warn_if_change_affects_all_branches(scope, "body")
-        scope.emit_line(
-            f'fix_nated_sdp({request_or_reply_variable_name(scope)}.sdp, "{lines}", {address.text})'
-        )
+        scope.emit_line(f'fix_nated_sdp({request_or_reply_variable_name(scope)}.sdp, "{lines}", {address.text})')
     return PythonExpression(f"bool({request_or_reply_variable_name(scope)}.sdp)", BOOL_TYPE)
 
 
@@ -215,8 +192,7 @@ def _convert_anchor_media(scope: TranslationScope, call: FunctionCall) -> Python
     call's first SDP offer.
     """
     is_end = call.name.endswith("manage") and (
-        scope.routing_phase == ROUTING_PHASE_FAILURE
-        or scope.flow_state.possible_sip_methods <= {"BYE", "CANCEL"}
+        scope.routing_phase == ROUTING_PHASE_FAILURE or scope.flow_state.possible_sip_methods <= {"BYE", "CANCEL"}
     )
     is_first_offer = (
         scope.flow_state.is_reachable_by_initial_invite
@@ -226,9 +202,7 @@ def _convert_anchor_media(scope: TranslationScope, call: FunctionCall) -> Python
     flags = argument_text(scope, call) if "engine_" in call.name and not is_end else ""
     is_recording = "recording" in call.name
     choices = [{"record": True}] if is_recording else translate_rtpengine_flags(scope, flags)
-    is_beyond_transport = any(
-        name != "callee" or value == "srtp" for each in choices for name, value in each.items()
-    )
+    is_beyond_transport = any(name != "callee" or value == "srtp" for each in choices for name, value in each.items())
     if is_beyond_transport:
         record_script_property(scope, _NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG)
     if is_end or not is_first_offer:
@@ -245,9 +219,7 @@ def _convert_anchor_media(scope: TranslationScope, call: FunctionCall) -> Python
     if any(choices) and "$" in flags and not is_recording:
         arguments = [f"**rtpengine_options({translate_interpolated_string(scope, flags).text})"]
     _report_later_attempt(scope)
-    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_data_flow_fact_hold(
-        DataFlowFact.MULTIPLE_BRANCHES
-    ):
+    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_data_flow_fact_hold(DataFlowFact.MULTIPLE_BRANCHES):
         arguments.insert(0, "per_branch=True")
         if is_beyond_transport:
             scope.add_report_note("parallel branches all get the media options of the last one")
@@ -266,9 +238,7 @@ def _convert_relay_failure(scope: TranslationScope, call: FunctionCall) -> None:
         scope.constants.pop("[media] when_unavailable", None)
     else:
         scope.constants["[media] when_unavailable"] = '"bypass"'
-    if outcome is ScriptPathOutcome.UNKNOWN or (
-        is_rejected and outcome is ScriptPathOutcome.CONTINUES
-    ):
+    if outcome is ScriptPathOutcome.UNKNOWN or (is_rejected and outcome is ScriptPathOutcome.CONTINUES):
         scope.add_report_note("if no relay accepts the call, see [media] when_unavailable")
 
 
@@ -297,10 +267,7 @@ def _skip_relay_call_for_subsequent_sdp(
     offer. It needs no policy code, because `anchor_media()` on the initial INVITE covers the whole
     call. Differences in behaviour are noted in the conversion report.
     """
-    if (
-        scope.routing_phase == ROUTING_PHASE_REPLY
-        and scope.flow_state.is_reachable_by_initial_invite
-    ):
+    if scope.routing_phase == ROUTING_PHASE_REPLY and scope.flow_state.is_reachable_by_initial_invite:
         is_skipped = scope.is_variable_assigned(_SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG)
         if "offer" in call.name or ("manage" in call.name and is_skipped):
             if scope.is_variable_assigned(_NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG):
@@ -331,9 +298,7 @@ def emit_media_anchoring_for_late_offer(scope: TranslationScope) -> None:
     ):
         has_no_offer = negate_expression(PythonExpression("request.sdp", BOOL_TYPE))
         test = logical_and(build_initial_invite_condition(scope), has_no_offer)
-        scope.emit_conditional_line(
-            test, "request.anchor_media(**merge_media_relay_options(request))"
-        )
+        scope.emit_conditional_line(test, "request.anchor_media(**merge_media_relay_options(request))")
 
 
 def _convert_media_set(scope: TranslationScope, call: FunctionCall) -> PythonExpression:

@@ -53,11 +53,7 @@ from converter.runtime.values import python_regex
 from converter.script.grammar import OMITTED_ARGUMENT, BinaryOperation, FunctionCall, Variable
 from converter.script.index import ScriptIndex
 from converter.script.variable_syntax import ParsedVariable
-from converter.tables.mappings import (
-    SEVERITY_MINOR,
-    SEVERITY_SECURITY,
-    split_words,
-)
+from converter.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY, split_words
 
 STATE_HEADER_ADDED_PREFIX: Final = "added header "  # the prefix of a fact; "*" stands for any name
 STATE_SCRIPT_TESTED_FOR_BODY: Final = "the script has tested for a body"
@@ -108,9 +104,7 @@ def _convert_has_totag(scope: TranslationScope, call: FunctionCall) -> PythonExp
 def _convert_is_first_hop(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return PythonExpression("is_first_hop(request, reply)", BOOL_TYPE)
-    return PythonExpression(
-        'len(request.headers.get_all("Via", split=True)) == 1', BOOL_TYPE, COMPARISON_PRECEDENCE
-    )
+    return PythonExpression('len(request.headers.get_all("Via", split=True)) == 1', BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
 def _convert_max_forwards(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -120,9 +114,7 @@ def _convert_max_forwards(scope: TranslationScope, call: FunctionCall) -> Python
         scope.return_code = PythonExpression(codes, INT_TYPE)
         return PythonExpression("request.max_forwards != 0", BOOL_TYPE, COMPARISON_PRECEDENCE)
     limit = as_int(translate_argument(scope, call.arguments[0])).text
-    return PythonExpression(
-        f"request.max_forwards in range({limit})", BOOL_TYPE, COMPARISON_PRECEDENCE
-    )
+    return PythonExpression(f"request.max_forwards in range({limit})", BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
 # -- headers --------------------------------------------------------------------------------------
@@ -132,9 +124,7 @@ def _is_header_managed_by_sipherd(name: str) -> bool:
     return name.lower() in _HEADERS_MANAGED_BY_SIPHERD
 
 
-def translate_header_lines(
-    scope: TranslationScope, call: FunctionCall
-) -> list[str] | str | PythonExpression:
+def translate_header_lines(scope: TranslationScope, call: FunctionCall) -> list[str] | str | PythonExpression:
     """Translate the SIP header lines in the first argument of a script function call into Python
     code.
 
@@ -155,10 +145,7 @@ def translate_header_lines(
     if not has_line_end:
         reason = "this header has no CRLF, so the original joined it with the next line"
         scope.add_report_note(reason, SEVERITY_MINOR)
-    return [
-        f'"{name.strip()}", {translate_interpolated_string(scope, value.strip()).text}'
-        for name, _, value in lines
-    ]
+    return [f'"{name.strip()}", {translate_interpolated_string(scope, value.strip()).text}' for name, _, value in lines]
 
 
 def _convert_add_header(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -175,9 +162,7 @@ def _convert_add_header(scope: TranslationScope, call: FunctionCall) -> PythonEx
     return TRUE_LITERAL
 
 
-def _build_header_addition(
-    scope: TranslationScope, function: str, name: str, value_code: str
-) -> str:
+def _build_header_addition(scope: TranslationScope, function: str, name: str, value_code: str) -> str:
     """Return the code that adds a header line, and record that the header has been added.
 
     OpenSIPS and Kamailio send `insert_hf()` lines first, then received, then `append_hf()` lines.
@@ -185,16 +170,10 @@ def _build_header_addition(
     """
     message, name = request_or_reply_variable_name(scope), name.lower()
     was_appended, was_inserted = (
-        any(
-            scope.may_data_flow_fact_hold(f"{STATE_HEADER_ADDED_PREFIX}{item} by {verb}")
-            for item in ("*", name)
-        )
+        any(scope.may_data_flow_fact_hold(f"{STATE_HEADER_ADDED_PREFIX}{item} by {verb}") for item in ("*", name))
         or (
             name == "*"
-            and any(
-                item.endswith(verb)
-                for item in scope.flow_state.facts_with_prefix(STATE_HEADER_ADDED_PREFIX)
-            )
+            and any(item.endswith(verb) for item in scope.flow_state.facts_with_prefix(STATE_HEADER_ADDED_PREFIX))
         )
         for verb in ("append_hf", "insert_hf")
     )
@@ -208,9 +187,7 @@ def _build_header_addition(
     if not was_appended:
         return f"{message}.headers.add({value_code})"
     if was_inserted:
-        scope.add_report_note(
-            "this header comes before those that were inserted earlier", SEVERITY_MINOR
-        )
+        scope.add_report_note("this header comes before those that were inserted earlier", SEVERITY_MINOR)
     return f"insert_header({message}, {value_code})"
 
 
@@ -243,19 +220,13 @@ def _convert_remove_header(scope: TranslationScope, call: FunctionCall) -> Pytho
         if re.search(r"\$[\w(]", name) or any(
             re.search(pattern, header, re.I) for header in _HEADERS_MANAGED_BY_SIPHERD[:9]
         ):
-            return reject_script_function_call(
-                scope, call, "remove each header by its name", SEVERITY_SECURITY
-            )
+            return reject_script_function_call(scope, call, "remove each header by its name", SEVERITY_SECURITY)
         test = f"re.search({regex_literal(pattern)}, name, re.I)"
         names = f"[name for name in {received}.headers if {test}]"
-        return PythonExpression(
-            f"remove_original_headers({message}, {received}, {names})", BOOL_TYPE
-        )
+        return PythonExpression(f"remove_original_headers({message}, {received}, {names})", BOOL_TYPE)
     if name.lower() == "route" and message == "request":
         scope.constants[SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE] = ""
-        if scope.may_data_flow_fact_hold(
-            DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE
-        ):  # $du outlasts the header
+        if scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE):  # $du outlasts the header
             keep = 'request.values["destination"] = destination_uri(request)'
             scope.emit_conditional_line(PythonExpression("request.has_route", BOOL_TYPE), keep)
             scope.update_data_flow_facts(DataFlowFact.NEXT_HOP_SET)
@@ -263,9 +234,7 @@ def _convert_remove_header(scope: TranslationScope, call: FunctionCall) -> Pytho
         scope.update_data_flow_facts(
             DataFlowFact.ROUTE_HEADERS_REMOVED, removed=[DataFlowFact.PRELOADED_ROUTE_UNCHECKED]
         )
-        return PythonExpression(
-            '"Route" in request.received.headers', BOOL_TYPE, COMPARISON_PRECEDENCE
-        )
+        return PythonExpression('"Route" in request.received.headers', BOOL_TYPE, COMPARISON_PRECEDENCE)
     code = translate_argument_to_str(scope, call).text
     if re.fullmatch(r"[\w-]+:", name):
         scope.add_report_note("with the colon, only standard headers were removed", SEVERITY_MINOR)
@@ -276,13 +245,10 @@ def _convert_remove_header(scope: TranslationScope, call: FunctionCall) -> Pytho
         scope.add_report_note(f"{name} is not a header name, so nothing is removed", SEVERITY_MINOR)
         return FALSE_LITERAL
     is_added = name.lower() not in _removed_header_names(scope.script) or any(
-        scope.may_data_flow_fact_hold(STATE_HEADER_ADDED_PREFIX + item)
-        for item in ("*", name.lower())
+        scope.may_data_flow_fact_hold(STATE_HEADER_ADDED_PREFIX + item) for item in ("*", name.lower())
     )
     if is_added or call is not scope.current_call_if_result_unused:
-        return PythonExpression(
-            f"remove_original_headers({message}, {received}, [{code}])", BOOL_TYPE
-        )
+        return PythonExpression(f"remove_original_headers({message}, {received}, [{code}])", BOOL_TYPE)
     scope.emit_line(f"del {message}.headers[{code}]")
     return TRUE_LITERAL
 
@@ -300,9 +266,7 @@ def _convert_add_diversion(scope: TranslationScope, call: FunctionCall) -> Pytho
 # -- From and To ----------------------------------------------------------------------------------
 
 
-def _emit_from_to_change(
-    scope: TranslationScope, header: str, arguments: list[str], test: PythonExpression
-) -> None:
+def _emit_from_to_change(scope: TranslationScope, header: str, arguments: list[str], test: PythonExpression) -> None:
     """Emit a `change_from()` or `change_to()` call for initial requests that pass `test`."""
     if scope.routing_phase == ROUTING_PHASE_REPLY or scope.flow_state.in_dialog:
         text = f"{header.title()} is not changed here; sipherd keeps the initial request's change"
@@ -315,9 +279,7 @@ def _emit_from_to_change(
 
 def warn_if_change_affects_all_branches(scope: TranslationScope, part: str) -> None:
     """Report that a branch route changes a part of the request that parallel branches share."""
-    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_data_flow_fact_hold(
-        DataFlowFact.MULTIPLE_BRANCHES
-    ):
+    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_data_flow_fact_hold(DataFlowFact.MULTIPLE_BRANCHES):
         scope.add_report_note(f"parallel branches all get the {part} of the last one")
 
 
@@ -328,9 +290,7 @@ def _build_python_for_display_name(code: PythonExpression) -> str:
     return str_literal(display_name(constant)).text
 
 
-def _convert_uac_replace_from_or_to(
-    scope: TranslationScope, call: FunctionCall
-) -> PythonExpression:
+def _convert_uac_replace_from_or_to(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `uac_replace_from(name, uri)` and `uac_replace_to(name, uri)`. An empty name
     removes the display name; an empty URI leaves the URI unchanged. In the request route, later
     calls of the function have no effect once one has changed the URI. OpenSIPS skips the call if
@@ -338,13 +298,9 @@ def _convert_uac_replace_from_or_to(
     """
     arguments, last, header = [], len(call.arguments) - 1, call.name.rpartition("_")[2]
     if last and call.arguments[0] is not OMITTED_ARGUMENT:
-        arguments.append(
-            f"name={_build_python_for_display_name(translate_argument(scope, call.arguments[0]))}"
-        )
+        arguments.append(f"name={_build_python_for_display_name(translate_argument(scope, call.arguments[0]))}")
     if uri := argument_text(scope, call, last):
-        arguments.append(
-            f"uri={translate_argument_to_str(scope, call, last).text}{' or None' * (uri[0] == '$')}"
-        )
+        arguments.append(f"uri={translate_argument_to_str(scope, call, last).text}{' or None' * (uri[0] == '$')}")
     is_first, is_once_only = TRUE_LITERAL, scope.routing_phase == ROUTING_PHASE_REQUEST
     if is_once_only and scope.may_data_flow_fact_hold(call.name):
         is_first = negate_expression(scope.generate_variable_read_code(call.name))
@@ -391,10 +347,7 @@ def _convert_has_body(scope: TranslationScope, call: FunctionCall) -> PythonExpr
     """Translate `has_body("application/sdp")` and similar tests. They also search the parts of a
     multipart body, except for Kamailio's `has_body()`.
     """
-    message, content_type = (
-        request_or_reply_variable_name(scope),
-        argument_text(scope, call).lower(),
-    )
+    message, content_type = (request_or_reply_variable_name(scope), argument_text(scope, call).lower())
     received = python_expression_for_received_message(scope)
     scope.update_data_flow_facts(STATE_SCRIPT_TESTED_FOR_BODY)
     searches_parts = call.name != "has_body" or not scope.is_kamailio
@@ -410,18 +363,13 @@ def _convert_has_body(scope: TranslationScope, call: FunctionCall) -> PythonExpr
     text = f'{header}.lower().startswith("{content_type}")'
     if searches_parts:
         part = quote_python_string(f"content-type: {content_type}")
-        return PythonExpression(
-            f"{text} or b{part} in {received}.body.lower()", BOOL_TYPE, OR_PRECEDENCE
-        )
+        return PythonExpression(f"{text} or b{part} in {received}.body.lower()", BOOL_TYPE, OR_PRECEDENCE)
     return logical_and(has_body, PythonExpression(text, BOOL_TYPE))
 
 
 def _convert_set_body(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `set_body("text", "text/plain")` and `remove_body()`."""
-    arguments = [
-        translate_argument_to_str(scope, call, at).text
-        for at in range(2 * (call.name == "set_body"))
-    ]
+    arguments = [translate_argument_to_str(scope, call, at).text for at in range(2 * (call.name == "set_body"))]
     warn_if_change_affects_all_branches(scope, "body")
     arguments_code = ", ".join(arguments or [_EMPTY_STRING_AS_PYTHON_CODE])
     scope.emit_line(f"{request_or_reply_variable_name(scope)}.replace_body({arguments_code})")
@@ -450,13 +398,9 @@ def _convert_substitute(scope: TranslationScope, call: FunctionCall) -> PythonEx
     is_limited = not any(map(_is_header_managed_by_sipherd, headers)) and "$" not in f"{headers}"
     is_limited &= not re.search(r"(?<!\\)\$[a-z(]", rule[1:].partition(rule[:1] or "/")[0])
     if not is_limited or not (
-        code := translate_sed_substitution(
-            scope, PythonExpression(target, STR_TYPE), rule, function
-        )
+        code := translate_sed_substitution(scope, PythonExpression(target, STR_TYPE), rule, function)
     ):
-        return reject_script_function_call(
-            scope, call, "edit the message in Python: request.headers, request.sdp"
-        )
+        return reject_script_function_call(scope, call, "edit the message in Python: request.headers, request.sdp")
     return PythonExpression(code.text, BOOL_TYPE)
 
 

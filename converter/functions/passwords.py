@@ -6,24 +6,11 @@ from __future__ import annotations
 
 import re
 
-from converter.functions.external_lookups import (
-    emit_sql_column_to_avp_assignment,
-    generate_sql_call_code,
-)
+from converter.functions.external_lookups import emit_sql_column_to_avp_assignment, generate_sql_call_code
 from converter.language.arguments import argument_text, translate_argument_to_str
 from converter.language.scope import TranslationScope
-from converter.language.variables import (
-    resolved_variable_name,
-    translate_format_string,
-    translate_variable,
-)
-from converter.output.code import (
-    ANY_TYPE,
-    STR_TYPE,
-    TERNARY_PRECEDENCE,
-    PythonExpression,
-    as_str,
-)
+from converter.language.variables import resolved_variable_name, translate_format_string, translate_variable
+from converter.output.code import ANY_TYPE, STR_TYPE, TERNARY_PRECEDENCE, PythonExpression, as_str
 from converter.output.layout import IfNode
 from converter.script.grammar import FunctionCall, format_expression
 from converter.script.tokens import parse_script_number
@@ -42,9 +29,7 @@ def realm_argument(scope: TranslationScope, call: FunctionCall) -> PythonExpress
     if "proxy" in call.name or "REGISTER" not in methods:
         return from_domain
     either = f'{to_domain.text} if request.method == "REGISTER" else {from_domain.text}'
-    return (
-        to_domain if len(methods) == 1 else PythonExpression(either, STR_TYPE, TERNARY_PRECEDENCE)
-    )
+    return to_domain if len(methods) == 1 else PythonExpression(either, STR_TYPE, TERNARY_PRECEDENCE)
 
 
 def translate_password_for_authorize(scope: TranslationScope, call: FunctionCall) -> str | None:
@@ -59,9 +44,7 @@ def translate_password_for_authorize(scope: TranslationScope, call: FunctionCall
         return _password_from_modparams(scope, call)
     flags = argument_text(scope, call, 2)
     if not re.fullmatch(r"\d+|0x[\da-fA-F]+", flags):
-        return scope.report_unsupported(
-            format_expression(call), "unknown flags", SEVERITY_SECURITY
-        ).text
+        return scope.report_unsupported(format_expression(call), "unknown flags", SEVERITY_SECURITY).text
     password = translate_format_string(scope, argument_text(scope, call, 1))
     return _build_password_code(password, is_hash=bool(parse_script_number(flags) & 1))
 
@@ -80,10 +63,7 @@ def _password_from_modparams(scope: TranslationScope, call: FunctionCall) -> str
         return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
     user, password = (translate_variable(scope, item) for item in specs)
     is_user = f'compare(credentials_field(request, "username"), "==", {user.text})'
-    return (
-        f"{_build_password_code(password, not scope.is_modparam_enabled('auth.calculate_ha1'))} "
-        f'if {is_user} else ""'
-    )
+    return f'{_build_password_code(password, not scope.is_modparam_enabled("auth.calculate_ha1"))} if {is_user} else ""'
 
 
 def _credential_column_by_avp(scope: TranslationScope) -> dict[str, str]:
@@ -135,9 +115,5 @@ def _query_subscriber(scope: TranslationScope, call: FunctionCall) -> str | None
         has_domain = PythonExpression('credentials_field(request, "domain")', STR_TYPE)
         scope.emitted_nodes[-2:] = [IfNode(has_domain, [with_domain], [without_domain])]
     for at, avp in enumerate(loaded, 1):
-        emit_sql_column_to_avp_assignment(
-            scope, avp, at, "(None,)" if scope.is_kamailio else '(None, "")'
-        )
-    return _build_password_code(
-        PythonExpression("sql_cell(lookup_result, 0, 0)", ANY_TYPE), not is_plain
-    )
+        emit_sql_column_to_avp_assignment(scope, avp, at, "(None,)" if scope.is_kamailio else '(None, "")')
+    return _build_password_code(PythonExpression("sql_cell(lookup_result, 0, 0)", ANY_TYPE), not is_plain)

@@ -13,10 +13,7 @@ from converter.functions.destinations import (
     emit_code_to_set_relay_option,
 )
 from converter.functions.dialogs import emit_cdr_fields
-from converter.functions.media import (
-    emit_media_anchoring_for_late_offer,
-    report_missing_record_route_or_path,
-)
+from converter.functions.media import emit_media_anchoring_for_late_offer, report_missing_record_route_or_path
 from converter.functions.messages import build_out_of_dialog_condition, record_script_property
 from converter.language.arguments import (
     ScriptFunctionTranslator,
@@ -25,10 +22,7 @@ from converter.language.arguments import (
     translate_argument,
 )
 from converter.language.flow_state import ACK_MASK, DataFlowFact
-from converter.language.matching import (
-    highest_status_code_matching,
-    translate_status_regex_to_comparisons,
-)
+from converter.language.matching import highest_status_code_matching, translate_status_regex_to_comparisons
 from converter.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     ROUTING_PHASE_BRANCH,
@@ -41,11 +35,7 @@ from converter.language.scope import (
     SIDE_EFFECT_SETS_FLAG,
     TranslationScope,
 )
-from converter.language.variables import (
-    resolved_variable_name,
-    translate_format_string,
-    translate_variable,
-)
+from converter.language.variables import resolved_variable_name, translate_format_string, translate_variable
 from converter.output.code import (
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
@@ -86,14 +76,10 @@ _ARMED_ROUTE_KEY_BY_ROUTE_TYPE: Final = {
     "branch_route": "on_branch",
     "onreply_route": "on_reply",
 }
-_ROUTE_TYPE_BY_T_ON_FUNCTION: Final = {
-    f"t_{name}": kind for kind, name in _ARMED_ROUTE_KEY_BY_ROUTE_TYPE.items()
-}
+_ROUTE_TYPE_BY_T_ON_FUNCTION: Final = {f"t_{name}": kind for kind, name in _ARMED_ROUTE_KEY_BY_ROUTE_TYPE.items()}
 _RELAY_FLAGS_PATTERN: Final = re.compile(r"0x[0-9a-fA-F]+|[0-9]|(?:(?:no|pass|allow)-[\w-]+,? ?)*")
 # flags that only suppress the original's own 100 and 477 responses, or pass on a Reason header
-_IGNORABLE_RELAY_FLAGS_PATTERN: Final = re.compile(
-    r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*"
-)
+_IGNORABLE_RELAY_FLAGS_PATTERN: Final = re.compile(r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*")
 _NEXT_HOP_ADDRESS_PATTERN: Final = re.compile(
     r"(?:sip:)?(?:(udp|tcp|tls|ws|wss):)?(\[[^\]]+\]|[^:;\[\]]+)(?::(\d+|\$[^:;]+))?"
 )
@@ -108,9 +94,7 @@ _RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM: Final = {
 def _convert_relay(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
     if scope.routing_phase in (ROUTING_PHASE_REPLY, ROUTING_PHASE_BRANCH):
-        return reject_script_function_call(
-            scope, call, f"a {scope.routing_phase} route cannot relay"
-        )
+        return reject_script_function_call(scope, call, f"a {scope.routing_phase} route cannot relay")
     if call.name == "forward" and scope.may_data_flow_fact_hold(DataFlowFact.MULTIPLE_BRANCHES):
         scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
     next_hop = _translate_address_argument(scope, call)
@@ -128,15 +112,10 @@ def _convert_relay(scope: TranslationScope, call: FunctionCall) -> PythonExpress
     _emit_timeout_avps(scope)
     emit_cdr_fields(scope)
     emit_media_anchoring_for_late_offer(scope)
-    armed = {
-        kind: _record_entry_state_of_t_on_routes(scope, kind)
-        for kind in _ARMED_ROUTE_KEY_BY_ROUTE_TYPE
-    }
+    armed = {kind: _record_entry_state_of_t_on_routes(scope, kind) for kind in _ARMED_ROUTE_KEY_BY_ROUTE_TYPE}
     _report_t_relay_differences(scope, armed["failure_route"])
     report_missing_record_route_or_path(scope)
-    if call.name == "forward" and (
-        any(armed.values()) or scope.routing_phase == ROUTING_PHASE_FAILURE
-    ):
+    if call.name == "forward" and (any(armed.values()) or scope.routing_phase == ROUTING_PHASE_FAILURE):
         scope.add_report_note("forward() was stateless, but here it acts like t_relay()")
     code = _build_relay_call(scope, armed["failure_route"] or armed["branch_route"], next_hop)
     if scope.routing_phase == ROUTING_PHASE_FAILURE:
@@ -147,9 +126,7 @@ def _convert_relay(scope: TranslationScope, call: FunctionCall) -> PythonExpress
             is_allowed = PythonExpression("result", BOOL_TYPE)
         scope.emit_conditional_line(is_allowed, code)
         scope.write_variable("relayed", TRUE_LITERAL)
-    is_awaited = armed["failure_route"] or scope.may_data_flow_fact_hold(
-        DataFlowFact.GATEWAY_SELECTED
-    )
+    is_awaited = armed["failure_route"] or scope.may_data_flow_fact_hold(DataFlowFact.GATEWAY_SELECTED)
     scope.update_data_flow_facts(
         DataFlowFact.REQUEST_RELAYED,
         NO_NEW_TARGET_SINCE_RELAY_FACT,
@@ -177,11 +154,7 @@ def _report_inherited_branch_changes(scope: TranslationScope) -> None:
 def _record_ack_differences(scope: TranslationScope, next_hop: str) -> None:
     """Record whether the core would forward an ACK differently from this relay."""
     state = scope.flow_state.restricted_to_request_types(ACK_MASK)
-    differences = (
-        DataFlowFact.OWN_ROUTE_UNCHECKED,
-        DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
-        DataFlowFact.MESSAGE_EDITED,
-    )
+    differences = (DataFlowFact.OWN_ROUTE_UNCHECKED, DataFlowFact.URI_OR_NEXT_HOP_CHANGED, DataFlowFact.MESSAGE_EDITED)
     if state and (next_hop or any(map(state.request_types_where_fact_may_hold, differences))):
         record_script_property(scope, SCRIPT_HANDLES_ACKS_DIFFERENTLY)
 
@@ -193,9 +166,7 @@ def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) 
     """
     option = next_hop and f", next_hop={next_hop}"
     if scope.routing_phase == ROUTING_PHASE_FAILURE:
-        may_repeat = scope.is_kamailio and scope.may_data_flow_fact_hold(
-            NO_NEW_TARGET_SINCE_RELAY_FACT
-        )
+        may_repeat = scope.is_kamailio and scope.may_data_flow_fact_hold(NO_NEW_TARGET_SINCE_RELAY_FACT)
         if may_repeat:
             record_script_property(scope, SCRIPT_CHECKS_FOR_NEW_TARGET)
         option += ", needs_new_target=True" * may_repeat
@@ -204,9 +175,7 @@ def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) 
         return f"await relay_with_route_blocks(request{option})"
     if scope.may_data_flow_fact_hold(DataFlowFact.GATEWAY_SELECTED):
         return f"await relay(request{option})"
-    has_options = scope.may_data_flow_fact_hold(
-        DataFlowFact.NEXT_HOP_SET
-    ) or relay_arguments_from_tm_modparams(scope)
+    has_options = scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_SET) or relay_arguments_from_tm_modparams(scope)
     if has_options or (not next_hop and _may_maddr_bypass_host_check(scope)):
         return f"relay(request{option})"
     return f"request.relay({option[2:]})"
@@ -236,9 +205,7 @@ def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
     ):
         test = build_out_of_dialog_condition(scope)
         if scope.is_variable_assigned("follows_route"):
-            test = logical_and(
-                test, negate_expression(scope.generate_variable_read_code("follows_route"))
-            )
+            test = logical_and(test, negate_expression(scope.generate_variable_read_code("follows_route")))
         scope.emit_conditional_line(test, "request.remove_routes()")
         scope.update_data_flow_facts(removed=[DataFlowFact.PRELOADED_ROUTE_UNCHECKED])
 
@@ -250,10 +217,7 @@ def _build_can_relay_again_condition(scope: TranslationScope) -> PythonExpressio
     A request that is already relayed needs a new destination.
     """
     with_fact = scope.flow_state.request_types_where_fact_may_hold
-    relayed, changed = (
-        with_fact(DataFlowFact.REQUEST_RELAYED),
-        with_fact(DataFlowFact.URI_OR_NEXT_HOP_CHANGED),
-    )
+    relayed, changed = (with_fact(DataFlowFact.REQUEST_RELAYED), with_fact(DataFlowFact.URI_OR_NEXT_HOP_CHANGED))
     if not scope.is_kamailio or scope.routing_phase == ROUTING_PHASE_FAILURE or not relayed:
         return TRUE_LITERAL
     if with_fact(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED):  # this is the first relay on some paths
@@ -372,9 +336,7 @@ def _record_entry_state_of_t_on_routes(scope: TranslationScope, kind: str) -> bo
         *[DataFlowFact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
     ]
     has_effect = False
-    added = [DataFlowFact.REQUEST_RELAYED, NO_NEW_TARGET_SINCE_RELAY_FACT] * (
-        kind == "failure_route"
-    )
+    added = [DataFlowFact.REQUEST_RELAYED, NO_NEW_TARGET_SINCE_RELAY_FACT] * (kind == "failure_route")
     state = scope.flow_state.with_facts(added, removed)
     for key in scope.flow_state.facts_with_prefix(f"{kind}["):
         # an ACK has no transaction, and so runs none of these routes
@@ -389,9 +351,7 @@ def _convert_t_on_route(scope: TranslationScope, call: FunctionCall) -> PythonEx
     kind, name = _ROUTE_TYPE_BY_T_ON_FUNCTION[call.name], argument_text(scope, call)
     key = _ARMED_ROUTE_KEY_BY_ROUTE_TYPE[kind]
     if "$" in name or scope.routing_phase == ROUTING_PHASE_REPLY:
-        return reject_script_function_call(
-            scope, call, f'assign the function to request.values["{key}"]'
-        )
+        return reject_script_function_call(scope, call, f'assign the function to request.values["{key}"]')
     is_defined = bool(name) and (kind, name) in scope.route_blocks
     replaced = scope.flow_state.facts_with_prefix(f"{kind}[")
     scope.update_data_flow_facts(*[f"{kind}[{name}]"] * is_defined, removed=replaced)
@@ -408,8 +368,7 @@ def _convert_t_on_route(scope: TranslationScope, call: FunctionCall) -> PythonEx
         if replaced and kind == "onreply_route" and not scope.is_kamailio:
             scope.add_report_note(f"this replaces {replaced[0]}, whereas OpenSIPS runs both")
     elif not scope.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED) and (
-        scope.routing_phase == ROUTING_PHASE_REQUEST
-        and scope.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED)
+        scope.routing_phase == ROUTING_PHASE_REQUEST and scope.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED)
     ):
         scope.add_report_note(f"set the {kind} before the relay")
     scope.emit_line(f'request.values["{key}"] = {value}')
@@ -421,10 +380,7 @@ def _convert_new_transaction(scope: TranslationScope, call: FunctionCall) -> Pyt
     changes made to the target after this call. For a Kamailio INVITE that may reach a failure
     route, emit code that saves the current target.
     """
-    is_call = (
-        scope.routing_phase == ROUTING_PHASE_REQUEST
-        and "INVITE" in scope.flow_state.possible_sip_methods
-    )
+    is_call = scope.routing_phase == ROUTING_PHASE_REQUEST and "INVITE" in scope.flow_state.possible_sip_methods
     if scope.is_kamailio and is_call and scope.script.find_function_calls("t_on_failure"):
         scope.emit_line("save_target_for_failure_route(request)")
     return scope.skip_statement("sipherd creates and ends transactions by itself")
@@ -435,20 +391,14 @@ def _convert_t_is_set(scope: TranslationScope, call: FunctionCall) -> PythonExpr
     statement = scope.statement
     if name is None:
         return reject_script_function_call(scope, call, "unknown type of route")
-    body = (
-        [*statement.then_body, *statement.else_body]
-        if isinstance(statement, IfStatement)
-        else [None]
-    )
+    body = [*statement.then_body, *statement.else_body] if isinstance(statement, IfStatement) else [None]
     if any(getattr(getattr(item, "value", None), "name", "") != f"t_{name}" for item in body):
         # even an empty route must be stored
         scope.get_variable_usage(name).value_types.add(BOOL_TYPE)
     return PythonExpression(f'"{name}" in request.values', BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
-def _convert_current_route_type_check(
-    scope: TranslationScope, call: FunctionCall
-) -> PythonExpression:
+def _convert_current_route_type_check(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `is_reply()`, `t_is_failure_route()` and similar into `True` or `False`. The result
     depends only on the type of the enclosing route block, which is known during conversion.
     """
@@ -480,24 +430,16 @@ def _convert_response_status_test(scope: TranslationScope, call: FunctionCall) -
         return translate_status_regex_to_comparisons(scope, status, argument_text(scope, call))
     if context == ROUTING_PHASE_REPLY:
         is_known = not name.startswith("t_any")
-        return (
-            FALSE_LITERAL
-            if is_known
-            else reject_script_function_call(scope, call, "test it in a failure route")
-        )
+        return FALSE_LITERAL if is_known else reject_script_function_call(scope, call, "test it in a failure route")
     if name in _CODE_FOR_FAILURE_TESTS:
         return parse_python_expression(_CODE_FOR_FAILURE_TESTS[name], BOOL_TYPE)
     if argument_text(scope, call) == "last":
         text = f"{_CODE_FOR_FAILED_RELAY_RESULT}.response is None"
         return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
-    return PythonExpression(
-        f"not {_CODE_FOR_FAILED_RELAY_RESULT}.had_response", BOOL_TYPE, NOT_PRECEDENCE
-    )
+    return PythonExpression(f"not {_CODE_FOR_FAILED_RELAY_RESULT}.had_response", BOOL_TYPE, NOT_PRECEDENCE)
 
 
-def _convert_response_variable(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression:
+def _convert_response_variable(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$rs` and `$rr` of a response, or `$T_reply_code` and `$T_reply_reason`."""
     is_status = variable.variable_class in ("rs", "T_reply_code")
     if scope.routing_phase == ROUTING_PHASE_REPLY:
@@ -543,16 +485,12 @@ def _convert_t_set_fr(scope: TranslationScope, call: FunctionCall) -> PythonExpr
         elif argument_text(scope, call, at) not in ("", "0"):
             time = as_int(translate_argument(scope, call.arguments[at]))
             number = int_literal_value(time)
-            seconds = (
-                f"{number / 1000:g}" if number else f"{time.as_parenthesized_operand(7)} / 1000"
-            )
+            seconds = f"{number / 1000:g}" if number else f"{time.as_parenthesized_operand(7)} / 1000"
             emit_code_to_set_relay_option(scope, option, seconds)
     return TRUE_LITERAL
 
 
-def _convert_timeout_assignment(
-    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
-) -> None:
+def _convert_timeout_assignment(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
     """Translate OpenSIPS' `$T_fr_inv_timeout = seconds` and `$T_fr_timeout = seconds`."""
     option = "timeout" if "inv" in variable.variable_class else "response_timeout"
     emit_code_to_set_relay_option(scope, option, as_int(code).text)
@@ -589,9 +527,7 @@ def _convert_uac_auth(scope: TranslationScope, call: FunctionCall) -> PythonExpr
 def _convert_b2bua(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `b2b_init_request("top hiding")` into B2BUA mode and a relay."""
     if argument_text(scope, call) != "top hiding":
-        return reject_script_function_call(
-            scope, call, "only the B2B scenario 'top hiding' is supported"
-        )
+        return reject_script_function_call(scope, call, "only the B2B scenario 'top hiding' is supported")
     scope.emit_line("request.b2bua()")
     scope.update_data_flow_facts(removed=[DataFlowFact.NOT_RECORD_ROUTED])
     return _convert_relay(scope, FunctionCall(call.name, []))
@@ -602,9 +538,7 @@ def _convert_send_request(scope: TranslationScope, call: FunctionCall) -> Python
     assignments = scope.script.assignments("uac_req")
     fields = {each.variable.argument for each in assignments} - {"all"}
     if not {"method", "ruri"} <= fields or fields & {"auser", "apasswd", "evroute"}:
-        return reject_script_function_call(
-            scope, call, "use request.send_request(), or a gateway with a password"
-        )
+        return reject_script_function_call(scope, call, "use request.send_request(), or a gateway with a password")
     for each in assignments:
         pattern = _REJECTED_VALUE_REGEX_BY_UAC_REQ_FIELD.get(each.variable.argument)
         if pattern and (match := re.search(pattern, each.text)):
@@ -658,7 +592,5 @@ VARIABLE_READ_TRANSLATORS: Final[dict[str, Callable[..., PythonExpression]]] = {
 ASSIGNMENT_TRANSLATORS_BY_VARIABLE: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _convert_timeout_assignment),
     # the relay reads these AVPs
-    **dict.fromkeys(
-        (f"modparam {name}" for name in _RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM), lambda *_: None
-    ),
+    **dict.fromkeys((f"modparam {name}" for name in _RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM), lambda *_: None),
 }

@@ -53,9 +53,7 @@ _PYTHON_TO_GET_ADDED_REPLY_HEADERS: Final = 'request.values.get("reply_headers",
 def _convert_reply(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `sl_send_reply(404, "Not here")` and similar."""
     if scope.routing_phase in (ROUTING_PHASE_REPLY, ROUTING_PHASE_BRANCH):
-        return reject_script_function_call(
-            scope, call, f"a {scope.routing_phase} route cannot respond here"
-        )
+        return reject_script_function_call(scope, call, f"a {scope.routing_phase} route cannot respond here")
     status = as_int(translate_argument(scope, call.arguments[0]))
     number = int_literal_value(status)
     if number is not None and not 100 <= number <= 699:
@@ -70,9 +68,7 @@ def _convert_reply(scope: TranslationScope, call: FunctionCall) -> PythonExpress
         scope.update_data_flow_facts(removed=[DataFlowFact.AUTH_REJECTION_ALREADY_SENT])
         if not scope.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED):
             return TRUE_LITERAL
-    if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.may_data_flow_fact_hold(
-        DataFlowFact.REQUEST_RELAYED
-    ):
+    if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED):
         text = "a response after the relay cancels it; the original let it continue"
         scope.add_report_note(text)
     arguments = [status.text]
@@ -83,18 +79,12 @@ def _convert_reply(scope: TranslationScope, call: FunctionCall) -> PythonExpress
     if text and not (number and str_literal_value(reason) == reason_phrase(number).decode()):
         arguments.append(reason.text)
     headers = (
-        [_PYTHON_TO_GET_ADDED_REPLY_HEADERS]
-        if scope.may_data_flow_fact_hold(DataFlowFact.REPLY_HEADERS_ADDED)
-        else []
+        [_PYTHON_TO_GET_ADDED_REPLY_HEADERS] if scope.may_data_flow_fact_hold(DataFlowFact.REPLY_HEADERS_ADDED) else []
     )
     if number is None or 300 <= number < 400:
         headers.append(f"contact_header_for_3xx(request, {status.text})")
     arguments += [f"headers={' + '.join(headers)}"] if headers else []
-    arguments += (
-        [f"body={translate_argument_to_str(scope, call, 2).text}"]
-        if call.name.endswith("body")
-        else []
-    )
+    arguments += [f"body={translate_argument_to_str(scope, call, 2).text}"] if call.name.endswith("body") else []
     scope.emit_line(f"request.reply({', '.join(arguments)})")
     if number and number >= 200:
         scope.update_data_flow_facts(removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED])
@@ -139,15 +129,11 @@ def _convert_append_to_reply(scope: TranslationScope, call: FunctionCall) -> Pyt
 
 def _convert_change_status(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     if scope.routing_phase != ROUTING_PHASE_REPLY:
-        return reject_script_function_call(
-            scope, call, "only an on_reply handler can change a response"
-        )
+        return reject_script_function_call(scope, call, "only an on_reply handler can change a response")
     if "503" in " ".join(map(format_expression, scope.enclosing_conditions)):
         scope.add_report_note("a 503 runs a reply route only with [routing] forward_503")
     status = as_int(translate_argument(scope, call.arguments[0])).text
-    scope.emit_line(
-        f"reply.change_status({status}, {translate_argument_to_str(scope, call, 1).text})"
-    )
+    scope.emit_line(f"reply.change_status({status}, {translate_argument_to_str(scope, call, 1).text})")
     return TRUE_LITERAL
 
 
@@ -191,9 +177,7 @@ def _convert_handle_subscribe(scope: TranslationScope, call: FunctionCall) -> Py
         " and rejects other events with 489"
     )
     scope.add_report_note(text, SEVERITY_MINOR)
-    is_other = PythonExpression(
-        "not await request.accept_subscription()", BOOL_TYPE, NOT_PRECEDENCE
-    )
+    is_other = PythonExpression("not await request.accept_subscription()", BOOL_TYPE, NOT_PRECEDENCE)
     scope.emitted_nodes.append(IfNode(is_other, [SimpleStatementNode("request.reply(489)")], []))
     scope.update_data_flow_facts(removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL

@@ -13,13 +13,7 @@ from typing import Any, Final
 from converter.language.scope import TranslationScope
 from converter.language.unconverted_actions import called_functions
 from converter.runtime.messages import split_rtpengine_flags
-from converter.script.grammar import (
-    BinaryOperation,
-    Expression,
-    FunctionCall,
-    IfStatement,
-    Statement,
-)
+from converter.script.grammar import BinaryOperation, Expression, FunctionCall, IfStatement, Statement
 from converter.script.index import ScriptIndex, expression_text
 from converter.script.variable_syntax import parse_variable, split_format_string
 
@@ -59,9 +53,7 @@ def translate_rtpengine_flags(scope: TranslationScope, flags: str) -> list[dict[
     return choices
 
 
-def _flags_with_effect(
-    scope: TranslationScope, options: dict[str, Any], flags: list[str]
-) -> list[str]:
+def _flags_with_effect(scope: TranslationScope, options: dict[str, Any], flags: list[str]) -> list[str]:
     """Return those of `flags` that ask for more than `anchor_media(**options)` does."""
     profiles = [options.get("callee", "")]
     if profiles == [""] and scope.script.loads_any_module("websocket", "proto_ws", "proto_wss"):
@@ -69,10 +61,7 @@ def _flags_with_effect(
     implied = [_IMPLIED_FLAGS_REGEX]
     implied += [] if "record" in options else [_IMPLIED_WITHOUT_RECORDING_REGEX]
     regexes = ("|".join([*implied, _IMPLIED_FLAGS_REGEX_BY_MEDIA_PROFILE[p]]) for p in profiles)
-    return min(
-        ([flag for flag in flags if not re.fullmatch(regex, flag, re.I)] for regex in regexes),
-        key=len,
-    )
+    return min(([flag for flag in flags if not re.fullmatch(regex, flag, re.I)] for regex in regexes), key=len)
 
 
 def _possible_texts(
@@ -106,10 +95,7 @@ def _possible_values(
         return {variable}
     if not assignments or parsed.variable_class not in _CLASSES_THAT_ONLY_THE_SCRIPT_SETS:
         return {"" if variable == "$null" else variable}
-    texts = {
-        id(each.node): f"$({variable[1:]})" * (each.node.operator == "+=") + each.text
-        for each in assignments
-    }
+    texts = {id(each.node): f"$({variable[1:]})" * (each.node.operator == "+=") + each.text for each in assignments}
     routes = {id(each.route): each.route for each in assignments}.values()
     calls = scope.script.calls_matching(r"(?!rtpengine_|x(?:log|dbg|info)).*")
     outputs = {variable for call in calls if variable in ";".join(call.arguments).split(";")}
@@ -145,11 +131,7 @@ def _may_be_true(script: ScriptIndex, condition: Expression) -> bool:
     """Return False if a condition requires a flag that the script never sets."""
     if isinstance(condition, BinaryOperation) and condition.operator == "&&":
         return _may_be_true(script, condition.left) and _may_be_true(script, condition.right)
-    if (
-        isinstance(condition, FunctionCall)
-        and condition.name == "isflagset"
-        and condition.arguments
-    ):
+    if isinstance(condition, FunctionCall) and condition.name == "isflagset" and condition.arguments:
         flags = {call.constant_argument() for call in script.find_function_calls("setflag")}
         name = expression_text(condition.arguments[0], script.defines)
         return bool(flags & {name, None} or "$" in name or script.assignments("mf", "mF"))

@@ -41,9 +41,7 @@ def policy_table_name(name: str) -> str:
     return re.sub(r"[^\w-]+", "_", name.strip(), flags=re.ASCII)[:32]
 
 
-def declare_shared_table(
-    scope: TranslationScope, name: str, entry_ttl_s: int, has_computed_keys: bool = True
-) -> str:
+def declare_shared_table(scope: TranslationScope, name: str, entry_ttl_s: int, has_computed_keys: bool = True) -> str:
     """Declare a shared table in the generated settings and return the Python code that accesses it.
     Its entries expire after `entry_ttl_s`, or never if that is 0. `has_computed_keys` means that
     the script computes keys, whether it writes the entries itself or an operator does.
@@ -55,9 +53,7 @@ def declare_shared_table(
     return f"request.table({quote_python_string(name)})"
 
 
-def _translate_table_entry(
-    scope: TranslationScope, variable: ParsedVariable
-) -> _TableEntryExpressions | None:
+def _translate_table_entry(scope: TranslationScope, variable: ParsedVariable) -> _TableEntryExpressions | None:
     """Translate the table and key of a `$sht(table=>key)` or `$shv(name)` variable into Python
     code. Return None if the script does not define the table.
     """
@@ -66,20 +62,14 @@ def _translate_table_entry(
         initial = initial_value_from_modparam(scope, f"{module}.shvset", variable.argument).text
         key = quote_python_string(variable.argument)
         return _TableEntryExpressions(
-            declare_shared_table(scope, "shared_variables", 0, has_computed_keys=False),
-            key,
-            initial,
-            0,
-            False,
+            declare_shared_table(scope, "shared_variables", 0, has_computed_keys=False), key, initial, 0, False
         )
     name, arrow, key = variable.argument.partition("=>")
     definitions = scope.modparam("htable.htable")
     match = re.search(rf"(?m)^\s*{re.escape(name.strip())}\s*=>(.*)", definitions)
     if not match or not arrow:
         return None
-    options = {
-        key: int(value) for key, value in re.findall(r"(\w+)\s*=\s*(-?\d+)", match[1].lower())
-    }
+    options = {key: int(value) for key, value in re.findall(r"(\w+)\s*=\s*(-?\d+)", match[1].lower())}
     seconds = options.get("autoexpire", 0)
     return _TableEntryExpressions(
         declare_shared_table(scope, name, seconds, has_computed_keys="$" in key),
@@ -91,23 +81,17 @@ def _translate_table_entry(
 
 
 def _report_undefined_table(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
-    return scope.report_unsupported(
-        f"${variable.variable_class}({variable.argument})", "no modparam defines it"
-    )
+    return scope.report_unsupported(f"${variable.variable_class}({variable.argument})", "no modparam defines it")
 
 
-def translate_shared_table_read(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression:
+def translate_shared_table_read(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate a read of `$sht()`, `$shv()`, `$shtinc()` or `$shtdec()`."""
     entry = _translate_table_entry(scope, variable)
     if entry is None:
         return _report_undefined_table(scope, variable)
     if variable.variable_class in ("sht", "shv"):
         default = entry.default_value_code and f", {entry.default_value_code}"
-        return PythonExpression(
-            f"{entry.table}.get({entry.key}{default})", STR_OR_INT_TYPE if default else ANY_TYPE
-        )
+        return PythonExpression(f"{entry.table}.get({entry.key}{default})", STR_OR_INT_TYPE if default else ANY_TYPE)
     by = 1 if variable.variable_class == "shtinc" else -1
     expiry = f", seconds={entry.expiry_s}" if entry.is_expiry_reset_on_write else ""
     if entry.default_value_code == "0":
@@ -122,9 +106,7 @@ def translate_shared_table_assignment(
     """Translate an assignment to `$sht()`, `$shv()` or `$shtex()`; null removes the entry."""
     entry = _translate_table_entry(scope, variable)
     if entry is None or is_not_converted_placeholder(value_code):
-        scope.emit_expression_as_statement(
-            value_code if entry else _report_undefined_table(scope, variable)
-        )
+        scope.emit_expression_as_statement(value_code if entry else _report_undefined_table(scope, variable))
         return
     value_code = as_int(value_code) if value_code.kind == BOOL_TYPE else value_code
     if variable.variable_class == "shtex" and not entry.expiry_s:

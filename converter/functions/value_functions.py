@@ -19,28 +19,14 @@ from converter.language.arguments import (
     literal_argument_text,
     translate_argument,
 )
-from converter.language.assignments import (
-    emit_lookup_and_assign_results,
-    emit_variable_assignment,
-)
+from converter.language.assignments import emit_lookup_and_assign_results, emit_variable_assignment
 from converter.language.comparisons import build_is_null_condition
 from converter.language.flow_state import IN_DIALOG_REQUESTS_MASK, DataFlowFact
 from converter.language.matching import translate_posix_regex, validated_regex_literal
-from converter.language.scope import (
-    ROUTING_PHASE_REPLY,
-    ROUTING_PHASE_REQUEST,
-    TranslationScope,
-)
-from converter.language.script_variables import (
-    build_avp_list_expression,
-    generate_json_lookup_code,
-    sql_result_key,
-)
+from converter.language.scope import ROUTING_PHASE_REPLY, ROUTING_PHASE_REQUEST, TranslationScope
+from converter.language.script_variables import build_avp_list_expression, generate_json_lookup_code, sql_result_key
 from converter.language.transformations import translate_sed_substitution
-from converter.language.variable_reads import (
-    MSG_APPLY_CHANGES_USED_MARKER,
-    python_expression_for_received_message,
-)
+from converter.language.variable_reads import MSG_APPLY_CHANGES_USED_MARKER, python_expression_for_received_message
 from converter.language.variables import translate_interpolated_string, translate_variable
 from converter.output.code import (
     ANY_TYPE,
@@ -85,9 +71,7 @@ _STRING_TEST_TEMPLATES: Final = {
 }
 
 
-def _translate_string_arguments(
-    scope: TranslationScope, call: FunctionCall
-) -> list[PythonExpression]:
+def _translate_string_arguments(scope: TranslationScope, call: FunctionCall) -> list[PythonExpression]:
     """Translate a call's arguments into string expressions. A null variable becomes "<null>" if it
     is embedded in a quoted string, and "" if it is the argument itself.
     """
@@ -100,9 +84,7 @@ def _translate_string_arguments(
 
 
 def _report_unsupported_arguments(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
-    return scope.report_unsupported(
-        format_expression(call), "unsupported arguments", SEVERITY_SECURITY
-    )
+    return scope.report_unsupported(format_expression(call), "unsupported arguments", SEVERITY_SECURITY)
 
 
 def _convert_string_test(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -116,8 +98,7 @@ def _convert_string_test(scope: TranslationScope, call: FunctionCall) -> PythonE
         reason = f"{networks} is not a list of IP networks"
         return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY)
     return PythonExpression(
-        template.format(*(item.as_parenthesized_operand(ATOM_PRECEDENCE) for item in expressions)),
-        BOOL_TYPE,
+        template.format(*(item.as_parenthesized_operand(ATOM_PRECEDENCE) for item in expressions)), BOOL_TYPE
     )
 
 
@@ -127,9 +108,7 @@ def _convert_operator(scope: TranslationScope, call: FunctionCall) -> PythonExpr
         test = scope.translate_as_condition(call.arguments[0])
         yes, no = (scope.translate_value_expression(call.arguments[at]) for at in (1, 2))
         texts = (f'if_null({expression.text}, "")' for expression in (yes, no))
-        return PythonExpression(
-            f"({next(texts)} if {test.text} else {next(texts)})", STR_OR_INT_TYPE
-        )
+        return PythonExpression(f"({next(texts)} if {test.text} else {next(texts)})", STR_OR_INT_TYPE)
     text = as_str(scope.translate_value_expression(call.arguments[0]))
     if call.name == "strlen":
         return PythonExpression(f"len({text.text})", INT_TYPE)
@@ -142,9 +121,7 @@ def _convert_search(scope: TranslationScope, call: FunctionCall) -> PythonExpres
     """Translate `search()` and `search_body()`. In their regular expressions, `^` and `$` match at
     the start and end of every line.
     """
-    pattern = translate_posix_regex(
-        scope, scope.translate_value_expression(call.arguments[0]), by_line=True
-    )
+    pattern = translate_posix_regex(scope, scope.translate_value_expression(call.arguments[0]), by_line=True)
     message = python_expression_for_received_message(scope)
     text = f"{message}.text" if call.name == "search" else f"decode({message}.body)"
     code = PythonExpression(f"matches({text}, {pattern.text}, re.I | re.M)", BOOL_TYPE)
@@ -156,9 +133,7 @@ def _convert_search_hf(scope: TranslationScope, call: FunctionCall) -> PythonExp
     name, flags = argument_text(scope, call), argument_text(scope, call, 2)
     if not re.fullmatch(r"[\w.-]+", name) or "$" in flags:
         return _report_unsupported_arguments(scope, call)
-    pattern = translate_posix_regex(
-        scope, scope.translate_value_expression(call.arguments[1]), by_line=True
-    )
+    pattern = translate_posix_regex(scope, scope.translate_value_expression(call.arguments[1]), by_line=True)
     lines = f'{python_expression_for_received_message(scope)}.headers.get_all("{name}")'
     lines += {"f": "[:1]", "l": "[-1:]"}.get(flags[:1], "")
     code = f"any(matches(text, {pattern.text}, re.I | re.M) for text in {lines})"
@@ -172,14 +147,8 @@ def _convert_pcre_match(scope: TranslationScope, call: FunctionCall) -> PythonEx
     if (source := str_literal_value(pattern)) is not None:
         pattern = validated_regex_literal(scope, source)
     options = {"caseless": "re.I", "multiline": "re.M", "dotall": "re.S", "extended": "re.X"}
-    flags = [
-        options[option]
-        for option in options
-        if (scope.modparam(f"regex.pcre_{option}") or "0") != "0"
-    ]
-    return PythonExpression(
-        f"matches({text.text}, {pattern.text}, {' | '.join(flags) or 're.NOFLAG'})", BOOL_TYPE
-    )
+    flags = [options[option] for option in options if (scope.modparam(f"regex.pcre_{option}") or "0") != "0"]
+    return PythonExpression(f"matches({text.text}, {pattern.text}, {' | '.join(flags) or 're.NOFLAG'})", BOOL_TYPE)
 
 
 def _convert_is_present_hf(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -187,13 +156,9 @@ def _convert_is_present_hf(scope: TranslationScope, call: FunctionCall) -> Pytho
     without the script's changes.
     """
     name = translate_interpolated_string(scope, argument_text(scope, call).rstrip(":"))
-    if len(call.arguments) != 1 or not re.fullmatch(
-        r"[\w.-]+", str_literal_value(name) or "variable"
-    ):
+    if len(call.arguments) != 1 or not re.fullmatch(r"[\w.-]+", str_literal_value(name) or "variable"):
         return _report_unsupported_arguments(scope, call)
-    return binary_operation(
-        name, "in", PythonExpression(f"{python_expression_for_received_message(scope)}.headers")
-    )
+    return binary_operation(name, "in", PythonExpression(f"{python_expression_for_received_message(scope)}.headers"))
 
 
 def _convert_apply_changes(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -209,9 +174,7 @@ def _convert_apply_changes(scope: TranslationScope, call: FunctionCall) -> Pytho
         return FALSE_LITERAL
     unrouted = scope.flow_state.request_types_where_fact_may_hold(DataFlowFact.NOT_RECORD_ROUTED)
     if scope.flow_state.restricted_to_request_types(~unrouted & ~IN_DIALOG_REQUESTS_MASK):
-        scope.add_report_note(
-            "msg_apply_changes() fails in Kamailio after record_route(), not here"
-        )
+        scope.add_report_note("msg_apply_changes() fails in Kamailio after record_route(), not here")
     scope.get_variable_usage(MSG_APPLY_CHANGES_USED_MARKER).value_types.add(ANY_TYPE)
     scope.emit_line('request.values["applied changes"] = request.snapshot()')
     return TRUE_LITERAL
@@ -234,11 +197,7 @@ def _convert_is_set(scope: TranslationScope, call: FunctionCall) -> PythonExpres
     tests = {"s": "isinstance({}, str)", "n": "isinstance({}, int)", "e": '({} in ("", 0))'}
     if flags in tests:
         return PythonExpression(tests[flags].format(code.text), BOOL_TYPE)
-    return (
-        _report_unsupported_arguments(scope, call)
-        if flags
-        else negate_expression(build_is_null_condition(code))
-    )
+    return _report_unsupported_arguments(scope, call) if flags else negate_expression(build_is_null_condition(code))
 
 
 def _convert_unset(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -259,9 +218,7 @@ def _convert_avp_subst(scope: TranslationScope, call: FunctionCall) -> PythonExp
     variable = argument_text(scope, call)
     if scope.is_kamailio and re.fullmatch(r"\$avp\([\w:-]+\)", variable):
         translate_variable(scope, variable)  # reports an AVP that only a module sets
-        stack = PythonExpression(
-            build_avp_list_expression(scope, parse_variable(variable)), STR_TYPE
-        )
+        stack = PythonExpression(build_avp_list_expression(scope, parse_variable(variable)), STR_TYPE)
         rule = argument_text(scope, call, 1)
         if code := translate_sed_substitution(scope, stack, rule, "substitute_in_avp"):
             return PythonExpression(code.text, BOOL_TYPE)
@@ -287,9 +244,7 @@ def _convert_dialog_value(scope: TranslationScope, call: FunctionCall) -> Python
     )
 
 
-def _emit_assignment_unless_null(
-    scope: TranslationScope, code: str, target: str, function: str
-) -> PythonExpression:
+def _emit_assignment_unless_null(scope: TranslationScope, code: str, target: str, function: str) -> PythonExpression:
     """Emit code that assigns a value to the script variable `target` unless the value is null.
     Return the expression that is true if it was assigned.
     """
@@ -309,9 +264,7 @@ def _convert_json_get(scope: TranslationScope, call: FunctionCall) -> PythonExpr
         code = generate_json_lookup_code(scope, document, path, ".")
         value = PythonExpression("found[0]", ANY_TYPE)
     else:
-        document, key = (
-            translate_interpolated_string(scope, argument_text(scope, call, at)) for at in (0, 1)
-        )
+        document, key = (translate_interpolated_string(scope, argument_text(scope, call, at)) for at in (0, 1))
         is_quoted = call.name == "json_get_field"
         code = f"read_json_path({document.text}, {key.text}, quoted={is_quoted})"
         code = f"to_list_unless_none(item_or_none({code}))"
@@ -348,15 +301,11 @@ def _convert_cache_call(scope: TranslationScope, call: FunctionCall) -> PythonEx
         return TRUE_LITERAL
     if call.name.endswith("fetch"):
         function = "str" if call.name == "cache_fetch" else "to_int_or_zero"
-        expression = _emit_assignment_unless_null(
-            scope, f"{table}.get({key})", argument_text(scope, call, 2), function
-        )
+        expression = _emit_assignment_unless_null(scope, f"{table}.get({key})", argument_text(scope, call, 2), function)
         scope.return_code = PythonExpression("(1 if found else -2)", INT_TYPE)
         return expression
     value = translate_argument(scope, call.arguments[2])
-    seconds = (
-        as_int(translate_argument(scope, call.arguments[3])).text if call.arguments[3:] else "0"
-    )
+    seconds = as_int(translate_argument(scope, call.arguments[3])).text if call.arguments[3:] else "0"
     if call.name == "cache_store":  # a number is stored as one, so that cache_add() can count on
         scope.emit_line(f"{table}.set({key}, to_int_if_numeric({as_str(value).text}), {seconds})")
         return TRUE_LITERAL
@@ -402,13 +351,9 @@ _SCRIPT_FUNCTIONS_PER_TRANSLATOR: Final[list[tuple[ScriptFunctionTranslator, str
 ]
 
 
-def _limit_argument_count(
-    handler: ScriptFunctionTranslator, maximum: int
-) -> ScriptFunctionTranslator:
+def _limit_argument_count(handler: ScriptFunctionTranslator, maximum: int) -> ScriptFunctionTranslator:
     def convert(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
-        return (_report_unsupported_arguments if len(call.arguments) > maximum else handler)(
-            scope, call
-        )
+        return (_report_unsupported_arguments if len(call.arguments) > maximum else handler)(scope, call)
 
     return convert
 

@@ -9,14 +9,7 @@ from typing import Final
 from converter.language.scope import ROUTING_PHASE_REPLY, TranslationScope
 from converter.language.variables import NULL_AS_EMPTY_TRANSFORMATION, translate_format_string
 from converter.output.code import PythonExpression, as_str, str_literal_value
-from converter.script.grammar import (
-    BinaryOperation,
-    Expression,
-    FunctionCall,
-    Literal,
-    Variable,
-    format_expression,
-)
+from converter.script.grammar import BinaryOperation, Expression, FunctionCall, Literal, Variable, format_expression
 from converter.script.index import expression_text
 from converter.script.tokens import STRING_TOKEN
 from converter.tables.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
@@ -26,10 +19,7 @@ _ANY_ARGUMENT_PATTERN: Final = "*"
 
 
 def check_arguments(
-    scope: TranslationScope,
-    call: FunctionCall,
-    supported_patterns: Sequence[str],
-    severity: str = SEVERITY_ROUTING,
+    scope: TranslationScope, call: FunctionCall, supported_patterns: Sequence[str], severity: str = SEVERITY_ROUTING
 ) -> PythonExpression | None:
     """Add a note to the conversion report for each argument of a script function call that does not
     match its regular expression in `supported_patterns`.
@@ -58,9 +48,7 @@ def reject_script_function_call(
     return scope.report_unsupported(format_expression(call), reason, severity)
 
 
-def translate_argument_to_str(
-    scope: TranslationScope, call: FunctionCall, index: int = 0
-) -> PythonExpression:
+def translate_argument_to_str(scope: TranslationScope, call: FunctionCall, index: int = 0) -> PythonExpression:
     """Translate argument number `index` of a script function call into a Python expression of type
     str.
     """
@@ -103,9 +91,7 @@ def _with_null_operands_as_empty(value: Expression) -> Expression:
 
 def argument_text(scope: TranslationScope, call: FunctionCall, index: int = 0) -> str:
     """Return argument number `index` of a script function call as text, or "" if omitted."""
-    return (
-        literal_argument_text(scope, call.arguments[index]) if len(call.arguments) > index else ""
-    )
+    return literal_argument_text(scope, call.arguments[index]) if len(call.arguments) > index else ""
 
 
 def request_or_reply_variable_name(scope: TranslationScope) -> str:

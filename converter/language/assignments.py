@@ -11,16 +11,9 @@ from collections.abc import Callable
 from typing import Final
 
 from converter.functions.shared_tables import translate_shared_table_assignment
-from converter.language.comparisons import (
-    COMPARISON_OPERATORS,
-    OPERATORS_WITH_CALL_SYNTAX,
-    build_is_null_condition,
-)
+from converter.language.comparisons import COMPARISON_OPERATORS, OPERATORS_WITH_CALL_SYNTAX, build_is_null_condition
 from converter.language.scope import TranslationScope
-from converter.language.script_variables import (
-    emit_script_variable_assignment,
-    find_modparam_that_refers_to,
-)
+from converter.language.script_variables import emit_script_variable_assignment, find_modparam_that_refers_to
 from converter.language.variables import (
     SCRIPT_VARIABLE_CLASSES,
     resolved_variable_name,
@@ -65,17 +58,12 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         value = BinaryOperation(statement.operator[0], statement.target, value)
     if not scope.is_kamailio and any(map(_compares_calculation, walk_expression(value))):
         scope.add_report_note("in an assignment, OpenSIPS compares before it calculates")
-    if isinstance(value, FunctionCall) and value.name not in (
-        *OPERATORS_WITH_CALL_SYNTAX,
-        "strempty",
-    ):
+    if isinstance(value, FunctionCall) and value.name not in (*OPERATORS_WITH_CALL_SYNTAX, "strempty"):
         code = scope.translate_return_code(value)
     else:
         code = scope.translate_value_expression(value)
     setting = (
-        find_modparam_that_refers_to(scope, variable)
-        if variable.variable_class in SCRIPT_VARIABLE_CLASSES
-        else ""
+        find_modparam_that_refers_to(scope, variable) if variable.variable_class in SCRIPT_VARIABLE_CLASSES else ""
     )
     if setting in scope.variable_assignment_translators:
         scope.variable_assignment_translators[setting](scope, variable, code)
@@ -115,9 +103,7 @@ def _compares_calculation(value: Expression) -> bool:
     )
 
 
-def _build_operand_not_null_test(
-    scope: TranslationScope, value: Expression, is_compound: bool
-) -> PythonExpression:
+def _build_operand_not_null_test(scope: TranslationScope, value: Expression, is_compound: bool) -> PythonExpression:
     """Return the condition that an assignment's arithmetic operand is not null.
 
     OpenSIPS skips an assignment that calculates with null.
@@ -127,16 +113,10 @@ def _build_operand_not_null_test(
     if scope.is_kamailio or not isinstance(value, BinaryOperation):
         return TRUE_LITERAL
     is_sum = value.operator == "+" and isinstance(script_constant_value(scope, value.right), int)
-    if not isinstance(value.left, Variable) or not (
-        is_sum or is_compound or value.operator in "-*/%&|^"
-    ):
+    if not isinstance(value.left, Variable) or not (is_sum or is_compound or value.operator in "-*/%&|^"):
         return TRUE_LITERAL
     left = scope.translate_value_expression(value.left)
-    return (
-        negate_expression(build_is_null_condition(left))
-        if left.kind in NULLABLE_TYPES
-        else TRUE_LITERAL
-    )
+    return negate_expression(build_is_null_condition(left)) if left.kind in NULLABLE_TYPES else TRUE_LITERAL
 
 
 def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonExpression) -> None:
@@ -154,9 +134,7 @@ def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonE
     elif is_variable and assigner:
         assigner(scope, variable, code)
     else:
-        scope.emit_expression_as_statement(
-            scope.report_unsupported(target, "it cannot be assigned in sipherd")
-        )
+        scope.emit_expression_as_statement(scope.report_unsupported(target, "it cannot be assigned in sipherd"))
 
 
 def emit_lookup_and_assign_results(
@@ -173,9 +151,7 @@ def emit_lookup_and_assign_results(
 
 
 def emit_conditional_assignments(
-    scope: TranslationScope,
-    condition: PythonExpression,
-    values_by_variable: dict[str, PythonExpression],
+    scope: TranslationScope, condition: PythonExpression, values_by_variable: dict[str, PythonExpression]
 ) -> None:
     """Emit assignments that run only if `condition` is true."""
     outer, scope.emitted_nodes = scope.emitted_nodes, []
@@ -191,14 +167,10 @@ def emit_conditional_assignments(
         scope.emitted_nodes.append(IfNode(condition, code_nodes, []))
 
 
-def _assign_dialog_variable(
-    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
-) -> None:
+def _assign_dialog_variable(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
     if scope.is_kamailio and code.text.lstrip("-").isdigit():
         scope.add_report_note("Kamailio rejects a number for $dlg_var(); here it is stored")
-    if re.search(
-        r"(?:\.received|message_with_applied_changes\(request\))\.(?:body|text)\b", code.text
-    ):
+    if re.search(r"(?:\.received|message_with_applied_changes\(request\))\.(?:body|text)\b", code.text):
         scope.add_report_note("a large body is not stored: a dialog's variables hold 4,096 bytes")
     name = as_str(translate_format_string(scope, variable.argument.strip('"')))
     # Kamailio scripts may set it long before dlg_manage(), even for requests that they reject.

@@ -37,9 +37,7 @@ from converter.script.grammar import FunctionCall, format_expression
 from converter.script.variable_syntax import ParsedVariable
 
 
-def translate_route_call(
-    scope: TranslationScope, call: FunctionCall, result_type: str = ""
-) -> PythonExpression:
+def translate_route_call(scope: TranslationScope, call: FunctionCall, result_type: str = "") -> PythonExpression:
     """Translate a `route(X)` call. `result_type` is the type as which the script uses the route's
     return code, or "" if it is ignored.
     """
@@ -72,13 +70,9 @@ def translate_route_call(
     return code
 
 
-def translate_route_parameter(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression:
+def translate_route_parameter(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$param(1)`, an argument of the current route."""
-    route = scope.function_name_by_route.get(
-        ("route", scope.current_function.name.partition("[")[2][:-1]), "route"
-    )
+    route = scope.function_name_by_route.get(("route", scope.current_function.name.partition("[")[2][:-1]), "route")
     return scope.generate_variable_read_code(f"{route}_param_{variable.argument}", ANY_TYPE)
 
 
@@ -116,9 +110,7 @@ def _emit_call_with_result(
     return code
 
 
-def _update_flow_state_after_route_call(
-    scope: TranslationScope, summary: TranslatedRouteSummary
-) -> None:
+def _update_flow_state_after_route_call(scope: TranslationScope, summary: TranslatedRouteSummary) -> None:
     """Update the flow analysis state after a `route(X)` call.
 
     The route's effects are applied. Request types for which it exits cannot reach the code below.
@@ -138,9 +130,7 @@ def _update_flow_state_after_route_call(
         left.request_type_mask_by_facts.items(),
     ):
         if kinds := calling & entering & returning:  # facts from other callers do not count
-            groups.append(
-                (after & (before | summary.added_request_facts) | (before - given), kinds)
-            )
+            groups.append((after & (before | summary.added_request_facts) | (before - given), kinds))
     scope.flow_state = DataFlowState(groups)
 
 
@@ -153,17 +143,13 @@ def _convert_route_exists(scope: TranslationScope, call: FunctionCall) -> Python
         return FALSE_LITERAL
     if call.name != "route_if_exists":
         return TRUE_LITERAL
-    return translate_route_call(
-        scope, call, "" if call is scope.current_call_if_result_unused else BOOL_TYPE
-    )
+    return translate_route_call(scope, call, "" if call is scope.current_call_if_result_unused else BOOL_TYPE)
 
 
 def _convert_async(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `async(rest_get(...), resume)` into an `await`, followed by the resume route."""
     if not isinstance(call.arguments[0], FunctionCall):
-        return reject_script_function_call(
-            scope, call, "the first argument must be a function call"
-        )
+        return reject_script_function_call(scope, call, "the first argument must be a function call")
     scope.emit_expression_as_statement(scope.translate_as_condition(call.arguments[0]))
     if call.arguments[2:]:
         scope.add_report_note("the timeout of async() is not converted: the function has its own")
@@ -176,9 +162,7 @@ def _convert_async(scope: TranslationScope, call: FunctionCall) -> PythonExpress
 def _convert_sleep(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     time = as_int(translate_argument(scope, call.arguments[0]))
     seconds = (
-        f"{time.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)} / 1_000_000"
-        if call.name == "usleep"
-        else time.text
+        f"{time.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)} / 1_000_000" if call.name == "usleep" else time.text
     )
     if call.name == "async_sleep" and scope.current_function.name != MAIN_ROUTE:
         scope.add_report_note("Kamailio ends the script with this route; here its caller continues")

@@ -4,32 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from converter.functions import (
-    access,
-    destinations,
-    dialogs,
-    gateways,
-    media,
-    messages,
-    relays,
-    responses,
-)
+from converter.functions import access, destinations, dialogs, gateways, media, messages, relays, responses
 from converter.functions.value_functions import VALUE_FUNCTION_TRANSLATORS
 from converter.language import called_routes
-from converter.language.arguments import (
-    ScriptFunctionTranslator,
-    check_arguments,
-    reject_script_function_call,
-)
+from converter.language.arguments import ScriptFunctionTranslator, check_arguments, reject_script_function_call
 from converter.language.flow_state import DataFlowFact
 from converter.language.scope import TranslationScope
-from converter.output.code import (
-    ATOM_PRECEDENCE,
-    BOOL_TYPE,
-    COMPARISON_PRECEDENCE,
-    TRUE_LITERAL,
-    PythonExpression,
-)
+from converter.output.code import ATOM_PRECEDENCE, BOOL_TYPE, COMPARISON_PRECEDENCE, TRUE_LITERAL, PythonExpression
 from converter.script.grammar import FunctionCall, format_expression
 from converter.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from converter.tables.mappings import SEVERITY_SECURITY, ConversionRule, split_words
@@ -46,9 +27,7 @@ _CALL_TRANSLATOR_MODULES: Final = (
     responses,
 )
 CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
-    mode: handler
-    for topic in _CALL_TRANSLATOR_MODULES
-    for mode, handler in topic.CALL_TRANSLATORS_BY_MODE.items()
+    mode: handler for topic in _CALL_TRANSLATOR_MODULES for mode, handler in topic.CALL_TRANSLATORS_BY_MODE.items()
 }
 _MODES_THAT_EDIT_THE_MESSAGE: Final = split_words(
     "add_header remove_header add_diversion set_body substitute sdp fix_nated_sdp fix_route"
@@ -76,9 +55,7 @@ def translate_call(scope: TranslationScope, call: FunctionCall) -> PythonExpress
         return reject_script_function_call(scope, call, "an argument is missing", SEVERITY_SECURITY)
     finally:
         scope.return_code_before_current_call = outer
-        scope.function_with_unknown_error_code = (
-            call.name if row and row.has_multiple_error_codes else ""
-        )
+        scope.function_with_unknown_error_code = call.name if row and row.has_multiple_error_codes else ""
 
 
 def _translate_by_function_table_row(
@@ -91,17 +68,13 @@ def _translate_by_function_table_row(
         scope.add_report_note(f"{format_expression(call)}: {text}", mapping.severity)
         return TRUE_LITERAL
     if "await " in text and mode != "arm" and not scope.can_await:
-        return reject_script_function_call(
-            scope, call, "an on_reply handler cannot wait", mapping.severity
-        )
+        return reject_script_function_call(scope, call, "an on_reply handler cannot wait", mapping.severity)
     if rejection := check_arguments(scope, call, mapping.arguments, mapping.severity):
         return rejection
     if mode == "done":
         return scope.skip_statement(text)
     if mode == "bool":
-        return PythonExpression(
-            text, BOOL_TYPE, COMPARISON_PRECEDENCE if " " in text else ATOM_PRECEDENCE
-        )
+        return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE if " " in text else ATOM_PRECEDENCE)
     if mode in _MODES_THAT_EDIT_THE_MESSAGE:
         scope.update_data_flow_facts(DataFlowFact.MESSAGE_EDITED)
     return CALL_TRANSLATORS_BY_MODE[mode](scope, call)

@@ -13,18 +13,10 @@ from collections.abc import Callable
 from typing import Final
 
 from converter.language.flow_state import methods_tested_by_condition
-from converter.language.matching import (
-    build_method_test,
-    translate_posix_regex,
-    translate_regex_match,
-)
+from converter.language.matching import build_method_test, translate_posix_regex, translate_regex_match
 from converter.language.scope import TranslationScope
 from converter.language.switches import CaseLabelComparison
-from converter.language.variables import (
-    keep_numeric_variable_as_text,
-    script_constant_value,
-    translate_variable,
-)
+from converter.language.variables import keep_numeric_variable_as_text, script_constant_value, translate_variable
 from converter.output.code import (
     ANY_TYPE,
     ATOM_PRECEDENCE,
@@ -54,14 +46,7 @@ from converter.output.code import (
     strip_or_none_suffix,
 )
 from converter.runtime.values import parse_network
-from converter.script.grammar import (
-    BinaryOperation,
-    Expression,
-    FunctionCall,
-    Literal,
-    Variable,
-    format_expression,
-)
+from converter.script.grammar import BinaryOperation, Expression, FunctionCall, Literal, Variable, format_expression
 from converter.script.tokens import ADDRESS_TOKEN, WORD_TOKEN
 from converter.tables.mappings import SEVERITY_SECURITY
 
@@ -75,9 +60,7 @@ _OPERATOR_FUNCTIONS: Final[dict[str, Callable[..., bool]]] = {
 }
 _TYPES_THAT_MAY_BE_STR_OR_INT: Final = (ANY_TYPE, STR_OR_INT_TYPE)
 _KAMAILIO_VARIABLES_WITH_HIDDEN_NUMBER: Final = ("$rm", "$pr", "$proto", "$rP", "$dP", "$oP", "$rz")
-COMPARISON_OPERATORS: Final = frozenset(
-    [*_OPERATOR_FUNCTIONS, *_NEGATED_OPERATORS, *_NEGATED_OPERATORS.values()]
-)
+COMPARISON_OPERATORS: Final = frozenset([*_OPERATOR_FUNCTIONS, *_NEGATED_OPERATORS, *_NEGATED_OPERATORS.values()])
 PSEUDO_VARIABLE_BY_CORE_KEYWORD: Final = {
     "uri": "$ru",
     "from_uri": "$fu",
@@ -103,30 +86,21 @@ def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> Pyt
 
 
 def _bare_word_in_lowercase(scope: TranslationScope, value: Expression) -> str:
-    is_word = (
-        isinstance(value, Literal) and value.kind == WORD_TOKEN and value.text not in scope.defines
-    )
+    is_word = isinstance(value, Literal) and value.kind == WORD_TOKEN and value.text not in scope.defines
     return format_expression(value).lower() if is_word else ""
 
 
-def _translate_keyword_test(
-    scope: TranslationScope, value: BinaryOperation
-) -> PythonExpression | None:
+def _translate_keyword_test(scope: TranslationScope, value: BinaryOperation) -> PythonExpression | None:
     """Translate a test of the method, of an address or of `myself`; None for any other."""
     if (methods := methods_tested_by_condition(value, scope.defines)) is not None:
         return build_method_test(scope, methods)
     if value.operator != "==":
         return None
-    left, right = (
-        _bare_word_in_lowercase(scope, value.left),
-        _bare_word_in_lowercase(scope, value.right),
-    )
+    left, right = (_bare_word_in_lowercase(scope, value.left), _bare_word_in_lowercase(scope, value.right))
     if "myself" in (left, right):
         tested = value.left if right == "myself" else value.right
         name = PSEUDO_VARIABLE_BY_CORE_KEYWORD.get(_bare_word_in_lowercase(scope, tested))
-        return scope.translate_as_condition(
-            FunctionCall("is_myself", [Variable(name) if name else tested])
-        )
+        return scope.translate_as_condition(FunctionCall("is_myself", [Variable(name) if name else tested]))
     if left == "af" and right in ("inet", "inet6"):
         among = "in" if right == "inet6" else "not in"
         return binary_operation(str_literal(":"), among, translate_variable(scope, "$si"))
@@ -134,9 +108,7 @@ def _translate_keyword_test(
     if not isinstance(value.right, Literal):
         if not is_address:
             return None
-        network = as_str(
-            scope.translate_value_expression(value.right)
-        ).text  # an address or a network
+        network = as_str(scope.translate_value_expression(value.right)).text  # an address or a network
         custom_parameter = scope.constants.get(network, "").strip("\"'")
         if custom_parameter and not parse_network(custom_parameter):
             scope.add_report_note(f"{network}: a host name is not resolved", SEVERITY_SECURITY)
@@ -148,9 +120,7 @@ def _translate_keyword_test(
     return None
 
 
-def _translate_address_test(
-    scope: TranslationScope, value: BinaryOperation, text: str
-) -> PythonExpression:
+def _translate_address_test(scope: TranslationScope, value: BinaryOperation, text: str) -> PythonExpression:
     """Translate a test such as `src_ip == 10.0.0.0/8`."""
     try:
         network = ipaddress.ip_network(text, strict=False)
@@ -163,9 +133,7 @@ def _translate_address_test(
     return PythonExpression(f'is_ip_in_networks({address.text}, "{network}")', BOOL_TYPE)
 
 
-def _compare_operands(
-    scope: TranslationScope, value: BinaryOperation, comparator: str
-) -> PythonExpression:
+def _compare_operands(scope: TranslationScope, value: BinaryOperation, comparator: str) -> PythonExpression:
     """Translate a comparison of two ordinary expressions with the operator `comparator`."""
     constant = script_constant_value(scope, value.right)
     # unlike the operator, it observes case
@@ -187,35 +155,21 @@ def _compare_operands(
         if (as_text := keep_numeric_variable_as_text(value.left)) is not value.left:
             left = scope.translate_value_expression(as_text)
     is_numeric |= scope.is_kamailio and (comparator, left.kind) == ("==", INT_TYPE)
-    right = (translate_number if is_numeric and not is_null else _translate_operand)(
-        scope, value.right
-    )
+    right = (translate_number if is_numeric and not is_null else _translate_operand)(scope, value.right)
     if is_null and comparator in ("==", "eq", "ieq"):
         return build_is_null_condition(left)
     if not scope.is_kamailio or _bare_word_in_lowercase(scope, value.left):
         comparator = comparator if comparator in _OPERATOR_FUNCTIONS else "=="
         if isinstance(constant, int) and left.kind in (STR_TYPE, OPTIONAL_STR_TYPE):
             report_mixed_operand_types(scope, value)  # the test is then false, also for `!=`
-            return (
-                negate_expression(build_is_null_condition(left))
-                if value.operator == "!="
-                else FALSE_LITERAL
-            )
+            return negate_expression(build_is_null_condition(left)) if value.operator == "!=" else FALSE_LITERAL
         code = _compare_as_opensips(comparator, left, right)
-        if (
-            isinstance(constant, int)
-            and value.operator == "!="
-            and left.kind in _TYPES_THAT_MAY_BE_STR_OR_INT
-        ):
+        if isinstance(constant, int) and value.operator == "!=" and left.kind in _TYPES_THAT_MAY_BE_STR_OR_INT:
             return logical_or(PythonExpression(f"isinstance({left.text}, str)", BOOL_TYPE), code)
         return code
     if comparator == "eq":
         return _build_python_comparison("==", as_str(left), as_str(right))
-    return (
-        build_integer_comparison(comparator, left, right)
-        if is_numeric
-        else _build_kamailio_equality(left, right)
-    )
+    return build_integer_comparison(comparator, left, right) if is_numeric else _build_kamailio_equality(left, right)
 
 
 def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
@@ -256,9 +210,7 @@ def report_mixed_operand_types(scope: TranslationScope, value: Expression) -> No
 
 def build_is_null_condition(expression: PythonExpression) -> PythonExpression:
     """Return the condition `code == $null`."""
-    if expression.kind == NONE_TYPE or (
-        expression.kind not in NULLABLE_TYPES and is_side_effect_free(expression)
-    ):
+    if expression.kind == NONE_TYPE or (expression.kind not in NULLABLE_TYPES and is_side_effect_free(expression)):
         return TRUE_LITERAL if expression.kind == NONE_TYPE else FALSE_LITERAL
     if (plain := strip_or_none_suffix(expression)) != expression:
         return negate_expression(plain)
@@ -280,9 +232,7 @@ def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) ->
     return PythonExpression(f"equals({left.text}, {right.text})", BOOL_TYPE)
 
 
-def _compare_as_opensips(
-    comparator: str, left: PythonExpression, right: PythonExpression
-) -> PythonExpression:
+def _compare_as_opensips(comparator: str, left: PythonExpression, right: PythonExpression) -> PythonExpression:
     """Return the Python code for a comparison by OpenSIPS' rules. The run-time helper `compare()`
     is used only if the operand types are unknown.
     """
@@ -297,22 +247,14 @@ def _compare_as_opensips(
     if comparator == "==" and (int_literal_value(right) is not None or text == ""):
         return _build_python_comparison(comparator, left, right)
     if comparator == "==" and text:
-        left = (
-            strip_or_none_suffix(left)
-            if left.kind == OPTIONAL_STR_TYPE and text.isdigit()
-            else as_str(left)
-        )
+        left = strip_or_none_suffix(left) if left.kind == OPTIONAL_STR_TYPE and text.isdigit() else as_str(left)
         if text.lower() != text.upper() and not left.text.endswith(".transport"):
-            left = PythonExpression(
-                f"{left.as_parenthesized_operand(ATOM_PRECEDENCE)}.lower()", STR_TYPE
-            )
+            left = PythonExpression(f"{left.as_parenthesized_operand(ATOM_PRECEDENCE)}.lower()", STR_TYPE)
         return _build_python_comparison(comparator, left, str_literal(text.lower()))
     return PythonExpression(f'compare({left.text}, "{comparator}", {right.text})', BOOL_TYPE)
 
 
-def _build_python_comparison(
-    comparator: str, left: PythonExpression, right: PythonExpression
-) -> PythonExpression:
+def _build_python_comparison(comparator: str, left: PythonExpression, right: PythonExpression) -> PythonExpression:
     """Return the Python comparison of two expressions of the same type."""
     for read_constant in (str_literal_value, int_literal_value):
         if None not in (constants := (read_constant(left), read_constant(right))):
@@ -320,9 +262,7 @@ def _build_python_comparison(
     return binary_operation(left, comparator, right)
 
 
-def build_integer_comparison(
-    comparator: str, left: PythonExpression, right: PythonExpression
-) -> PythonExpression:
+def build_integer_comparison(comparator: str, left: PythonExpression, right: PythonExpression) -> PythonExpression:
     """Return the Python code that compares two integer expressions. If `left` is a return code of
     the form `A if condition else B` and `right` is a constant, the comparison is simplified to a
     test of that condition.
@@ -331,23 +271,14 @@ def build_integer_comparison(
     match = RETURN_CODE_PATTERN.fullmatch(left.text)
     if not match or int_literal_value(right) is None:
         return _build_python_comparison(comparator, left, right)
-    yes, no = (
-        build_integer_comparison(comparator, PythonExpression(match[at], INT_TYPE), right)
-        for at in (1, 3)
-    )
+    yes, no = (build_integer_comparison(comparator, PythonExpression(match[at], INT_TYPE), right) for at in (1, 3))
     expression = PythonExpression(match[2])
     if yes == no:
         return yes
-    return (
-        logical_or(expression, no)
-        if yes == TRUE_LITERAL
-        else logical_and(negate_expression(expression), no)
-    )
+    return logical_or(expression, no) if yes == TRUE_LITERAL else logical_and(negate_expression(expression), no)
 
 
-def _compare_function_result(
-    scope: TranslationScope, value: BinaryOperation, comparator: str
-) -> PythonExpression:
+def _compare_function_result(scope: TranslationScope, value: BinaryOperation, comparator: str) -> PythonExpression:
     """Translate a comparison of a function call with a number, such as `f() == 1`. As in the
     original server, the call counts as 1 for success and 0 for failure.
     """
@@ -355,10 +286,7 @@ def _compare_function_result(
     right = translate_number(scope, value.right)
     if comparator not in _OPERATOR_FUNCTIONS or int_literal_value(right) is None:
         return scope.report_unsupported(format_expression(value), "compare a call with a number")
-    yes, no = (
-        build_integer_comparison(comparator, PythonExpression(digit, INT_TYPE), right)
-        for digit in "10"
-    )
+    yes, no = (build_integer_comparison(comparator, PythonExpression(digit, INT_TYPE), right) for digit in "10")
     if yes != no:
         return expression if yes == TRUE_LITERAL else negate_expression(expression)
     reason = "its result never changed, because a function yields only 1 or 0 here"

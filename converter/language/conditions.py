@@ -13,11 +13,7 @@ from converter.functions.messages import record_script_property
 from converter.language.expressions import USE_SEPARATE_CONDITION_HINT
 from converter.language.flow_state import UNREACHABLE_CODE_STATE, DataFlowFact, DataFlowState
 from converter.language.matching import build_method_test, highest_status_code_matching
-from converter.language.scope import (
-    ROUTING_PHASE_REQUEST,
-    SCRIPT_HANDLES_ACKS_DIFFERENTLY,
-    TranslationScope,
-)
+from converter.language.scope import ROUTING_PHASE_REQUEST, SCRIPT_HANDLES_ACKS_DIFFERENTLY, TranslationScope
 from converter.language.unconverted_actions import (
     called_functions,
     condition_matches_sip_method,
@@ -38,14 +34,7 @@ from converter.output.code import (
     parse_python_expression,
     simplify_return_code,
 )
-from converter.output.layout import (
-    CodeNodes,
-    IfNode,
-    JumpNode,
-    LoopNode,
-    has_only_log_statements,
-    simplify_nodes,
-)
+from converter.output.layout import CodeNodes, IfNode, JumpNode, LoopNode, has_only_log_statements, simplify_nodes
 from converter.output.report import VERDICT_NOTHING_TO_DO
 from converter.runtime.values import to_int_or_zero
 from converter.script.grammar import (
@@ -67,11 +56,7 @@ from converter.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, split_wo
 SUCCESS_RETURN_CODE: Final = PythonExpression("1", INT_TYPE)
 FAILURE_RETURN_CODE: Final = PythonExpression("-1", INT_TYPE)
 # values of `scope.return_code` that only apply if the call has failed; it returns 1 on success
-RETURN_CODES_VALID_ONLY_ON_FAILURE: Final = (
-    FAILURE_RETURN_CODE,
-    LOOKUP_FAILURE_RETURN_CODE,
-    AUTH_FAILURE_RETURN_CODE,
-)
+RETURN_CODES_VALID_ONLY_ON_FAILURE: Final = (FAILURE_RETURN_CODE, LOOKUP_FAILURE_RETURN_CODE, AUTH_FAILURE_RETURN_CODE)
 RETURN_CODE_READ_PATTERN: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
 DEFAULT_UNREACHABLE_CODE_REASON: Final = "no request gets here"
 # Tests that are only constant where they are constant in the original too, or that have own notes.
@@ -116,9 +101,7 @@ def report_unsupported_error_code_check(scope: TranslationScope) -> None:
     """Report that the script distinguishes between a function's error return codes, which sipherd
     does not provide.
     """
-    scope.add_report_note(
-        f"{scope.function_with_unknown_error_code}() returns 1 or -1 here, and no other codes"
-    )
+    scope.add_report_note(f"{scope.function_with_unknown_error_code}() returns 1 or -1 here, and no other codes")
 
 
 def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
@@ -152,17 +135,13 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         PythonExpression(code.text.replace("not_converted(", "str("))
     )
     scope.skip_reasons = scope.skip_reasons or ["no converted statement depends on this condition"]
-    if code in (TRUE_LITERAL, FALSE_LITERAL) or (
-        then and then == other and is_side_effect_free(code)
-    ):
+    if code in (TRUE_LITERAL, FALSE_LITERAL) or (then and then == other and is_side_effect_free(code)):
         scope.emitted_nodes += other if code == FALSE_LITERAL else then
     elif "not_converted(" in code.text and not may_act and has_only_log_statements([*then, *other]):
         return  # an unsupported value that only guards logging must not fail the request
     elif then or other:
         after, scope.flow_state = scope.flow_state, before
-        scope.emitted_nodes.append(
-            IfNode(code if other else _skip_unused_nat_test(scope, code, then), then, other)
-        )
+        scope.emitted_nodes.append(IfNode(code if other else _skip_unused_nat_test(scope, code, then), then, other))
         scope.flow_state = after
     elif may_act:
         scope.emit_expression_as_statement(code)
@@ -189,9 +168,7 @@ def _report_dropped_if_branches(
     if not is_true and code != FALSE_LITERAL:
         return
     modes = translator_names_for_expression(test) - _MODES_NOT_REPORTED_IF_CONSTANT
-    if (modes or _reads_return_code(test)) and scope.state_inside_if_branch(
-        before, test, not is_true
-    ):
+    if (modes or _reads_return_code(test)) and scope.state_inside_if_branch(before, test, not is_true):
         _report_unreachable_if_branch(scope, statement, is_true)
 
 
@@ -200,14 +177,10 @@ def _variables_read(scope: TranslationScope) -> dict[str, int]:
     request types (SIP method, initial or in-dialog) for which it is read.
     """
     usages = scope.current_function.variable_usage.items()
-    return {
-        name: usage.request_type_mask_of_reads for name, usage in usages if usage.reading_routes
-    }
+    return {name: usage.request_type_mask_of_reads for name, usage in usages if usage.reading_routes}
 
 
-def _skip_unused_nat_test(
-    scope: TranslationScope, code: PythonExpression, body: CodeNodes
-) -> PythonExpression:
+def _skip_unused_nat_test(scope: TranslationScope, code: PythonExpression, body: CodeNodes) -> PythonExpression:
     """Restrict a NAT test whose only effect is to set flags, so that it runs only for the SIP
     methods for which the script reads those flags.
     """
@@ -216,10 +189,7 @@ def _skip_unused_nat_test(
         return code
     kinds = reduce(or_, (scope.request_types_that_read_flag(line[1]) for line in flags if line))
     return logical_and(
-        build_method_test(
-            scope, scope.flow_state.restricted_to_request_types(kinds).possible_sip_methods
-        ),
-        code,
+        build_method_test(scope, scope.flow_state.restricted_to_request_types(kinds).possible_sip_methods), code
     )
 
 
@@ -228,10 +198,7 @@ def _split_condition(statement: IfStatement) -> IfStatement | None:
     test = statement.test
     if isinstance(test, UnaryOperation) and test.operator == "!":
         if_statement = replace(
-            statement,
-            test=test.operand,
-            then_body=statement.else_body,
-            else_body=statement.then_body,
+            statement, test=test.operand, then_body=statement.else_body, else_body=statement.then_body
         )
         return _split_condition(if_statement)
     if not isinstance(test, BinaryOperation) or test.operator not in ("&&", "||"):
@@ -243,11 +210,7 @@ def _split_condition(statement: IfStatement) -> IfStatement | None:
 
 
 def _check_ack_and_cancel_actions(
-    scope: TranslationScope,
-    test: Expression,
-    result: bool,
-    body: list[Statement],
-    before: DataFlowState,
+    scope: TranslationScope, test: Expression, result: bool, body: list[Statement], before: DataFlowState
 ) -> None:
     """Examine the statements that run if `test` has `result`, if that selects ACK or CANCEL. An
     action for an ACK makes the policy receive ACKs, and one for a CANCEL is reported.
@@ -278,22 +241,16 @@ def _reads_return_code(test: Expression) -> bool:
     return bool(RETURN_CODE_READ_PATTERN.search(format_expression(test)))
 
 
-def _report_unreachable_if_branch(
-    scope: TranslationScope, statement: IfStatement, constant_result: bool
-) -> None:
+def _report_unreachable_if_branch(scope: TranslationScope, statement: IfStatement, constant_result: bool) -> None:
     """Report script actions that can never run because their `if` condition is constant in sipherd.
 
     An example is the failover in `if (!t_relay()) { ... }`, or in `if (t_relay()) exit; ...`.
     """
-    lost = _unreachable_statements(
-        scope, statement.else_body if constant_result else statement.then_body
-    )
+    lost = _unreachable_statements(scope, statement.else_body if constant_result else statement.then_body)
     why = f"this condition is always {str(constant_result).lower()} in sipherd"
     if action := next(find_unconverted_actions(lost, scope.route_blocks), ""):
         scope.add_report_note(f"{action} never runs: {why}")
-    elif not _CALL_WITH_DOCUMENTED_FAILURE_PATTERN.search(
-        format_expression(statement.test)
-    ) and not all(
+    elif not _CALL_WITH_DOCUMENTED_FAILURE_PATTERN.search(format_expression(statement.test)) and not all(
         (calls := called_functions(skipped)) and all(call.name in LOG_FUNCTIONS for call in calls)
         for skipped in walk_statements(lost, scope.route_blocks)
     ):
@@ -304,16 +261,12 @@ def explain_why_code_is_unreachable(cause: Statement | None) -> str:
     """Return the report's reason for dropping code that is unreachable because of `cause`."""
     if isinstance(cause, IfStatement) and "relay" in translator_names_for_expression(cause.test):
         return "sipherd itself responds with 500 if a relay fails, for example on a DNS error"
-    if isinstance(cause, IfStatement) and "anchor_media" in translator_names_for_expression(
-        cause.test
-    ):
+    if isinstance(cause, IfStatement) and "anchor_media" in translator_names_for_expression(cause.test):
         return "[media] when_unavailable decides what happens if no media relay accepts a call"
     return DEFAULT_UNREACHABLE_CODE_REASON
 
 
-def _translate_if_branches(
-    scope: TranslationScope, statement: IfStatement, code: PythonExpression
-) -> list[CodeNodes]:
+def _translate_if_branches(scope: TranslationScope, statement: IfStatement, code: PythonExpression) -> list[CodeNodes]:
     """Translate both branches of an `if`, and merge the flow analysis states at their ends."""
     start, assigned = scope.flow_state, scope.current_function.assigned_variables
     rc, inexact_rc = scope.return_code, scope.function_with_unknown_error_code
@@ -327,25 +280,19 @@ def _translate_if_branches(
         scope.current_function.assigned_variables = set(assigned)
         if condition == FALSE_LITERAL or not scope.flow_state:
             if body:
-                scope.report.record_verdict(
-                    body[0].first_line, body[-1].last_line, VERDICT_NOTHING_TO_DO, reason
-                )
+                scope.report.record_verdict(body[0].first_line, body[-1].last_line, VERDICT_NOTHING_TO_DO, reason)
             branches.append([])
             continue
-        if (
-            scope.return_code in RETURN_CODES_VALID_ONLY_ON_FAILURE
-            and "relay" in translator_names_for_expression(statement.test)
+        if scope.return_code in RETURN_CODES_VALID_ONLY_ON_FAILURE and "relay" in translator_names_for_expression(
+            statement.test
         ):
-            scope.update_data_flow_facts(
-                removed=[DataFlowFact.RELAY_RESULT_AWAITED]
-            )  # nothing was relayed
+            scope.update_data_flow_facts(removed=[DataFlowFact.RELAY_RESULT_AWAITED])  # nothing was relayed
         if "reply.status" in code.text and highest_status_code_matching(condition.text) < 200:
             scope.update_data_flow_facts(removed=[DataFlowFact.FINAL_RESPONSE])
         is_rejected = condition.text == negate_expression(IS_AUTHENTICATED_EXPRESSION).text
         if is_rejected:
             scope.update_data_flow_facts(
-                DataFlowFact.AUTH_REJECTION_ALREADY_SENT,
-                removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED],
+                DataFlowFact.AUTH_REJECTION_ALREADY_SENT, removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED]
             )
         branches.append(simplify_nodes(scope.translate_block(body)))
         if (
@@ -359,11 +306,7 @@ def _translate_if_branches(
             assigned_at_ends.append(scope.current_function.assigned_variables)
             # OpenSIPS overwrites `$rc` with the condition's value if it has no branch to run.
             is_kept = body or scope.is_kamailio
-            codes.add(
-                scope.return_code
-                if is_kept
-                else parse_python_expression(f"{test_result:d}", INT_TYPE)
-            )
+            codes.add(scope.return_code if is_kept else parse_python_expression(f"{test_result:d}", INT_TYPE))
     scope.flow_state, scope.return_code = ends, codes.pop() if len(codes) == 1 else None
     scope.current_function.assigned_variables = set.intersection(*assigned_at_ends or [assigned])
     return branches
@@ -377,9 +320,7 @@ def _return_code_in_if_branch(
     The branch is the one where `test` evaluates to `test_result`. `rc` is the return code left by
     the function calls in `test`.
     """
-    if not contains_function_call(test) or (
-        rc is not None and rc not in RETURN_CODES_VALID_ONLY_ON_FAILURE
-    ):
+    if not contains_function_call(test) or (rc is not None and rc not in RETURN_CODES_VALID_ONLY_ON_FAILURE):
         return rc and simplify_return_code(rc, condition)
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return _return_code_in_if_branch(test.operand, not test_result, rc, condition)
@@ -401,9 +342,7 @@ def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
     outer, assigned = scope.flow_states_at_loop_breaks, scope.current_function.assigned_variables
     verdict_count = len(scope.report.verdicts_with_line_ranges)
     rows = (statement.first_line, statement.first_line)
-    check = IfStatement(
-        *rows, UnaryOperation("!", statement.test), [JumpStatement(*rows, "break", None)], []
-    )
+    check = IfStatement(*rows, UnaryOperation("!", statement.test), [JumpStatement(*rows, "break", None)], [])
     while True:  # until the facts at the head of the loop are stable
         before, scope.flow_states_at_loop_breaks, scope.return_code = scope.flow_state, [], None
         del scope.report.verdicts_with_line_ranges[verdict_count:]

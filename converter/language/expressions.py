@@ -101,9 +101,7 @@ def _is_condition(value: Expression) -> bool:
     """Return True for an expression that yields true or false, rather than a value."""
     if isinstance(value, FunctionCall):
         return value.name not in OPERATORS_WITH_CALL_SYNTAX
-    return (
-        isinstance(value, UnaryOperation | BinaryOperation) and value.operator in _BOOLEAN_OPERATORS
-    )
+    return isinstance(value, UnaryOperation | BinaryOperation) and value.operator in _BOOLEAN_OPERATORS
 
 
 def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
@@ -112,9 +110,7 @@ def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpr
     """
     if _is_condition(value) or not scope.is_kamailio:
         return translate_condition(scope, value)
-    return negate_expression(
-        build_integer_comparison("==", translate_number(scope, value), ZERO_LITERAL)
-    )
+    return negate_expression(build_integer_comparison("==", translate_number(scope, value), ZERO_LITERAL))
 
 
 def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
@@ -135,17 +131,13 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
     scope.short_circuit_operand_depth += 1
     try:
         right = (
-            _translate_operand(scope, value.right)
-            if scope.flow_state
-            else (TRUE_LITERAL if is_and else FALSE_LITERAL)
+            _translate_operand(scope, value.right) if scope.flow_state else (TRUE_LITERAL if is_and else FALSE_LITERAL)
         )
         if scope.flow_state != flow_state:  # lookup() or a route was called for some request kinds
             after = start.merged_with(scope.flow_state)
     except CannotInlineOperandError:
         scope.emitted_nodes[:] = nodes  # undo any change that `b` made to earlier lines
-        right = scope.report_unsupported(
-            format_expression(value.right), USE_SEPARATE_CONDITION_HINT
-        )
+        right = scope.report_unsupported(format_expression(value.right), USE_SEPARATE_CONDITION_HINT)
     finally:
         scope.short_circuit_operand_depth -= 1
         scope.flow_state, scope.current_function.assigned_variables = after, assigned
@@ -191,9 +183,7 @@ def translate_value(scope: TranslationScope, value: Expression) -> PythonExpress
 
 
 def _calls_function(value: Expression) -> bool:
-    return any(
-        isinstance(node, FunctionCall) and _is_condition(node) for node in walk_expression(value)
-    )
+    return any(isinstance(node, FunctionCall) and _is_condition(node) for node in walk_expression(value))
 
 
 def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
@@ -204,11 +194,7 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
     right = translate_value(scope, keep_numeric_variable_as_text(value.right))
     right = as_int(right) if right.kind == BOOL_TYPE else right
     if left.kind in (STR_TYPE, OPTIONAL_STR_TYPE, NONE_TYPE):
-        if (
-            int_literal_value(right) is not None
-            and not scope.is_kamailio
-            and left.kind != NONE_TYPE
-        ):
+        if int_literal_value(right) is not None and not scope.is_kamailio and left.kind != NONE_TYPE:
             report_mixed_operand_types(scope, value)
         return concatenate([left, right])
     kind = ANY_TYPE if is_not_converted_placeholder(left) else STR_OR_INT_TYPE
@@ -222,12 +208,8 @@ def _translate_arithmetic(scope: TranslationScope, value: BinaryOperation) -> Py
         return scope.report_unsupported(format_expression(value), "unknown operator")
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
     if sign in _DIVISION_FUNCTION_BY_OPERATOR:
-        return PythonExpression(
-            f"{_DIVISION_FUNCTION_BY_OPERATOR[sign]}({left.text}, {right.text})", INT_TYPE
-        )
-    text = f" {sign} ".join(
-        side.as_parenthesized_operand(ATOM_PRECEDENCE) for side in (left, right)
-    )
+        return PythonExpression(f"{_DIVISION_FUNCTION_BY_OPERATOR[sign]}({left.text}, {right.text})", INT_TYPE)
+    text = f" {sign} ".join(side.as_parenthesized_operand(ATOM_PRECEDENCE) for side in (left, right))
     if sign in "-*":
         return PythonExpression(text, INT_TYPE, ADDITION_PRECEDENCE)
     return PythonExpression(f"({text})", INT_TYPE)  # bit operators bind less tightly than +

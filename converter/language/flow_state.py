@@ -11,14 +11,7 @@ from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Final
 
-from converter.script.grammar import (
-    BinaryOperation,
-    Expression,
-    FunctionCall,
-    Literal,
-    UnaryOperation,
-    Variable,
-)
+from converter.script.grammar import BinaryOperation, Expression, FunctionCall, Literal, UnaryOperation, Variable
 from converter.tables.mappings import split_words
 
 TRACKED_SIP_METHODS: Final = split_words(
@@ -38,9 +31,7 @@ class DataFlowFact(StrEnum):
     `t_on_failure()` or a similar function has set, such as "failure_route[X]".
     """
 
-    NOT_YET_REPLIED_OR_RELAYED = (
-        "no final response has been sent, and the request has not been relayed"
-    )
+    NOT_YET_REPLIED_OR_RELAYED = "no final response has been sent, and the request has not been relayed"
     REQUEST_RELAYED = "the request has been relayed"
     RELAY_RESULT_AWAITED = "the policy has waited for the result of a relay"
     AUTH_REJECTION_ALREADY_SENT = "authorize() has responded, but the script has not yet done so"
@@ -85,19 +76,14 @@ class DataFlowState:
         self.reachable_request_types_mask = 0
         for facts, kinds in groups:
             if kinds:
-                self.request_type_mask_by_facts[facts] = (
-                    self.request_type_mask_by_facts.get(facts, 0) | kinds
-                )
+                self.request_type_mask_by_facts[facts] = self.request_type_mask_by_facts.get(facts, 0) | kinds
                 self.reachable_request_types_mask |= kinds
 
     def __bool__(self) -> bool:
         return bool(self.reachable_request_types_mask)
 
     def __eq__(self, other: object) -> bool:
-        return (
-            isinstance(other, DataFlowState)
-            and self.request_type_mask_by_facts == other.request_type_mask_by_facts
-        )
+        return isinstance(other, DataFlowState) and self.request_type_mask_by_facts == other.request_type_mask_by_facts
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -121,46 +107,29 @@ class DataFlowState:
         """Return a copy restricted to the kinds of request (method, initial or in-dialog) in
         `mask`.
         """
-        return DataFlowState(
-            (facts, kinds & mask) for facts, kinds in self.request_type_mask_by_facts.items()
-        )
+        return DataFlowState((facts, kinds & mask) for facts, kinds in self.request_type_mask_by_facts.items())
 
     def with_facts(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> DataFlowState:
         """Return a copy of this state with the facts `added` included and `removed` left out."""
         new, old = frozenset(added), frozenset(removed)
-        return DataFlowState(
-            (facts - old | new, kinds) for facts, kinds in self.request_type_mask_by_facts.items()
-        )
+        return DataFlowState((facts - old | new, kinds) for facts, kinds in self.request_type_mask_by_facts.items())
 
     def request_types_where_fact_may_hold(self, fact: str) -> int:
         """Return a bit mask of the request types (SIP method, initial or in-dialog) for which
         `fact` may be true at this point of the script.
         """
-        return sum(
-            kinds for facts, kinds in self.request_type_mask_by_facts.items() if fact in facts
-        )
+        return sum(kinds for facts, kinds in self.request_type_mask_by_facts.items() if fact in facts)
 
     def facts_with_prefix(self, prefix: str) -> list[str]:
         """Return the facts that may be true at this point of the script and start with `prefix`,
         such as "failure_route[".
         """
-        return sorted(
-            {
-                fact
-                for facts in self.request_type_mask_by_facts
-                for fact in facts
-                if fact.startswith(prefix)
-            }
-        )
+        return sorted({fact for facts in self.request_type_mask_by_facts for fact in facts if fact.startswith(prefix)})
 
     @property
     def possible_sip_methods(self) -> set[str]:
         """The request methods that can reach this point."""
-        return {
-            method
-            for method, mask in _METHOD_MASKS.items()
-            if mask & self.reachable_request_types_mask
-        }
+        return {method for method, mask in _METHOD_MASKS.items() if mask & self.reachable_request_types_mask}
 
     @property
     def in_dialog(self) -> bool | None:
@@ -172,9 +141,7 @@ class DataFlowState:
     @property
     def is_reachable_by_initial_invite(self) -> bool:
         """True if an initial INVITE can reach this point."""
-        return bool(
-            self.reachable_request_types_mask & _METHOD_MASKS["INVITE"] & ~IN_DIALOG_REQUESTS_MASK
-        )
+        return bool(self.reachable_request_types_mask & _METHOD_MASKS["INVITE"] & ~IN_DIALOG_REQUESTS_MASK)
 
 
 UNREACHABLE_CODE_STATE: Final = DataFlowState()
@@ -192,20 +159,12 @@ REQUEST_ARRIVAL_STATE: Final = DataFlowState(
             ),
             IN_DIALOG_REQUESTS_MASK >> 1,
         ),
-        (
-            frozenset({DataFlowFact.NOT_YET_REPLIED_OR_RELAYED}),
-            IN_DIALOG_REQUESTS_MASK,
-        ),
+        (frozenset({DataFlowFact.NOT_YET_REPLIED_OR_RELAYED}), IN_DIALOG_REQUESTS_MASK),
     ]
 ).restricted_to_request_types(~ACK_MASK)
 # for a policy with `acks=True`, which gets only those that have a To tag
 ACK_ARRIVAL_STATE: Final = DataFlowState(
-    [
-        (
-            frozenset({DataFlowFact.NOT_YET_REPLIED_OR_RELAYED, DataFlowFact.OWN_ROUTE_UNCHECKED}),
-            ACK_MASK,
-        )
-    ]
+    [(frozenset({DataFlowFact.NOT_YET_REPLIED_OR_RELAYED, DataFlowFact.OWN_ROUTE_UNCHECKED}), ACK_MASK)]
 ).restricted_to_request_types(IN_DIALOG_REQUESTS_MASK)
 
 
@@ -213,11 +172,7 @@ def methods_tested_by_condition(value: Expression, defines: Mapping[str, str]) -
     """Return the methods that a condition tests for, or None if it is not a plain method test."""
     if isinstance(value, FunctionCall) and value.name == "is_method" and value.arguments:
         words = _constant_text(value.arguments[0], defines).upper().split("|")
-        return (
-            {item.strip() for item in words}
-            if all(map(_METHOD_NAME_PATTERN.fullmatch, words))
-            else None
-        )
+        return {item.strip() for item in words} if all(map(_METHOD_NAME_PATTERN.fullmatch, words)) else None
     if not isinstance(value, BinaryOperation) or value.operator not in ("==", "=~"):
         return None
     if not isinstance(value.left, Literal | Variable) or value.left.text not in ("method", "$rm"):
@@ -242,10 +197,7 @@ def _constant_text(value: Expression, defines: Mapping[str, str]) -> str:
 
 
 def state_in_if_branch(
-    state_before: DataFlowState,
-    condition: Expression,
-    condition_value: bool,
-    defines: Mapping[str, str],
+    state_before: DataFlowState, condition: Expression, condition_value: bool, defines: Mapping[str, str]
 ) -> DataFlowState:
     """Return what is known about the request inside one branch of an `if` statement.
 
@@ -264,26 +216,15 @@ def state_in_if_branch(
             IN_DIALOG_REQUESTS_MASK if condition_value else ~IN_DIALOG_REQUESTS_MASK
         )
     if isinstance(condition, FunctionCall) and condition.name in _LOOSE_ROUTE_FUNCTIONS:
-        disproved = (
-            DataFlowFact.OWN_ROUTE_UNCHECKED
-            if condition_value
-            else DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE
-        )
+        disproved = DataFlowFact.OWN_ROUTE_UNCHECKED if condition_value else DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE
         return state_before.with_facts(removed=[disproved])
-    if (
-        isinstance(condition, FunctionCall)
-        and condition.name == "t_check_trans"
-        and condition_value
-    ):
+    if isinstance(condition, FunctionCall) and condition.name == "t_check_trans" and condition_value:
         return state_before.restricted_to_request_types(~ACK_MASK)  # the core absorbs such an ACK
     if isinstance(condition, UnaryOperation) and condition.operator == "!":
         return state_in_if_branch(state_before, condition.operand, not condition_value, defines)
     if isinstance(condition, BinaryOperation) and condition.operator == "!=":
         return state_in_if_branch(
-            state_before,
-            BinaryOperation("==", condition.left, condition.right),
-            not condition_value,
-            defines,
+            state_before, BinaryOperation("==", condition.left, condition.right), not condition_value, defines
         )
     if isinstance(condition, BinaryOperation) and condition.operator in ("&&", "||"):
         if condition_value == (condition.operator == "&&"):
@@ -295,7 +236,5 @@ def state_in_if_branch(
             )
         flow_state = state_in_if_branch(state_before, condition.left, condition_value, defines)
         left = state_in_if_branch(state_before, condition.left, not condition_value, defines)
-        return flow_state.merged_with(
-            state_in_if_branch(left, condition.right, condition_value, defines)
-        )
+        return flow_state.merged_with(state_in_if_branch(left, condition.right, condition_value, defines))
     return state_before

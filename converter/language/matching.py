@@ -58,9 +58,7 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
     return negate_expression(test) if is_negated else test
 
 
-def translate_regex_match(
-    scope: TranslationScope, left: PythonExpression, right: Expression
-) -> PythonExpression:
+def translate_regex_match(scope: TranslationScope, left: PythonExpression, right: Expression) -> PythonExpression:
     """Translate `left =~ right`: a POSIX extended regular expression that ignores case."""
     expression = scope.translate_value_expression(right)
     pattern = translate_posix_regex(scope, expression)
@@ -70,20 +68,15 @@ def translate_regex_match(
     if prefix := re.fullmatch(r"\^((?:[0-9#_-]|\\[+*.])+)", str_literal_value(pattern) or ""):
         head = quote_python_string(prefix[1].replace("\\", ""))
         return PythonExpression(
-            f"{as_str(left).as_parenthesized_operand(ATOM_PRECEDENCE)}.startswith({head})",
-            BOOL_TYPE,
+            f"{as_str(left).as_parenthesized_operand(ATOM_PRECEDENCE)}.startswith({head})", BOOL_TYPE
         )
     text = as_str(left).text
     if not scope.is_kamailio and left.kind in NULLABLE_TYPES:  # there, null matches no pattern
-        text = (
-            left.text if left.kind == OPTIONAL_STR_TYPE else f"apply_unless_null({left.text}, str)"
-        )
+        text = left.text if left.kind == OPTIONAL_STR_TYPE else f"apply_unless_null({left.text}, str)"
     test = PythonExpression(f"matches({text}, {pattern.text})", BOOL_TYPE)
     if scope.is_kamailio or expression.kind not in NULLABLE_TYPES:
         return test
-    return logical_and(
-        binary_operation(expression, "is not", NONE_LITERAL), test
-    )  # null matches nothing
+    return logical_and(binary_operation(expression, "is not", NONE_LITERAL), test)  # null matches nothing
 
 
 def translate_posix_regex(
@@ -138,12 +131,8 @@ def highest_status_code_matching(python_condition: str) -> int:
     for operator, combine in ((" or ", max), (" and ", min)):
         parts = split_outside_brackets(python_condition, (operator,))
         if parts[1:] and " if " not in python_condition:
-            return combine(
-                highest_status_code_matching(part.removeprefix(operator)) for part in parts
-            )
-    match = re.fullmatch(
-        r"(?:\d+ <= )?reply\.status (<|<=|==|in) \(?(\d+(?:, \d+)*)\)?", python_condition
-    )
+            return combine(highest_status_code_matching(part.removeprefix(operator)) for part in parts)
+    match = re.fullmatch(r"(?:\d+ <= )?reply\.status (<|<=|==|in) \(?(\d+(?:, \d+)*)\)?", python_condition)
     return max(map(int, match[2].split(","))) - (match[1] == "<") if match else 699
 
 

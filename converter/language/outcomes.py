@@ -7,11 +7,7 @@ from typing import Final
 
 from converter.language.arguments import argument_text
 from converter.language.scope import TranslationScope
-from converter.language.unconverted_actions import (
-    called_functions,
-    translator_names_for_expression,
-    walk_statements,
-)
+from converter.language.unconverted_actions import called_functions, translator_names_for_expression, walk_statements
 from converter.script.grammar import (
     AssignStatement,
     BinaryOperation,

@@ -7,11 +7,7 @@ from functools import partial, reduce
 from typing import Final
 
 from converter.language.conditions import DEFAULT_UNREACHABLE_CODE_REASON
-from converter.language.flow_state import (
-    ACK_ARRIVAL_STATE,
-    REQUEST_ARRIVAL_STATE,
-    DataFlowState,
-)
+from converter.language.flow_state import ACK_ARRIVAL_STATE, REQUEST_ARRIVAL_STATE, DataFlowState
 from converter.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
@@ -46,10 +42,7 @@ _INITIAL_PASSES_WITHOUT_REUSE: Final = 1  # initial passes in which every route 
 
 
 def translate_routes(
-    blocks: list[RouteBlock],
-    lines: list[SourceLine],
-    script: ScriptIndex,
-    constants: dict[str, str],
+    blocks: list[RouteBlock], lines: list[SourceLine], script: ScriptIndex, constants: dict[str, str]
 ) -> tuple[RouteTranslator, ReportCollector]:
     """Translate all routes of a script, and return the translator and its conversion report.
 
@@ -87,17 +80,13 @@ def _translate_until_stable(
         now = TranslationPass(by_name, script, locations, ReportCollector(lines), last)
         if last is None:
             now.constants = dict(constants)
-            now.python_name_by_script_name = resolve_name_collisions(
-                script, _route_function_names(now)
-            )
+            now.python_name_by_script_name = resolve_name_collisions(script, _route_function_names(now))
             now.routes_that_may_run_repeatedly = _routes_that_may_run_repeatedly(blocks)
         if now.run(last):
             break
         last = now
     else:
-        now.report.record_verdict(
-            0, 0, VERDICT_NEEDS_DECISION, "the analysis did not settle: review routing.py"
-        )
+        now.report.record_verdict(0, 0, VERDICT_NEEDS_DECISION, "the analysis did not settle: review routing.py")
     # A line that needs code in any context is carried over, and one that runs in any is reachable.
     now.report.verdicts_with_line_ranges.sort(
         key=lambda mark: (
@@ -155,29 +144,19 @@ class TranslationPass(RouteTranslator):
         `previous_pass`.
         """
         self.route_entry_states = previous_pass.route_entry_states if previous_pass else {}
-        order = (
-            _routes_in_dependency_order(previous_pass.translation_by_route) if previous_pass else []
-        )
+        order = _routes_in_dependency_order(previous_pass.translation_by_route) if previous_pass else []
         # Alternate the order, so that facts flow from callers to callees and back.
-        waiting = [
-            *(order if self.pass_number % 2 else reversed(order)),
-            MAIN_ROUTE,
-            DEFAULT_ONREPLY_ROUTE_KEY,
-        ]
+        waiting = [*(order if self.pass_number % 2 else reversed(order)), MAIN_ROUTE, DEFAULT_ONREPLY_ROUTE_KEY]
         for key in waiting:
             kind, _, name = key[:-1].partition("[")
             if key not in self.translation_by_route and (kind, name) in self.route_blocks:
-                translation = self._translate_if_changed(
-                    key, self.route_blocks[kind, name], previous_pass
-                )
+                translation = self._translate_if_changed(key, self.route_blocks[kind, name], previous_pass)
                 self.translation_by_route[key] = translation
                 dict.__setitem__(self.previous_pass_route_summaries, key, translation.summary)
                 waiting += translation.route_state.reachable_route_keys
         for key in _routes_in_dependency_order(self.translation_by_route):
             self._merge_result(key, self.translation_by_route[key])
-        self.translation_by_route = {
-            key: self.translation_by_route[key] for key in self.route_summaries
-        }
+        self.translation_by_route = {key: self.translation_by_route[key] for key in self.route_summaries}
         for callers in self.route_entry_states.values():
             for key in callers.keys() - self.translation_by_route.keys():
                 del callers[key]
@@ -196,11 +175,7 @@ class TranslationPass(RouteTranslator):
         if key == MAIN_ROUTE and SCRIPT_PROPERTY_ROUTES_ACKS in self.constants:
             states += [REQUEST_ARRIVAL_STATE, ACK_ARRIVAL_STATE]
         known = dict.get(self.previous_pass_route_summaries, key)
-        if (
-            self.pass_number >= _PASSES_BEFORE_FORCED_CONVERGENCE
-            and known
-            and known.flow_state_at_entry
-        ):
+        if self.pass_number >= _PASSES_BEFORE_FORCED_CONVERGENCE and known and known.flow_state_at_entry:
             states.append(known.flow_state_at_entry)  # so that the passes end
         return reduce(DataFlowState.merged_with, states) if states else None
 
@@ -210,11 +185,7 @@ class TranslationPass(RouteTranslator):
         """Translate a route, or reuse the previous result if its inputs are unchanged."""
         state = self._flow_state_on_route_entry(key)
         old = previous_pass.translation_by_route.get(key) if previous_pass else None
-        if (
-            old
-            and self.pass_number > _INITIAL_PASSES_WITHOUT_REUSE
-            and self._is_translation_current(key, old, state)
-        ):
+        if old and self.pass_number > _INITIAL_PASSES_WITHOUT_REUSE and self._is_translation_current(key, old, state):
             return old
         routes, variables = self.previous_pass_route_summaries, self.previous_pass_variable_usage
         routes.dependencies = {}
@@ -226,23 +197,15 @@ class TranslationPass(RouteTranslator):
         for called, entered in self.current_function.flow_state_by_called_route.items():
             self.route_entry_states.setdefault(called, {})[key] = entered
         verdicts, self.report.verdicts_with_line_ranges = self.report.verdicts_with_line_ranges, []
-        return RouteTranslation(
-            self.current_function, summary, routes.dependencies, variables.dependencies, verdicts
-        )
+        return RouteTranslation(self.current_function, summary, routes.dependencies, variables.dependencies, verdicts)
 
-    def _is_translation_current(
-        self, key: str, translation: RouteTranslation, state: DataFlowState | None
-    ) -> bool:
+    def _is_translation_current(self, key: str, translation: RouteTranslation, state: DataFlowState | None) -> bool:
         """Return True if nothing that a route's previous translation depended on has changed."""
         return not (
             translation.summary.flow_state_at_entry != (state or REQUEST_ARRIVAL_STATE)
             or translation.summary.return_type != self.return_type_by_route.get(key, "")
-            or self.previous_pass_route_summaries.have_dependencies_changed(
-                translation.route_summary_dependencies
-            )
-            or self.previous_pass_variable_usage.have_dependencies_changed(
-                translation.variable_usage_dependencies
-            )
+            or self.previous_pass_route_summaries.have_dependencies_changed(translation.route_summary_dependencies)
+            or self.previous_pass_variable_usage.have_dependencies_changed(translation.variable_usage_dependencies)
         )
 
     def _merge_result(self, key: str, translation: RouteTranslation) -> None:
@@ -276,23 +239,15 @@ def _routes_in_dependency_order(translations: dict[str, RouteTranslation]) -> li
     order: dict[str, None] = {}
     visited: set[str] = set()
     for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_ONREPLY_ROUTE_KEY}):
-        stack = (
-            [(first, iter(translations[first].route_state.reachable_route_keys))]
-            if first not in visited
-            else []
-        )
+        stack = [(first, iter(translations[first].route_state.reachable_route_keys))] if first not in visited else []
         visited.add(first)
         while stack:
             key, rest = stack[-1]
-            following = next(
-                (item for item in rest if item not in visited and item in translations), None
-            )
+            following = next((item for item in rest if item not in visited and item in translations), None)
             if following is None:
                 order[key] = None
                 stack.pop()
             else:
                 visited.add(following)
-                stack.append(
-                    (following, iter(translations[following].route_state.reachable_route_keys))
-                )
+                stack.append((following, iter(translations[following].route_state.reachable_route_keys)))
     return list(order)

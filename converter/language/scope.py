@@ -57,8 +57,7 @@ ROUTING_PHASE_BRANCH = "branch"
 SUBROUTE_TYPES: Final = {
     ROUTING_PHASE_REQUEST: "route",
     **{
-        context: f"route on {context}"
-        for context in (ROUTING_PHASE_REPLY, ROUTING_PHASE_FAILURE, ROUTING_PHASE_BRANCH)
+        context: f"route on {context}" for context in (ROUTING_PHASE_REPLY, ROUTING_PHASE_FAILURE, ROUTING_PHASE_BRANCH)
     },
 }
 ROUTING_PHASE_BY_ROUTE_TYPE: Final = {
@@ -76,9 +75,7 @@ MAIN_ROUTE: Final = "route[]"
 DEFAULT_ONREPLY_ROUTE_KEY: Final = "onreply_route[]"  # it needs no arming
 # Keys in `TranslationScope.constants` for facts about the script as a whole.
 SCRIPT_PROPERTY_IS_KAMAILIO = "the script is Kamailio's"
-SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY = (
-    "ds_select_dst() takes the gateway with the highest priority"
-)
+SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY = "ds_select_dst() takes the gateway with the highest priority"
 SCRIPT_PROPERTY_DISPATCHES_BY_WEIGHT = "ds_select_dst() shares calls by the weights of the gateways"
 SCRIPT_PROPERTY_USES_DISPATCHER_FILE = "the sets of dispatcher come from a file, not from a table"
 SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT = "the script ends calls at their timeout"
@@ -158,10 +155,7 @@ class _PreviousAnalysisPassResults(dict[str, ResultT]):
 
         `dependencies` maps each key that was looked up to the value that was found at the time.
         """
-        return any(
-            super(_PreviousAnalysisPassResults, self).get(key) != result
-            for key, result in dependencies.items()
-        )
+        return any(super(_PreviousAnalysisPassResults, self).get(key) != result for key, result in dependencies.items())
 
 
 @dataclass(slots=True)
@@ -222,13 +216,9 @@ class TranslationScope:
             last.function_name_by_route if last else _function_names(route_blocks)
         )
         self.constants: dict[str, str] = last.constants if last else {}
-        self.python_name_by_script_name: dict[tuple[str, str], str] = (
-            last.python_name_by_script_name if last else {}
-        )
+        self.python_name_by_script_name: dict[tuple[str, str], str] = last.python_name_by_script_name if last else {}
         # the routes that may run more than once for a request
-        self.routes_that_may_run_repeatedly: set[str] = (
-            last.routes_that_may_run_repeatedly if last else set()
-        )
+        self.routes_that_may_run_repeatedly: set[str] = last.routes_that_may_run_repeatedly if last else set()
         self.pass_number: int = last.pass_number + 1 if last else 0
         self.previous_pass_route_summaries = _PreviousAnalysisPassResults[TranslatedRouteSummary](
             last.route_summaries if last else {}
@@ -369,9 +359,7 @@ class TranslationScope:
 
     def is_variable_assigned(self, name: str) -> bool:
         """Return True if the script assigns a value to this variable anywhere."""
-        usage = self.previous_pass_variable_usage.get(
-            name
-        ) or self.current_function.variable_usage.get(name)
+        usage = self.previous_pass_variable_usage.get(name) or self.current_function.variable_usage.get(name)
         return usage is not None and bool(usage.value_types)
 
     def mark_route_reachable(self, route_type: str, name: str) -> str:
@@ -390,15 +378,11 @@ class TranslationScope:
         kind, _, name = route_key[:-1].partition("[")
         return self.function_name_by_route[kind, name]
 
-    def record_data_flow_at_route_call(
-        self, called_route_key: str, data_flow_state: DataFlowState
-    ) -> None:
+    def record_data_flow_at_route_call(self, called_route_key: str, data_flow_state: DataFlowState) -> None:
         """Record the flow analysis state with which the current route calls `called_route_key`."""
         calls = self.current_function.flow_state_by_called_route
         calls[called_route_key] = (
-            calls[called_route_key].merged_with(data_flow_state)
-            if called_route_key in calls
-            else data_flow_state
+            calls[called_route_key].merged_with(data_flow_state) if called_route_key in calls else data_flow_state
         )
 
     def emit_expression_as_statement(self, expression: PythonExpression) -> None:
@@ -407,18 +391,12 @@ class TranslationScope:
 
         Nothing is emitted if the expression has no side effects.
         """
-        text = (
-            expression.text
-            if expression.precedence < NOT_PRECEDENCE
-            else expression.text.removeprefix("not ")
-        )
+        text = expression.text if expression.precedence < NOT_PRECEDENCE else expression.text.removeprefix("not ")
         if is_not_converted_placeholder(PythonExpression(text)):
             self.emit_line(f"raise NotImplementedError{text.removeprefix('not_converted')}")
         elif not is_side_effect_free(expression):
             *before, last = split_outside_brackets(text, (" or ",))
-            line = SimpleStatementNode(
-                re.sub(r"^\((\w+) := (.*)\)$", r"\1 = \2", last.removeprefix(" or "))
-            )
+            line = SimpleStatementNode(re.sub(r"^\((\w+) := (.*)\)$", r"\1 = \2", last.removeprefix(" or ")))
             if not before:
                 self.emit_line(line.text)
                 return
@@ -455,8 +433,7 @@ class TranslationScope:
         which `condition` can evaluate to `condition_value`.
         """
         if self.current_function.routing_phase == ROUTING_PHASE_REPLY and any(
-            isinstance(item, FunctionCall) and item.name == "has_totag"
-            for item in walk_expression(condition)
+            isinstance(item, FunctionCall) and item.name == "has_totag" for item in walk_expression(condition)
         ):
             return state_before  # here it tests the response's To tag
         return state_in_if_branch(state_before, condition, condition_value, self.defines)
@@ -471,19 +448,13 @@ class TranslationScope:
         """Return a Python string literal that contains the current script file and line, and then
         the text `construct`.
         """
-        return quote_python_string(
-            f"{self.source_location_by_line[self.statement_first_line]} {construct}"
-        )
+        return quote_python_string(f"{self.source_location_by_line[self.statement_first_line]} {construct}")
 
-    def report_unsupported(
-        self, construct: str, reason: str, severity: str = SEVERITY_ROUTING
-    ) -> PythonExpression:
+    def report_unsupported(self, construct: str, reason: str, severity: str = SEVERITY_ROUTING) -> PythonExpression:
         """Report an unsupported construct and return code that fails the request with 500."""
         short = construct if len(construct) < 58 else construct[:54] + "..."
         self.add_report_note(f"{short}: {reason}", severity)
-        return PythonExpression(
-            f"not_converted({self._string_literal_with_location(short)})", ANY_TYPE
-        )
+        return PythonExpression(f"not_converted({self._string_literal_with_location(short)})", ANY_TYPE)
 
     def add_report_note(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Add a note on the current script statement to the conversion report.
@@ -517,18 +488,12 @@ class TranslationScope:
         """Return whether the AVPs or flags that the old server uses at the current statement belong
         to the transaction or to one response. A route with several callers may use both.
         """
-        is_shared = (
-            self.is_kamailio or not is_avp or self.is_modparam_enabled("tm.onreply_avp_mode")
-        )
+        is_shared = self.is_kamailio or not is_avp or self.is_modparam_enabled("tm.onreply_avp_mode")
         lifetime_by_fact = {
             DataFlowFact.IN_DEFAULT_REPLY_ROUTE: LIFETIME_RESPONSE,
-            DataFlowFact.IN_NAMED_REPLY_ROUTE: LIFETIME_TRANSACTION
-            if is_shared
-            else LIFETIME_RESPONSE,
+            DataFlowFact.IN_NAMED_REPLY_ROUTE: LIFETIME_TRANSACTION if is_shared else LIFETIME_RESPONSE,
         }
-        found = {
-            each for fact, each in lifetime_by_fact.items() if self.may_data_flow_fact_hold(fact)
-        }
+        found = {each for fact, each in lifetime_by_fact.items() if self.may_data_flow_fact_hold(fact)}
         return found or {LIFETIME_TRANSACTION}
 
     def may_read_value_set_in_other_route_type(self, name: str, is_avp: bool) -> bool:
@@ -547,9 +512,7 @@ class TranslationScope:
         Also return True if that is not known yet.
         """
         usage = self.previous_pass_variable_usage.get(name)
-        return not self.previous_pass_variable_usage or (
-            usage is not None and bool(usage.reading_routes)
-        )
+        return not self.previous_pass_variable_usage or (usage is not None and bool(usage.reading_routes))
 
     def request_types_that_read_flag(self, flag: str) -> int:
         """Return the bit mask of the request kinds (method, initial or in-dialog) for which the
@@ -572,9 +535,7 @@ class TranslationScope:
         is_in_several = max(len(readers), len(writers)) > 1 or len(readers | writers) > 1
         return is_in_several or (usage.may_be_read_from_earlier_route_run and bool(writers))
 
-    def generate_variable_read_code(
-        self, name: str, value_type: str = BOOL_TYPE
-    ) -> PythonExpression:
+    def generate_variable_read_code(self, name: str, value_type: str = BOOL_TYPE) -> PythonExpression:
         """Return the Python code that reads the variable `name`, which stands for a script flag or
         a route's argument. The read is recorded in the variable's usage.
         """
@@ -599,10 +560,7 @@ class TranslationScope:
         usage = self.get_variable_usage(name)
         usage.value_types.add(value.kind)
         usage.lifetimes |= self.variable_lifetimes(is_avp=False)
-        if (
-            not self.request_types_that_read_flag(name)
-            & self.flow_state.reachable_request_types_mask
-        ):
+        if not self.request_types_that_read_flag(name) & self.flow_state.reachable_request_types_mask:
             self.emit_expression_as_statement(value)
             return
         usage.writing_routes.add(self.current_function.name)

@@ -12,10 +12,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from converter.language.scope import (
-    LIFETIME_RESPONSE,
-    TranslationScope,
-)
+from converter.language.scope import LIFETIME_RESPONSE, TranslationScope
 from converter.language.variables import (
     PER_PROCESS_VARIABLE_CLASSES,
     resolved_variable_name,
@@ -84,9 +81,7 @@ def translate_variable_index(scope: TranslationScope, index_text: str) -> str:
     if re.fullmatch(r"-?\d+", index_text):
         return str(int(index_text))
     if index_text.startswith("$"):
-        return as_int(translate_variable(scope, index_text)).as_parenthesized_operand(
-            ADDITION_PRECEDENCE
-        )
+        return as_int(translate_variable(scope, index_text)).as_parenthesized_operand(ADDITION_PRECEDENCE)
     return scope.report_unsupported(f"[{index_text}]", "unknown index").text
 
 
@@ -95,9 +90,7 @@ def sql_result_key(name: str) -> str:
     return quote_python_string(f"result {name.strip().lower()}")
 
 
-def initial_value_from_modparam(
-    scope: TranslationScope, modparam_name: str, variable_name: str
-) -> PythonExpression:
+def initial_value_from_modparam(scope: TranslationScope, modparam_name: str, variable_name: str) -> PythonExpression:
     """Return the value that a modparam such as `pv.varset` gives a variable; 0 without one."""
     for line in scope.modparam(modparam_name).splitlines():
         if line.startswith(f"{variable_name}="):
@@ -117,13 +110,9 @@ def find_modparam_that_refers_to(scope: TranslationScope, variable: ParsedVariab
                 continue
             named = re.findall(r"\$\(?(\w+)\((?:[si]:)?([\w.-]+)", value)
             named += [(item, value) for item in re.findall("x?avp", setting.partition(".")[2])]
-            scope.constants |= {
-                f"{_MODPARAM_VARIABLE_KEY_PREFIX} {base} {name}": setting for base, name in named
-            }
+            scope.constants |= {f"{_MODPARAM_VARIABLE_KEY_PREFIX} {base} {name}": setting for base, name in named}
     return scope.constants.get(
-        f"{_MODPARAM_VARIABLE_KEY_PREFIX} {variable.variable_class} "
-        f"{script_variable_name(variable)}",
-        "",
+        f"{_MODPARAM_VARIABLE_KEY_PREFIX} {variable.variable_class} {script_variable_name(variable)}", ""
     )
 
 
@@ -132,9 +121,7 @@ def _known_types(scope: TranslationScope, name: str) -> set[str]:
     yet.
     """
     previous = scope.previous_pass_variable_usage.get(name)
-    return scope.get_variable_usage(name).value_types | (
-        previous.value_types if previous else set()
-    )
+    return scope.get_variable_usage(name).value_types | (previous.value_types if previous else set())
 
 
 def _union_type(members: set[str]) -> str:
@@ -143,12 +130,7 @@ def _union_type(members: set[str]) -> str:
     A variable that has only been null gets `ANY_TYPE`, because a later route may still set it.
     """
     return next(
-        (
-            kind
-            for kind, item in _MEMBER_TYPES_BY_UNION_TYPE.items()
-            if item == members != {NONE_TYPE}
-        ),
-        ANY_TYPE,
+        (kind for kind, item in _MEMBER_TYPES_BY_UNION_TYPE.items() if item == members != {NONE_TYPE}), ANY_TYPE
     )
 
 
@@ -156,9 +138,7 @@ def _record_write(scope: TranslationScope, name: str, kind: str) -> None:
     usage = scope.get_variable_usage(name)
     usage.writing_routes.add(scope.current_function.name)
     usage.lifetimes |= scope.variable_lifetimes(is_avp=True)
-    usage.value_types |= _MEMBER_TYPES_BY_UNION_TYPE.get(
-        kind, _MEMBER_TYPES_BY_UNION_TYPE[ANY_TYPE]
-    )
+    usage.value_types |= _MEMBER_TYPES_BY_UNION_TYPE.get(kind, _MEMBER_TYPES_BY_UNION_TYPE[ANY_TYPE])
 
 
 def _avp_needs_stack(scope: TranslationScope, name: str) -> bool:
@@ -170,9 +150,7 @@ def _avp_needs_stack(scope: TranslationScope, name: str) -> bool:
     )
 
 
-def build_avp_list_expression(
-    scope: TranslationScope, variable: ParsedVariable, value_type: str = ""
-) -> str:
+def build_avp_list_expression(scope: TranslationScope, variable: ParsedVariable, value_type: str = "") -> str:
     """Return the code for the list of an AVP's values; `value_type` is the type of new values."""
     name = resolved_variable_name(scope, variable)
     scope.get_variable_usage(f"stack {name}").value_types.add(_AVP_USAGE_READ_BY_INDEX)
@@ -186,9 +164,7 @@ def build_avp_list_expression(
 # -- reading --------------------------------------------------------------------------------------
 
 
-def translate_script_variable_read(
-    scope: TranslationScope, text: str, variable: ParsedVariable
-) -> PythonExpression:
+def translate_script_variable_read(scope: TranslationScope, text: str, variable: ParsedVariable) -> PythonExpression:
     """Translate a read of a `$var`, `$avp`, `$xavp`, `$xavu`, `$json` or `$uac_req`."""
     if "$" in script_variable_name(variable):
         return scope.report_unsupported(text, "the variable's name is computed at run time")
@@ -200,31 +176,21 @@ def translate_script_variable_read(
         variable.argument.replace("[0]", "")
     )
     if field and variable.subscript in ("", "0"):
-        return PythonExpression(
-            f'selected_gateway_attribute(request, "{field}")', OPTIONAL_STR_TYPE
-        )
+        return PythonExpression(f'selected_gateway_attribute(request, "{field}")', OPTIONAL_STR_TYPE)
     if field and setting:
         return scope.report_unsupported(text, f"only the first value of {setting} is available")
     scope.get_variable_usage(name).reading_routes.add(scope.current_function.name)
     initial = NONE_LITERAL
     if variable.variable_class in ("var", "vz") and scope.is_kamailio:
         initial = initial_value_from_modparam(scope, "pv.varset", variable.argument)
-    if (
-        scope.pass_number
-        and not _known_types(scope, name)
-        and initial in (NONE_LITERAL, ZERO_LITERAL)
-    ):
+    if scope.pass_number and not _known_types(scope, name) and initial in (NONE_LITERAL, ZERO_LITERAL):
         if setting:
             return scope.report_unsupported(text, f"only {setting} sets it")
         if _may_be_set_outside_converted_code(scope, variable):
             scope.add_report_note(f"{text}: no converted statement sets it")
-    if variable.variable_class in ("avp", "xavp") and scope.may_read_value_set_in_other_route_type(
-        name, is_avp=True
-    ):
+    if variable.variable_class in ("avp", "xavp") and scope.may_read_value_set_in_other_route_type(name, is_avp=True):
         scope.add_report_note(f"{text}: the original hides the request's AVPs from the reply route")
-    if variable.variable_class == "avp" and (
-        variable.subscript not in ("", "0") or _avp_needs_stack(scope, name)
-    ):
+    if variable.variable_class == "avp" and (variable.subscript not in ("", "0") or _avp_needs_stack(scope, name)):
         return _read_avp_stack(scope, variable, name)
     if variable.subscript not in ("", "0"):
         return scope.report_unsupported(text, "this variable has no index")
@@ -233,9 +199,7 @@ def translate_script_variable_read(
     code = _read_scalar_variable(scope, variable, name, initial)
     if variable.variable_class == "json":
         path = variable.argument[len(script_variable_name(variable)) :]
-        return PythonExpression(
-            f"item_or_none({generate_json_lookup_code(scope, code, path, '/')})", ANY_TYPE
-        )
+        return PythonExpression(f"item_or_none({generate_json_lookup_code(scope, code, path, '/')})", ANY_TYPE)
     return code
 
 
@@ -255,9 +219,7 @@ def _may_be_set_outside_converted_code(scope: TranslationScope, variable: Parsed
     assigned = _assigned_names(scope.script, variable.variable_class)
     if variable.variable_class == "xavp" or name.lower() in assigned:
         return True
-    by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or scope.script.find_function_calls(
-        "lookup_domain"
-    )
+    by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or scope.script.find_function_calls("lookup_domain")
     return variable.variable_class == "avp" and bool(by_module)
 
 
@@ -291,26 +253,18 @@ def _read_scalar_variable(
         return PythonExpression(f"var(request, {key}{default})", kind)
     if not is_set:
         return PythonExpression(f"request.values.get({key})", kind)
-    return PythonExpression(
-        f"request.values[{key}]" if _must_store_in_request_values(scope, name) else name, kind
-    )
+    return PythonExpression(f"request.values[{key}]" if _must_store_in_request_values(scope, name) else name, kind)
 
 
 def _must_store_in_request_values(scope: TranslationScope, name: str) -> bool:
     previous = scope.previous_pass_variable_usage.get(name)
-    is_local = (
-        previous and previous.reading_routes and not previous.may_be_read_from_earlier_route_run
-    )
+    is_local = previous and previous.reading_routes and not previous.may_be_read_from_earlier_route_run
     return not is_local or scope.must_variable_outlive_function(name)
 
 
-def _read_avp_stack(
-    scope: TranslationScope, variable: ParsedVariable, name: str
-) -> PythonExpression:
+def _read_avp_stack(scope: TranslationScope, variable: ParsedVariable, name: str) -> PythonExpression:
     if variable.subscript == "*":
-        return PythonExpression(
-            f"join_values({build_avp_list_expression(scope, variable)})", OPTIONAL_STR_TYPE
-        )
+        return PythonExpression(f"join_values({build_avp_list_expression(scope, variable)})", OPTIONAL_STR_TYPE)
     index = ""
     if variable.subscript not in ("", "0"):
         build_avp_list_expression(scope, variable)
@@ -321,9 +275,7 @@ def _read_avp_stack(
     return PythonExpression(f'avp(request, "{name}"{index})', kind)
 
 
-def _read_xavp(
-    scope: TranslationScope, text: str, variable: ParsedVariable, name: str
-) -> PythonExpression:
+def _read_xavp(scope: TranslationScope, text: str, variable: ParsedVariable, name: str) -> PythonExpression:
     match = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
     if not match:
         return scope.report_unsupported(text, "only $xavp(name[index]=>field) is supported")
@@ -334,9 +286,7 @@ def _read_xavp(
     return PythonExpression(f'xavp(request, "{name}", "{match[2]}"{index})', kind)
 
 
-def generate_json_lookup_code(
-    scope: TranslationScope, document: PythonExpression, path: str, separator: str
-) -> str:
+def generate_json_lookup_code(scope: TranslationScope, document: PythonExpression, path: str, separator: str) -> str:
     """Return a `read_json_path()` call for a path such as `users[0].name`."""
     steps = [as_str(document).text]
     for index, key in re.findall(rf"\[([^\]]*)\]|([^\[{separator}]+)", path):
@@ -352,17 +302,12 @@ def generate_json_lookup_code(
 
 
 def emit_script_variable_assignment(
-    scope: TranslationScope,
-    source_text: str,
-    variable: ParsedVariable,
-    value_code: PythonExpression,
+    scope: TranslationScope, source_text: str, variable: ParsedVariable, value_code: PythonExpression
 ) -> None:
     """Emit an assignment to a script variable. It is emitted even if no converted code reads the
     variable, because an unconverted statement might.
     """
-    is_member = variable.variable_class == "json" and variable.argument != script_variable_name(
-        variable
-    )
+    is_member = variable.variable_class == "json" and variable.argument != script_variable_name(variable)
     if (
         "$" in script_variable_name(variable)
         or is_member
@@ -377,9 +322,7 @@ def emit_script_variable_assignment(
     value_code = as_int(value_code) if value_code.kind in (BOOL_TYPE, "list") else value_code
     if variable.variable_class in ("var", "vz") and scope.is_kamailio:
         value_code = build_expression_with_default(value_code, ZERO_LITERAL)
-    _record_write(
-        scope, name, NONE_TYPE if is_not_converted_placeholder(value_code) else value_code.kind
-    )
+    _record_write(scope, name, NONE_TYPE if is_not_converted_placeholder(value_code) else value_code.kind)
     if variable.variable_class == "avp":
         facts = scope.get_variable_usage(f"stack {name}").value_types
         writes = sum(fact.startswith("write") for fact in facts)
@@ -391,9 +334,7 @@ def emit_script_variable_assignment(
         scope.emit_expression_as_statement(value_code)
     elif variable.variable_class == "xavp":
         _write_xavp(scope, source_text, variable, name, value_code)
-    elif variable.variable_class == "avp" and (
-        variable.subscript not in ("", "*") or _avp_needs_stack(scope, name)
-    ):
+    elif variable.variable_class == "avp" and (variable.subscript not in ("", "*") or _avp_needs_stack(scope, name)):
         _write_avp_stack(scope, source_text, variable, value_code)
     else:
         previous = scope.previous_pass_variable_usage.get(name)
@@ -404,9 +345,7 @@ def emit_script_variable_assignment(
         ):
             scope.emit_line(f'set_var(request, "{name}", {value_code.text})')
         else:
-            target = (
-                f'request.values["{name}"]' if _must_store_in_request_values(scope, name) else name
-            )
+            target = f'request.values["{name}"]' if _must_store_in_request_values(scope, name) else name
             scope.emit_line(f"{target} = {value_code.text}")
         scope.current_function.assigned_variables.add(name)
 
@@ -427,9 +366,7 @@ def _may_statement_run_repeatedly(scope: TranslationScope) -> bool:
     )
 
 
-def _write_avp_stack(
-    scope: TranslationScope, text: str, variable: ParsedVariable, code: PythonExpression
-) -> None:
+def _write_avp_stack(scope: TranslationScope, text: str, variable: ParsedVariable, code: PythonExpression) -> None:
     name, index = resolved_variable_name(scope, variable), variable.subscript
     if not index or (index != "*" and scope.is_kamailio):  # Kamailio ignores a numeric index
         build_avp_list_expression(scope, variable, code.kind)
@@ -442,9 +379,7 @@ def _write_avp_stack(
     if index in ("*", "append"):
         scope.emit_line(f"{stack}[:] = {values}" if index == "*" else f"{stack}.extend({values})")
     elif index.startswith("-"):
-        scope.emit_expression_as_statement(
-            scope.report_unsupported(text, "a negative index is not supported")
-        )
+        scope.emit_expression_as_statement(scope.report_unsupported(text, "a negative index is not supported"))
     else:  # OpenSIPS replaces or removes an existing value, and never adds one
         at = translate_variable_index(scope, index)
         exists = f"{at} < len({stack})"

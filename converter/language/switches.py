@@ -51,9 +51,7 @@ def switch_to_if_chain(statement: SwitchStatement, value: Expression) -> list[St
     return chain
 
 
-def _expand_fallthrough(
-    statement: SwitchStatement,
-) -> list[tuple[list[Expression | None], list[Statement]]]:
+def _expand_fallthrough(statement: SwitchStatement) -> list[tuple[list[Expression | None], list[Statement]]]:
     """Return the cases of a `switch` rewritten so that each body is complete on its own.
 
     A case that falls through gets a copy of the following case's statements, and `break` is
@@ -79,8 +77,7 @@ def _remove_breaks(statements: list[Statement], following: list[Statement]) -> l
         if isinstance(statement, IfStatement) and _may_break(statement):
             rest = _remove_breaks(statements[at + 1 :], following)
             then, other = (
-                _remove_breaks(branch_body, rest)
-                for branch_body in (statement.then_body, statement.else_body)
+                _remove_breaks(branch_body, rest) for branch_body in (statement.then_body, statement.else_body)
             )
             return [*statements[:at], replace(statement, then_body=then, else_body=other)]
     return [*statements, *following]

@@ -12,12 +12,7 @@ from converter.language.scope import RESERVED_PYTHON_NAMES
 from converter.language.translator import RouteTranslator
 from converter.output.code import STRING_LITERAL_REGEX
 from converter.output.policy import PolicyBuilder, identifiers_used_transitively
-from converter.output.report import (
-    VERDICT_CONVERTED,
-    VERDICT_NEEDS_DECISION,
-    ReportCollector,
-    ReportEntry,
-)
+from converter.output.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION, ReportCollector, ReportEntry
 from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
 from converter.script.grammar import GlobalSetting, RouteBlock
 from converter.script.index import ScriptIndex
@@ -94,9 +89,7 @@ def translate_timer_and_startup_routes(
             (first, last, converted if entry.verdict == VERDICT_CONVERTED else entry)
             for first, last, entry in own_report.verdicts_with_line_ranges
         ]
-        is_sensitive = re.search(
-            r"\bawait |\.increment\(|increment_table_entry\(|\.send_request\(", body
-        )
+        is_sensitive = re.search(r"\bawait |\.increment\(|increment_table_entry\(|\.send_request\(", body)
         if not seconds and (is_sensitive or ".table(" in body):
             row, severity = block.first_line, SEVERITY_ROUTING if is_sensitive else SEVERITY_MINOR
             report.record_verdict(row, row, VERDICT_NEEDS_DECISION, _ON_START_NOTE, severity)
@@ -107,16 +100,10 @@ def translate_timer_and_startup_routes(
         )
 
 
-_ON_START_NOTE: Final = (
-    "on_start runs in each worker and again after a reload, and requests do not wait for it"
-)
-_REQUEST_IDENTIFIER_PATTERN: Final = re.compile(
-    rf"({STRING_LITERAL_REGEX}|#.*)|(?<![.\w])request\b"
-)
+_ON_START_NOTE: Final = "on_start runs in each worker and again after a reload, and requests do not wait for it"
+_REQUEST_IDENTIFIER_PATTERN: Final = re.compile(rf"({STRING_LITERAL_REGEX}|#.*)|(?<![.\w])request\b")
 _REQUEST_ATTRIBUTES_WITHOUT_MESSAGE: Final = frozenset(
-    split_words(
-        "log sql_query sql_execute http_get http_post table ban send_request translate count values"
-    )
+    split_words("log sql_query sql_execute http_get http_post table ban send_request translate count values")
 )
 
 

@@ -7,11 +7,7 @@ from itertools import combinations
 from typing import Final, NamedTuple
 
 from converter.language.scope import TranslationScope
-from converter.language.variables import (
-    NULL_AS_EMPTY_TRANSFORMATION,
-    translate_format_string_part,
-    translate_variable,
-)
+from converter.language.variables import NULL_AS_EMPTY_TRANSFORMATION, translate_format_string_part, translate_variable
 from converter.output.code import (
     ANY_TYPE,
     ATOM_PRECEDENCE,
@@ -50,9 +46,7 @@ class _Transformation(NamedTuple):
     argument_types: str = ""
 
 
-def _substring_transformation(
-    template: str, arguments: str = "", kind: str = OPTIONAL_STR_TYPE
-) -> _Transformation:
+def _substring_transformation(template: str, arguments: str = "", kind: str = OPTIONAL_STR_TYPE) -> _Transformation:
     return _Transformation(template, kind, _EMPTY_INPUT_BECOMES_NULL, arguments)
 
 
@@ -63,9 +57,7 @@ def _hash_transformation(name: str) -> _Transformation:
 _BASE64_ENCODE_TRANSFORMATION: Final = _Transformation(
     "base64.b64encode(encode({0})).decode()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
 )
-_PERCENT_DECODE_TRANSFORMATION: Final = _Transformation(
-    "decode(urllib.parse.unquote_to_bytes(encode({0})))"
-)
+_PERCENT_DECODE_TRANSFORMATION: Final = _Transformation("decode(urllib.parse.unquote_to_bytes(encode({0})))")
 _URI_PARTS: Final = {
     **{f"uri.{name}": name for name in ("user", "host", "passwd", "params", "headers")},
     "uri.domain": "host",
@@ -78,35 +70,20 @@ _COMMON_TRANSFORMATIONS: Final = {
     "s.tolower": _Transformation("{0}.lower()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
     "s.toupper": _Transformation("{0}.upper()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
     "s.trim": _Transformation("{0}.strip()"),
-    **{
-        f"s.{name}": _hash_transformation(name)
-        for name in ("md5", "sha1", "sha256", "sha384", "sha512")
-    },
+    **{f"s.{name}": _hash_transformation(name) for name in ("md5", "sha1", "sha256", "sha384", "sha512")},
     "s.encode.hexa": _Transformation("encode({0}).hex()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
     "s.decode.hexa": _Transformation("decode_hex_string({0})", OPTIONAL_STR_TYPE),
-    "s.escape.common": _Transformation(
-        r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
-    ),
-    "s.unescape.common": _Transformation(
-        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
-    ),
-    "s.escape.user": _Transformation(
-        """escape({0}, "!*'()&=+$,;?")""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
-    ),
-    "s.escape.param": _Transformation(
-        """escape({0}, "!*'()[]/:&+$")""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
-    ),
+    "s.escape.common": _Transformation(r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
+    "s.unescape.common": _Transformation(r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
+    "s.escape.user": _Transformation("""escape({0}, "!*'()&=+$,;?")""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
+    "s.escape.param": _Transformation("""escape({0}, "!*'()[]/:&+$")""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
     "s.unescape.user": _PERCENT_DECODE_TRANSFORMATION,
     "s.unescape.param": _PERCENT_DECODE_TRANSFORMATION,
-    "param.count": _substring_transformation(
-        "len(parse_param_list({0})) or None", kind=OPTIONAL_INT_TYPE
-    ),
+    "param.count": _substring_transformation("len(parse_param_list({0})) or None", kind=OPTIONAL_INT_TYPE),
 }
 _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.int": _substring_transformation("to_int({0})", kind=OPTIONAL_INT_TYPE),
-    "s.int.text": _substring_transformation(
-        '"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR_TYPE
-    ),
+    "s.int.text": _substring_transformation('"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR_TYPE),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
     "s.select": _Transformation(
         'split_and_get_field({0}, {1}, {2}, "")', OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"
@@ -124,16 +101,11 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.rtrim": _Transformation("{0}.rstrip()"),
     "s.numeric": _Transformation('re.sub("[^0-9]", "", {0})'),
     "s.unquote": _Transformation(r"""re.sub(r"(?s)\A(['\"])(.*)\1\Z", r"\2", {0})"""),
-    "s.unbracket": _Transformation(
-        r're.sub(r"(?s)\A(?:<(.*)>|\((.*)\)|\[(.*)]|\{{(.*)}})\Z", r"\1\2\3\4", {0})'
-    ),
+    "s.unbracket": _Transformation(r're.sub(r"(?s)\A(?:<(.*)>|\((.*)\)|\[(.*)]|\{{(.*)}})\Z", r"\1\2\3\4", {0})'),
     "s.encode.base64": _BASE64_ENCODE_TRANSFORMATION,
     "s.decode.base64": _Transformation("from_base64({0})", OPTIONAL_STR_TYPE),
     "s.urlencode.param": _Transformation('escape({0}, "")', STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
-    **{
-        key: _substring_transformation(f'uri_part({{0}}, "{name}")')
-        for key, name in _URI_PARTS.items()
-    },
+    **{key: _substring_transformation(f'uri_part({{0}}, "{name}")') for key, name in _URI_PARTS.items()},
     "uri.port": _substring_transformation(
         'apply_unless_null(uri_part({0}, "port"), to_int_or_zero)', kind=OPTIONAL_INT_TYPE
     ),
@@ -145,39 +117,24 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "nameaddr.name": _substring_transformation('name_addr({0}, "name", bare=True)'),
     "tobody.uri": _substring_transformation('parse_to_header_part({0}, "uri")'),
     "tobody.display": _substring_transformation('parse_to_header_part({0}, "name")'),
-    "tobody.user": _substring_transformation(
-        'uri_part(parse_to_header_part({0}, "uri") or "", "user")'
-    ),
-    "tobody.host": _substring_transformation(
-        'uri_part(parse_to_header_part({0}, "uri") or "", "host")'
-    ),
+    "tobody.user": _substring_transformation('uri_part(parse_to_header_part({0}, "uri") or "", "user")'),
+    "tobody.host": _substring_transformation('uri_part(parse_to_header_part({0}, "uri") or "", "host")'),
 }
 _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.int": _Transformation(r'to_int_or_zero(re.sub(r"(?<=.)\D.*", "", {0}))', INT_TYPE),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
-    "s.select": _Transformation(
-        "split_and_get_field({0}, {1}, {2})", OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"
-    ),
+    "s.select": _Transformation("split_and_get_field({0}, {1}, {2})", OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"),
     "s.int.text": _Transformation("{0}", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
-    "s.index": _Transformation(
-        "position_or_none({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"
-    ),
-    "s.rindex": _Transformation(
-        "position_or_none({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"
-    ),
+    "s.index": _Transformation("position_or_none({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
+    "s.rindex": _Transformation("position_or_none({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
     "s.triml": _Transformation("{0}.lstrip()"),
     "s.trimr": _Transformation("{0}.rstrip()"),
     "s.reverse": _Transformation("{0}[::-1]", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
     "s.b64encode": _BASE64_ENCODE_TRANSFORMATION,
     "s.b64decode": _Transformation("from_base64({0}, needs_padding=False)", OPTIONAL_STR_TYPE),
-    "rest.escape": _Transformation(
-        'urllib.parse.quote(encode({0}), "")', STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
-    ),
+    "rest.escape": _Transformation('urllib.parse.quote(encode({0}), "")', STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
     "rest.unescape": _PERCENT_DECODE_TRANSFORMATION,
-    **{
-        key: _substring_transformation(f'uri_part({{0}}, "{name}") or None')
-        for key, name in _URI_PARTS.items()
-    },
+    **{key: _substring_transformation(f'uri_part({{0}}, "{name}") or None') for key, name in _URI_PARTS.items()},
     "uri.port": _substring_transformation('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT_TYPE),
     "uri.param": _substring_transformation("uri_param({0}, {1})", "s"),
     "uri.transport": _substring_transformation('uri_param({0}, "transport") or None'),
@@ -186,9 +143,7 @@ _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
         f"nameaddr.{name}": _substring_transformation(f'name_addr({{0}}, "{name}") or None')
         for name in ("uri", "name", "params")
     },
-    "nameaddr.param": _substring_transformation(
-        'param_value(name_addr({0}, "params") or "", {1}) or None', "s"
-    ),
+    "nameaddr.param": _substring_transformation('param_value(name_addr({0}, "params") or "", {1}) or None', "s"),
 }
 _REGEX_ALTERNATION_PATTERN: Final = re.compile(r"[^()]*\|[^()]*")
 _END_ANCHOR_OR_WILDCARD_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
@@ -209,9 +164,7 @@ def translate_transformation(
     if name == "re.subst":
         rule = scope.last_assigned_literal(rest) if rest.startswith("$") else rest.strip()
         is_cut = "," in rest and not scope.is_kamailio  # OpenSIPS ends the argument at a comma
-        substitution = (
-            None if is_cut else translate_sed_substitution(scope, operand_code, rule or "")
-        )
+        substitution = None if is_cut else translate_sed_substitution(scope, operand_code, rule or "")
         return substitution or scope.report_unsupported(
             source_text, f"the rule of {{{transformation}}} is not understood"
         )
@@ -219,15 +172,11 @@ def translate_transformation(
     row = table.get(f"{name}," if "," in rest else name) or table.get(name)
     arguments = _translate_arguments(scope, name, rest, row.argument_types) if row else None
     if row is None or arguments is None:
-        return scope.report_unsupported(
-            source_text, f"unsupported transformation {{{transformation}}}"
-        )
+        return scope.report_unsupported(source_text, f"unsupported transformation {{{transformation}}}")
     return _apply_transformation(row, operand_code, arguments)
 
 
-def _translate_arguments(
-    scope: TranslationScope, name: str, text: str, argument_types: str
-) -> list[str] | None:
+def _translate_arguments(scope: TranslationScope, name: str, text: str, argument_types: str) -> list[str] | None:
     """Return the Python code for each of a transformation's comma-separated arguments in `text`.
     Return None if their number or types do not match `argument_types`.
     """
@@ -238,16 +187,12 @@ def _translate_arguments(
     for letter, item in zip(argument_types, raw_arguments, strict=True):
         plain = item.lstrip() or item
         if name in ("s.select", "s.rm"):
-            plain = re.sub(
-                r"\\(.)", lambda match: _BACKSLASH_ESCAPES.get(match[1], match[1]), plain
-            )
+            plain = re.sub(r"\\(.)", lambda match: _BACKSLASH_ESCAPES.get(match[1], match[1]), plain)
         if re.match(r"\$[\w(]", plain):
             if len([*split_format_string(plain.strip())]) > 1:  # a further argument follows
                 return None
             value = translate_variable(scope, plain.strip())
-            text = (as_int if letter == "i" else as_str)(value).as_parenthesized_operand(
-                ATOM_PRECEDENCE
-            )
+            text = (as_int if letter == "i" else as_str)(value).as_parenthesized_operand(ATOM_PRECEDENCE)
             arguments.append(f"{text}[:1]" if letter == "c" else text)
         elif letter != "i" and (plain[1:] == "" or "," not in plain):
             arguments.append(quote_python_string(plain[:1] if letter == "c" else plain))
@@ -256,9 +201,7 @@ def _translate_arguments(
         else:
             return None
     # a negative length counts from the end in OpenSIPS, but Kamailio rejects it
-    return (
-        None if name == "s.substr" and arguments[1][0] == "-" and scope.is_kamailio else arguments
-    )
+    return None if name == "s.substr" and arguments[1][0] == "-" and scope.is_kamailio else arguments
 
 
 def _apply_transformation(
@@ -269,8 +212,7 @@ def _apply_transformation(
     def filled(value: PythonExpression) -> PythonExpression:
         is_argument = re.search(r"[( ]\{0\}[,)]", transformation.code_template)
         text = transformation.code_template.format(
-            value.text if is_argument else value.as_parenthesized_operand(ATOM_PRECEDENCE),
-            *arguments,
+            value.text if is_argument else value.as_parenthesized_operand(ATOM_PRECEDENCE), *arguments
         )
         return parse_python_expression(text, transformation.result_type)
 
@@ -291,24 +233,17 @@ def _apply_transformation(
 
 
 def translate_sed_substitution(
-    scope: TranslationScope,
-    subject_code: PythonExpression,
-    sed_rule: str,
-    helper_name: str = "substitute",
+    scope: TranslationScope, subject_code: PythonExpression, sed_rule: str, helper_name: str = "substitute"
 ) -> PythonExpression | None:
     """Translate a sed-style `/pattern/replacement/flags` rule; None if it is not understood."""
     if not scope.is_kamailio:
         sed_rule = re.sub(r"\\([{}])", r"\1", sed_rule)
-    match = re.fullmatch(
-        r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", sed_rule
-    )
+    match = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", sed_rule)
     if not match:
         return None
     pattern = python_regex(match[2], by_line="s" not in match[4])
     for group in (
-        _REGEX_ALTERNATION_PATTERN.findall(pattern)
-        if not _END_ANCHOR_OR_WILDCARD_PATTERN.search(pattern)
-        else ()
+        _REGEX_ALTERNATION_PATTERN.findall(pattern) if not _END_ANCHOR_OR_WILDCARD_PATTERN.search(pattern) else ()
     ):
         if any(b.startswith(a) for a, b in combinations(group.split("|"), 2)):
             reason = "POSIX takes the longest match, Python the first alternative: reorder them"
@@ -320,21 +255,15 @@ def translate_sed_substitution(
             template += (text := re.sub(r"\\(.)", _convert_replacement_escape, part))
             parts.append(regex_literal(text))
         else:
-            value = as_str(translate_format_string_part(scope, part)).as_parenthesized_operand(
-                ATOM_PRECEDENCE
-            )
+            value = as_str(translate_format_string_part(scope, part)).as_parenthesized_operand(ATOM_PRECEDENCE)
             parts.append(rf'{value}.replace("\\", r"\\")')
     try:
         re.compile(pattern).sub(template, "")
     except re.error:
         return None
     count = ", count=0" if "g" in match[4] else ""
-    arguments = (
-        f"{regex_literal(f'(?{flags}){pattern}')}, {' + '.join(parts) or chr(34) * 2}{count}"
-    )
-    return PythonExpression(
-        f"{helper_name}({as_str(subject_code).text}, {arguments})", OPTIONAL_STR_TYPE
-    )
+    arguments = f"{regex_literal(f'(?{flags}){pattern}')}, {' + '.join(parts) or chr(34) * 2}{count}"
+    return PythonExpression(f"{helper_name}({as_str(subject_code).text}, {arguments})", OPTIONAL_STR_TYPE)
 
 
 def _convert_escaped_dollar_sign(escape: re.Match[str]) -> str:

@@ -22,12 +22,7 @@ from converter.language.conditions import (
     translate_while,
 )
 from converter.language.expressions import translate_condition, translate_value
-from converter.language.flow_state import (
-    REQUEST_ARRIVAL_STATE,
-    UNREACHABLE_CODE_STATE,
-    DataFlowFact,
-    DataFlowState,
-)
+from converter.language.flow_state import REQUEST_ARRIVAL_STATE, UNREACHABLE_CODE_STATE, DataFlowFact, DataFlowState
 from converter.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
@@ -73,11 +68,7 @@ from converter.output.layout import (
     simplify_nodes,
     walk_nodes,
 )
-from converter.output.report import (
-    VERDICT_CONVERTED,
-    VERDICT_NEEDS_DECISION,
-    VERDICT_NOTHING_TO_DO,
-)
+from converter.output.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION, VERDICT_NOTHING_TO_DO
 from converter.script.grammar import (
     AssignStatement,
     Expression,
@@ -122,9 +113,7 @@ class RouteTranslator(TranslationScope):
     # the report's explanation for the converted statements of the current route
     explanation_for_converted_lines = ""
 
-    def translate_route(
-        self, key: str, block: RouteBlock, entry_state: DataFlowState | None
-    ) -> TranslatedRouteSummary:
+    def translate_route(self, key: str, block: RouteBlock, entry_state: DataFlowState | None) -> TranslatedRouteSummary:
         """Translate a route block into a Python function. `entry_state` is what static analysis has
         determined about the request when the route starts; None means a newly received request.
         """
@@ -139,9 +128,7 @@ class RouteTranslator(TranslationScope):
         self.current_function = RouteTranslationState(key, context)
         self.flow_state_at_returns = UNREACHABLE_CODE_STATE
         self.return_code = None
-        self.explanation_for_converted_lines = (
-            f"routing.py, {'route' if is_called else kind}[{block.name}]"
-        )
+        self.explanation_for_converted_lines = f"routing.py, {'route' if is_called else kind}[{block.name}]"
         if context != ROUTING_PHASE_REQUEST:
             self.routes_that_may_run_repeatedly.add(key)
         self._report_lines_as_converted(block.first_line, block.last_line)
@@ -159,9 +146,7 @@ class RouteTranslator(TranslationScope):
             self.translate_exit()
         nodes = simplify_nodes(self.emitted_nodes)
         if key not in self.return_type_by_route:
-            while nodes[-1:] == [JumpNode("return")] or (
-                not is_called and nodes[-1:] == [JumpNode("exit")]
-            ):
+            while nodes[-1:] == [JumpNode("return")] or (not is_called and nodes[-1:] == [JumpNode("exit")]):
                 nodes.pop()
             nodes = drop_trailing_returns(nodes, not is_called)
         jumps = collect_jump_kinds(nodes) | (set() if always_ends_in_jump(nodes) else {"return"})
@@ -176,9 +161,7 @@ class RouteTranslator(TranslationScope):
             added_request_facts=frozenset(self.current_function.added_request_facts),
             return_type=self.return_type_by_route.get(key, ""),
             # nothing reads the flags after a failure route that does not relay
-            has_side_effect=bool(
-                effects - {SIDE_EFFECT_SETS_FLAG} if kind == "failure_route" else effects
-            ),
+            has_side_effect=bool(effects - {SIDE_EFFECT_SETS_FLAG} if kind == "failure_route" else effects),
             side_effect_kinds=effects,
             initial_value_by_variable=self.current_function.initial_value_by_variable,
         )
@@ -188,10 +171,7 @@ class RouteTranslator(TranslationScope):
         the script shows which one that is.
         """
         is_open = not self.is_kamailio and self.script.is_before_opensips_3_1() is None
-        if (
-            not is_open
-            or DataFlowFact.REQUEST_RELAYED not in self.current_function.added_request_facts
-        ):
+        if not is_open or DataFlowFact.REQUEST_RELAYED not in self.current_function.added_request_facts:
             return
         assumed = "before" if self.script.assumes_opensips_older_than_3_1() else "since"
         text = (
@@ -210,10 +190,7 @@ class RouteTranslator(TranslationScope):
         """Return the kinds of side effect, such as setting flags, that a route's generated code
         has. Debug logging is ignored.
         """
-        called = {
-            self.python_name_of_route(key): key
-            for key in self.current_function.reachable_route_keys
-        }
+        called = {self.python_name_of_route(key): key for key in self.current_function.reachable_route_keys}
         kinds = set()
         for node in walk_nodes(nodes):
             is_test = isinstance(node, IfNode | LoopNode)
@@ -222,20 +199,12 @@ class RouteTranslator(TranslationScope):
             if call and (known := self.previous_pass_route_summaries.get(called.get(call[1], ""))):
                 kinds |= known.side_effect_kinds
             elif text and not (is_test and is_side_effect_free(PythonExpression(text))):
-                kinds.add(
-                    next(
-                        kind
-                        for kind, line in _SIDE_EFFECT_KINDS_AND_CODE_REGEXES
-                        if re.match(line, text)
-                    )
-                )
+                kinds.add(next(kind for kind, line in _SIDE_EFFECT_KINDS_AND_CODE_REGEXES if re.match(line, text)))
         return frozenset(kinds - {""})
 
     def _with_implicit_return(self, body: list[Statement]) -> list[Statement]:
         """Rewrite a final `f();` as `return f();` if a caller uses the route's return code."""
-        last = (
-            body[-1] if body and self.current_function.name in self.return_type_by_route else None
-        )
+        last = body[-1] if body and self.current_function.name in self.return_type_by_route else None
         if isinstance(last, IfStatement):
             then, other = map(self._with_implicit_return, (last.then_body, last.else_body))
             return [*body[:-1], replace(last, then_body=then, else_body=other)]
@@ -266,12 +235,7 @@ class RouteTranslator(TranslationScope):
         """Translate one statement. The conversion report records it as converted, or says why no
         Python code was generated for it.
         """
-        outer = (
-            self.statement,
-            self.statement_first_line,
-            self.statement_last_line,
-            self.skip_reasons,
-        )
+        outer = (self.statement, self.statement_first_line, self.statement_last_line, self.skip_reasons)
         self.statement = statement
         self.statement_first_line = statement.first_line
         self.statement_last_line = statement.last_line
@@ -283,13 +247,10 @@ class RouteTranslator(TranslationScope):
         code_nodes = self.emitted_nodes[size:]
         if code_nodes:
             code_nodes[0].comments = statement.comments + code_nodes[0].comments
-            self._report_lines_as_converted(
-                statement.first_line, statement.last_line
-            )  # such as `else {`
+            self._report_lines_as_converted(statement.first_line, statement.last_line)  # such as `else {`
             self._report_lines_as_converted(statement.first_line, statement.first_line)
         elif all(
-            first != self.statement_first_line
-            for first, _, _ in self.report.verdicts_with_line_ranges[verdict_count:]
+            first != self.statement_first_line for first, _, _ in self.report.verdicts_with_line_ranges[verdict_count:]
         ):
             reason = self.skip_reasons[-1] if self.skip_reasons else "the result is never used"
             self.report.record_verdict(
@@ -304,9 +265,7 @@ class RouteTranslator(TranslationScope):
             and not self.is_in_log_statement
         ):
             self.add_report_note("this runs only after the relay has its final response")
-        self.statement, self.statement_first_line, self.statement_last_line, self.skip_reasons = (
-            outer
-        )
+        self.statement, self.statement_first_line, self.statement_last_line, self.skip_reasons = outer
         self.current_call_if_result_unused = None
 
     def _translate_call_statement(self, statement: ExpressionStatement) -> None:
@@ -332,9 +291,7 @@ class RouteTranslator(TranslationScope):
             else None
         )
         if code == IS_AUTHENTICATED_EXPRESSION:
-            self.add_report_note(
-                "the original ignores the result; authorize() rejects", SEVERITY_SECURITY
-            )
+            self.add_report_note("the original ignores the result; authorize() rejects", SEVERITY_SECURITY)
 
     def translate_return_code(self, call: FunctionCall) -> PythonExpression:
         """Translate a call of a function or route into its return code."""
@@ -352,10 +309,7 @@ class RouteTranslator(TranslationScope):
             report_unsupported_error_code_check(self)
         if code == TRUE_LITERAL and self.return_code in (None, *RETURN_CODES_VALID_ONLY_ON_FAILURE):
             return SUCCESS_RETURN_CODE
-        if is_not_converted_placeholder(code) or self.return_code not in (
-            None,
-            *RETURN_CODES_VALID_ONLY_ON_FAILURE,
-        ):
+        if is_not_converted_placeholder(code) or self.return_code not in (None, *RETURN_CODES_VALID_ONLY_ON_FAILURE):
             self.emit_expression_as_statement(code)
             return self.return_code or code._replace(kind=INT_TYPE)
         failure = self.return_code or FAILURE_RETURN_CODE
@@ -374,15 +328,9 @@ class RouteTranslator(TranslationScope):
 
         The code after it can then assume that authentication succeeded (return code 1).
         """
-        self.emitted_nodes.append(
-            IfNode(negate_expression(IS_AUTHENTICATED_EXPRESSION), [JumpNode("exit")], [])
-        )
-        loses_actions = any(
-            find_unconverted_actions(self.following_statements(1), self.route_blocks)
-        )
-        text = (
-            "authorize() responds to a failure by itself, so the script's own handling never runs"
-        )
+        self.emitted_nodes.append(IfNode(negate_expression(IS_AUTHENTICATED_EXPRESSION), [JumpNode("exit")], []))
+        loses_actions = any(find_unconverted_actions(self.following_statements(1), self.route_blocks))
+        text = "authorize() responds to a failure by itself, so the script's own handling never runs"
         self.add_report_note(text, SEVERITY_SECURITY if loses_actions else SEVERITY_MINOR)
         self.function_with_unknown_error_code = ""
         return SUCCESS_RETURN_CODE
@@ -426,11 +374,7 @@ class RouteTranslator(TranslationScope):
             self._emit_exit_if_return_code_is_zero(self._emit_result_assignment(code))
             code = PythonExpression("result", INT_TYPE)
         if kind == BOOL_TYPE and code.kind != BOOL_TYPE:
-            code = (
-                PythonExpression(str(number > 0))
-                if number
-                else binary_operation(code, ">", ZERO_LITERAL)
-            )
+            code = PythonExpression(str(number > 0)) if number else binary_operation(code, ">", ZERO_LITERAL)
         self.flow_state_at_returns = self.flow_state_at_returns.merged_with(self.flow_state)
         self._emit_jump(JumpNode("return", code.text if kind else ""))
 
@@ -459,9 +403,7 @@ class RouteTranslator(TranslationScope):
     def translate_exit(self, is_drop: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""
         context = self.routing_phase
-        if context == ROUTING_PHASE_REQUEST and self.may_data_flow_fact_hold(
-            DataFlowFact.NOT_YET_REPLIED_OR_RELAYED
-        ):
+        if context == ROUTING_PHASE_REQUEST and self.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED):
             is_relayed = (
                 self.generate_variable_read_code("relayed")
                 if self.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED)
@@ -472,8 +414,7 @@ class RouteTranslator(TranslationScope):
             self.emit_line('request.values["drop_branch"] = True')
         elif is_drop and context == ROUTING_PHASE_REPLY:
             self.emit_conditional_line(
-                PythonExpression("reply.status < 200", BOOL_TYPE, COMPARISON_PRECEDENCE),
-                "reply.drop()",
+                PythonExpression("reply.status < 200", BOOL_TYPE, COMPARISON_PRECEDENCE), "reply.drop()"
             )
             if self.may_data_flow_fact_hold(DataFlowFact.FINAL_RESPONSE) and (
                 self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
@@ -498,10 +439,7 @@ _SIDE_EFFECT_KINDS_AND_CODE_REGEXES: Final = (
     (SIDE_EFFECT_SETS_FLAG, r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)$'),
     # a failure route would see it
     (SIDE_EFFECT_OTHER, r"reply\.change_status\((?![12]\d\d,)"),
-    (
-        SIDE_EFFECT_LOGS_OR_EDITS_REPLY,
-        r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)",
-    ),
+    (SIDE_EFFECT_LOGS_OR_EDITS_REPLY, r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)"),
     (SIDE_EFFECT_OTHER, ""),
 )
 _STATEMENT_TRANSLATORS: Final = {

@@ -26,12 +26,7 @@ from converter.script.grammar import (
 from converter.script.index import LOG_FUNCTIONS
 from converter.script.statements import child_statements
 from converter.tables.functions import CONVERSION_BY_FUNCTION_NAME
-from converter.tables.mappings import (
-    SEVERITY_MINOR,
-    SEVERITY_ROUTING,
-    SEVERITY_SECURITY,
-    split_words,
-)
+from converter.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, SEVERITY_SECURITY, split_words
 
 # The modes of the functions that only test something, respond, or do what the core does anyway.
 _MODES_OF_CALLS_SAFE_TO_OMIT: Final = frozenset(
@@ -54,9 +49,7 @@ _REDUNDANT_CALLS_REGEX_BY_ROUTE: Final = {
     "local_route": r"acc_(?:db|log)_request|script_trace",  # a call that times out has a CDR
     "error_route": r"script_trace",  # a malformed request gets 400
 }
-_WS_UPGRADE_VARIABLE_PATTERN: Final = re.compile(
-    r"(?i)\$(?:Rp|rm|null|hdr\((?:Upgrade|Connection|Host)\))"
-)
+_WS_UPGRADE_VARIABLE_PATTERN: Final = re.compile(r"(?i)\$(?:Rp|rm|null|hdr\((?:Upgrade|Connection|Host)\))")
 RouteBlocksByTypeAndName = Mapping[tuple[str, str], RouteBlock]
 
 
@@ -65,11 +58,7 @@ def translator_names_for_expression(expression: Expression) -> set[str]:
     comes from `CONVERSION_BY_FUNCTION_NAME` and says how the converter translates the function.
     """
     calls = (node.name for node in walk_expression(expression) if isinstance(node, FunctionCall))
-    return {
-        CONVERSION_BY_FUNCTION_NAME[name].conversion_mode
-        for name in calls
-        if name in CONVERSION_BY_FUNCTION_NAME
-    }
+    return {CONVERSION_BY_FUNCTION_NAME[name].conversion_mode for name in calls if name in CONVERSION_BY_FUNCTION_NAME}
 
 
 def _tested_methods(test: Expression) -> set[str] | None:
@@ -82,9 +71,7 @@ def _tested_methods(test: Expression) -> set[str] | None:
     return methods_tested_by_condition(test, {})
 
 
-def condition_matches_sip_method(
-    condition: Expression, method: str, expected_result: bool = True
-) -> bool:
+def condition_matches_sip_method(condition: Expression, method: str, expected_result: bool = True) -> bool:
     """Return True if a script condition checks for `method` and can be true for such a request.
     With `expected_result=False`, return True if it can be false for one, so that the `else` block
     runs.
@@ -96,9 +83,9 @@ def condition_matches_sip_method(
             BinaryOperation("==", condition.left, condition.right), method, not expected_result
         )
     if isinstance(condition, BinaryOperation) and condition.operator in ("&&", "||"):
-        return condition_matches_sip_method(
-            condition.left, method, expected_result
-        ) or condition_matches_sip_method(condition.right, method, expected_result)
+        return condition_matches_sip_method(condition.left, method, expected_result) or condition_matches_sip_method(
+            condition.right, method, expected_result
+        )
     return expected_result and method in (methods_tested_by_condition(condition, {}) or ())
 
 
@@ -107,9 +94,7 @@ def called_functions(statement: Statement) -> list[FunctionCall]:
     nested blocks are left out.
     """
     value = getattr(statement, "test", None) or getattr(statement, "value", None)
-    return (
-        [node for node in walk_expression(value) if isinstance(node, FunctionCall)] if value else []
-    )
+    return [node for node in walk_expression(value) if isinstance(node, FunctionCall)] if value else []
 
 
 def walk_statements(
@@ -165,9 +150,7 @@ def severity_of_unconverted_route(block: RouteBlock, routes: RouteBlocksByTypeAn
     statements = [*walk_statements(block.body, routes)]
     names = {call.name for node in statements for call in called_functions(node)}
     tests = " ".join(format_expression(node.test) for node in statements if hasattr(node, "test"))
-    if "ws_handle_handshake" in names and re.search(
-        r"[$@]|_ip\b", _WS_UPGRADE_VARIABLE_PATTERN.sub("", tests)
-    ):
+    if "ws_handle_handshake" in names and re.search(r"[$@]|_ip\b", _WS_UPGRADE_VARIABLE_PATTERN.sub("", tests)):
         return SEVERITY_SECURITY  # the script restricts who may connect
     if replaced := _REDUNDANT_CALLS_REGEX_BY_ROUTE.get(block.name or block.route_type):
         actions = find_unconverted_actions(block.body, routes)
@@ -181,11 +164,7 @@ def severity_of_unconverted_route(block: RouteBlock, routes: RouteBlocksByTypeAn
 
 def first_argument_text(function_call: FunctionCall) -> str:
     """Return the text of a call's first argument, without quotes."""
-    return (
-        format_expression(function_call.arguments[0]).strip("\"'")
-        if function_call.arguments
-        else ""
-    )
+    return format_expression(function_call.arguments[0]).strip("\"'") if function_call.arguments else ""
 
 
 def is_called_conditionally(name: str, routes: RouteBlocksByTypeAndName) -> bool:
@@ -201,9 +180,7 @@ def is_called_conditionally(name: str, routes: RouteBlocksByTypeAndName) -> bool
     return name not in reached
 
 
-def _is_safe_to_omit(
-    call: FunctionCall, for_ack_or_cancel: bool, ignores_destination: bool
-) -> bool:
+def _is_safe_to_omit(call: FunctionCall, for_ack_or_cancel: bool, ignores_destination: bool) -> bool:
     row = CONVERSION_BY_FUNCTION_NAME.get(call.name)
     if row is None:
         return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset", "strempty")

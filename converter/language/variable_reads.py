@@ -22,11 +22,7 @@ from converter.language.script_variables import (
     translate_variable_index,
 )
 from converter.language.transformations import translate_transformation
-from converter.language.variables import (
-    SCRIPT_VARIABLE_CLASSES,
-    translate_format_string,
-    translate_interpolated_string,
-)
+from converter.language.variables import SCRIPT_VARIABLE_CLASSES, translate_format_string, translate_interpolated_string
 from converter.output.code import (
     ANY_TYPE,
     INT_TYPE,
@@ -52,9 +48,7 @@ _CONTACT_PARAMS_EXPR: Final = f'name_addr({_CONTACT_HEADER_EXPR}, "params") or "
 _PPI_HEADER_EXPR: Final = 'MESSAGE.headers.get("P-Preferred-Identity", "")'
 _SCHEME_TRANSPORT_EXPR: Final = '"tls" if request.original_uri.scheme == "sips" else "udp"'
 # The headers whose comma-separated values `$hfl()` splits in some version, and computed names.
-_LIST_HEADER_PATTERN: Final = re.compile(
-    r"(?i)v|via|(?:record-)?route|m|contact|diversion|p-\w+-identity|.*\$.*"
-)
+_LIST_HEADER_PATTERN: Final = re.compile(r"(?i)v|via|(?:record-)?route|m|contact|diversion|p-\w+-identity|.*\$.*")
 _SECOND_VIA_HEADER_EXPR: Final = 'item_or_none(MESSAGE.headers.get_all("Via", split=True), 1)'
 _PYTHON_FOR_MESSAGE_VARIABLES: Final = f"""
 str(MESSAGE.from_uri) | {STR_TYPE} | fu from from.uri
@@ -216,46 +210,31 @@ def _translate_without_transformations(
         variable = ParsedVariable("sel", text[1:], "", ())
     if variable.subscript:
         return scope.report_unsupported(text, "an index is not supported here")
-    key = (
-        f"{variable.variable_class}({variable.argument})"
-        if variable.argument
-        else variable.variable_class
-    )
-    code = _message_variables(scope.routing_phase == ROUTING_PHASE_REPLY, scope.is_kamailio).get(
-        key
-    )
+    key = f"{variable.variable_class}({variable.argument})" if variable.argument else variable.variable_class
+    code = _message_variables(scope.routing_phase == ROUTING_PHASE_REPLY, scope.is_kamailio).get(key)
     if code is not None:
-        if "original_uri" in code.text and scope.is_variable_assigned(
-            MSG_APPLY_CHANGES_USED_MARKER
-        ):
+        if "original_uri" in code.text and scope.is_variable_assigned(MSG_APPLY_CHANGES_USED_MARKER):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()")
         is_contact_uri = key.startswith(("ct.fields(uri", "sel(contact.uri"))
         if is_contact_uri and scope.may_data_flow_fact_hold(DataFlowFact.NAT_CONTACT_FIXED):
             scope.add_report_note(f"{text} is the received URI, without the source address")
-        return code._replace(
-            text=code.text.replace("MESSAGE", python_expression_for_received_message(scope))
-        )
-    reader = scope.variable_read_translators.get(
+        return code._replace(text=code.text.replace("MESSAGE", python_expression_for_received_message(scope)))
+    reader = scope.variable_read_translators.get(variable.variable_class) or _TRANSLATOR_BY_VARIABLE_CLASS.get(
         variable.variable_class
-    ) or _TRANSLATOR_BY_VARIABLE_CLASS.get(variable.variable_class)
+    )
     code = reader(scope, variable) if reader else None
     is_known = key in _message_variables(False, scope.is_kamailio)
     reason = "it is not available for a response" if is_known else "unknown variable"
     return code or scope.report_unsupported(text, reason)
 
 
-def _translate_sip_header_read(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression:
+def _translate_sip_header_read(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Return the Python expression for a read of a SIP header: `$hdr(name)`, `$(hdr(name)[index])`
     or `$hdrc(name)`.
     """
     name = translate_interpolated_string(scope, variable.argument)
     headers = f"{python_expression_for_received_message(scope)}.headers"
-    if (
-        not re.fullmatch(r"[\w.!%+~-]+", str_literal_value(name) or "variable")
-        or not variable.argument
-    ):
+    if not re.fullmatch(r"[\w.!%+~-]+", str_literal_value(name) or "variable") or not variable.argument:
         return scope.report_unsupported(f"$hdr({variable.argument})", "this is not a header name")
     lines = f"{headers}.get_all({name.text})"
     if variable.variable_class != "hdr":
@@ -266,14 +245,11 @@ def _translate_sip_header_read(
         separator = ', ","' if scope.is_kamailio else ""
         return PythonExpression(f"join_values({lines}{separator})", OPTIONAL_STR_TYPE)
     return PythonExpression(
-        f"item_or_none({lines}, {translate_variable_index(scope, variable.subscript)})",
-        OPTIONAL_STR_TYPE,
+        f"item_or_none({lines}, {translate_variable_index(scope, variable.subscript)})", OPTIONAL_STR_TYPE
     )
 
 
-def _translate_formatted_time(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression | None:
+def _translate_formatted_time(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Return the Python expression for the formatted current time: Kamailio's `$timef(%H)` or
     OpenSIPS' `$time(%H)`.
     """
@@ -281,16 +257,12 @@ def _translate_formatted_time(
     return code if "%" in variable.argument else None
 
 
-def _translate_environment_variable(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression:
+def _translate_environment_variable(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     name = as_str(translate_format_string(scope, variable.argument))
     return PythonExpression(f"os.environ.get({name.text})", OPTIONAL_STR_TYPE)
 
 
-def _translate_custom_parameter(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression | None:
+def _translate_custom_parameter(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Translate `$sel(cfg_get.pstn.gw_ip)`, a custom parameter, into a policy constant."""
     match = re.fullmatch(r"cfg_get\.(\w+)\.(\w+)", variable.argument)
     name = f"{match[1]}_{match[2]}".upper() if match else ""
@@ -300,29 +272,21 @@ def _translate_custom_parameter(
     return PythonExpression(f"str({name})" if is_number else name, STR_TYPE)  # a select is a string
 
 
-def _translate_preprocessor_define(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression | None:
+def _translate_preprocessor_define(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     if variable.argument not in scope.defines:
         return NONE_LITERAL
     if variable.variable_class == "defn":
         return scope.translate_value_expression(Literal(WORD_TOKEN, variable.argument))
     text = scope.defines[variable.argument].strip()  # only $defv() removes the quotes of a string
-    return str_literal(
-        re.sub(r"""^(["'])(.*)\1$""", r"\2", text) if variable.variable_class == "defv" else text
-    )
+    return str_literal(re.sub(r"""^(["'])(.*)\1$""", r"\2", text) if variable.variable_class == "defv" else text)
 
 
-def _translate_dialog_variable(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression:
+def _translate_dialog_variable(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     name = as_str(translate_format_string(scope, variable.argument.strip('"')))
     return PythonExpression(f"dialog_variable(request, {name.text})", OPTIONAL_STR_TYPE)
 
 
-def _translate_sql_result(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression | None:
+def _translate_sql_result(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Return the Python expression for a read of an SQL result: `$dbr(name=>rows)` or
     `$dbr(name=>[row,column])`.
     """
@@ -336,17 +300,11 @@ def _translate_sql_result(
     return PythonExpression(f"sql_cell({result}, {row}, {column})", ANY_TYPE)
 
 
-def _translate_avp_count(
-    scope: TranslationScope, variable: ParsedVariable
-) -> PythonExpression | None:
+def _translate_avp_count(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Return the Python expression for `$cnt($avp(name))`, the number of values of an AVP."""
     counted = parse_variable(variable.argument)
     is_stack = counted.variable_class == "avp" and re.fullmatch(r"[\w:-]+", counted.argument)
-    return (
-        PythonExpression(f"len({build_avp_list_expression(scope, counted)})", INT_TYPE)
-        if is_stack
-        else None
-    )
+    return PythonExpression(f"len({build_avp_list_expression(scope, counted)})", INT_TYPE) if is_stack else None
 
 
 # A reader returns None for an argument that it does not know.

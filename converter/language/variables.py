@@ -21,30 +21,13 @@ from converter.output.code import (
     str_literal,
     str_literal_value,
 )
-from converter.script.grammar import (
-    Expression,
-    Literal,
-    UnaryOperation,
-    Variable,
-    format_expression,
-)
+from converter.script.grammar import Expression, Literal, UnaryOperation, Variable, format_expression
 from converter.script.index import ScriptIndex
-from converter.script.tokens import (
-    NUMBER_TOKEN,
-    STRING_TOKEN,
-    parse_script_number,
-    unquote_string_literal,
-)
-from converter.script.variable_syntax import (
-    ParsedVariable,
-    parse_variable,
-    split_format_string,
-)
+from converter.script.tokens import NUMBER_TOKEN, STRING_TOKEN, parse_script_number, unquote_string_literal
+from converter.script.variable_syntax import ParsedVariable, parse_variable, split_format_string
 
 PER_PROCESS_VARIABLE_CLASSES: Final = ("var", "vz", "vn")
-SCRIPT_VARIABLE_CLASSES: Final = frozenset(
-    [*PER_PROCESS_VARIABLE_CLASSES, "avp", "xavp", "xavu", "json", "uac_req"]
-)
+SCRIPT_VARIABLE_CLASSES: Final = frozenset([*PER_PROCESS_VARIABLE_CLASSES, "avp", "xavp", "xavu", "json", "uac_req"])
 # a transformation of our own: null prints as nothing, as with `+`
 NULL_AS_EMPTY_TRANSFORMATION: Final = "joined"
 
@@ -57,9 +40,7 @@ def script_constant_value(scope: TranslationScope, value: Expression) -> str | i
     if not isinstance(value, Literal):
         return None
     text = scope.defines.get(value.text, value.text).strip()
-    if value.kind == NUMBER_TOKEN or (
-        value.kind != STRING_TOKEN and re.fullmatch(r"\d+|0x[\da-fA-F]+", text)
-    ):
+    if value.kind == NUMBER_TOKEN or (value.kind != STRING_TOKEN and re.fullmatch(r"\d+|0x[\da-fA-F]+", text)):
         return parse_script_number(text)
     return unquote_string_literal(text) if text[:1] in ("'", '"') else None
 
@@ -69,16 +50,10 @@ def script_constant_value(scope: TranslationScope, value: Expression) -> str | i
 
 def _to_python_identifier(text: str, prefix: str) -> str:
     name = re.sub(r"\W+", "_", text, flags=re.ASCII).strip("_").lower()
-    return (
-        f"{prefix}_{name}"
-        if not name or name[0].isdigit() or name in RESERVED_PYTHON_NAMES
-        else name
-    )
+    return f"{prefix}_{name}" if not name or name[0].isdigit() or name in RESERVED_PYTHON_NAMES else name
 
 
-def _allocate_python_name(
-    names: dict[tuple[str, str], str], identity: tuple[str, str], name: str
-) -> None:
+def _allocate_python_name(names: dict[tuple[str, str], str], identity: tuple[str, str], name: str) -> None:
     """Assign a unique Python name to a script variable, adding a suffix if the name is in use.
 
     `identity` is the variable's class and name in the script.
@@ -94,9 +69,7 @@ def python_flag_name(text: str) -> str:
     return _to_python_identifier(text, "flag")
 
 
-def resolve_name_collisions(
-    script: ScriptIndex, routes: Iterable[str]
-) -> dict[tuple[str, str], str]:
+def resolve_name_collisions(script: ScriptIndex, routes: Iterable[str]) -> dict[tuple[str, str], str]:
     """Give each flag of a script a Python name that no route and no other flag has."""
     names = {("taken", route): route for route in routes}
     flags = {
@@ -120,10 +93,7 @@ def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) ->
     """Return a variable's Python name, which no route, flag or other variable has."""
     base = "var" if variable.variable_class == "vz" else variable.variable_class
     name = script_variable_name(variable)
-    identity = (
-        base,
-        variable.argument.strip() if base == "avp" else name,
-    )  # $avp(i:1) is not $avp(1)
+    identity = (base, variable.argument.strip() if base == "avp" else name)  # $avp(i:1) is not $avp(1)
     if base == "avp" and scope.is_kamailio:
         # Kamailio ignores case only if the XOR of both names' characters is equal too.
         text = identity[1].removeprefix("s:")
@@ -154,9 +124,7 @@ def keep_numeric_variable_as_text(value: Expression) -> Expression:
     return Variable(format_expression(value)[:-2] + ".text})") if is_number else value
 
 
-def translate_format_string_part(
-    scope: TranslationScope, literal_or_variable: str | Variable
-) -> PythonExpression:
+def translate_format_string_part(scope: TranslationScope, literal_or_variable: str | Variable) -> PythonExpression:
     """Translate one literal or variable of a format string. The result has a nullable type if the
     original could print it as "<null>".
     """
@@ -166,11 +134,7 @@ def translate_format_string_part(
     # Kamailio's transformations and $route_uri never yield null: they fail, and print nothing.
     changes = parse_variable(literal_or_variable.text).transformations
     can_fail = changes or parse_variable(literal_or_variable.text).variable_class == "route_uri"
-    return (
-        as_str(code)
-        if (scope.is_kamailio and can_fail) or NULL_AS_EMPTY_TRANSFORMATION in changes
-        else code
-    )
+    return as_str(code) if (scope.is_kamailio and can_fail) or NULL_AS_EMPTY_TRANSFORMATION in changes else code
 
 
 def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
@@ -183,20 +147,14 @@ def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
         if is_text or parts[0].kind not in NULLABLE_TYPES:
             return as_str(build_expression_with_default(parts[0], str_literal("<null>")))
     texts = map(str_literal_value, parts)
-    template = "".join(
-        "{}" if item is None else re.sub("[{}]", r"\g<0>\g<0>", item) for item in texts
-    )
+    template = "".join("{}" if item is None else re.sub("[{}]", r"\g<0>\g<0>", item) for item in texts)
     arguments = ", ".join(item.text for item in values)
-    return PythonExpression(
-        f"format_with_nulls({quote_python_string(template)}, {arguments})", STR_TYPE
-    )
+    return PythonExpression(f"format_with_nulls({quote_python_string(template)}, {arguments})", STR_TYPE)
 
 
 def translate_interpolated_string(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a string with embedded variables into a str expression; null is "<null>"."""
-    return join_format_parts(
-        [translate_format_string_part(scope, item) for item in split_format_string(text)]
-    )
+    return join_format_parts([translate_format_string_part(scope, item) for item in split_format_string(text)])
 
 
 def translate_format_string(scope: TranslationScope, text: str) -> PythonExpression:

@@ -45,9 +45,7 @@ TRUE_LITERAL: Final = PythonExpression("True", BOOL_TYPE)
 FALSE_LITERAL: Final = PythonExpression("False", BOOL_TYPE)
 NONE_LITERAL: Final = PythonExpression("None", NONE_TYPE)
 # return code of a failed lookup()
-LOOKUP_FAILURE_RETURN_CODE: Final = PythonExpression(
-    "(-2 if request.is_method_unsupported else -1)", INT_TYPE
-)
+LOOKUP_FAILURE_RETURN_CODE: Final = PythonExpression("(-2 if request.is_method_unsupported else -1)", INT_TYPE)
 AUTH_FAILURE_RETURN_CODE: Final = PythonExpression("auth_failure_code(request)", INT_TYPE)
 RETURN_CODE_PATTERN: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
 _NEGATED_OPERATORS: Final = {
@@ -67,9 +65,7 @@ _EQUALITY_TEST_PATTERN: Final = re.compile(
     rf"(.+)(?<! not) (?:==|in) ({_LITERAL_REGEX}|\({_LITERAL_REGEX}(?:, {_LITERAL_REGEX})+\))"
 )
 STRING_LITERAL_REGEX: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*\'"""
-_SIDE_EFFECT_OR_CALL_PATTERN: Final = re.compile(
-    rf"{STRING_LITERAL_REGEX}|(await |:=|\.?\w+(?=\())"
-)
+_SIDE_EFFECT_OR_CALL_PATTERN: Final = re.compile(rf"{STRING_LITERAL_REGEX}|(await |:=|\.?\w+(?=\())")
 # Functions and methods that only compute a value. Code that calls any other is never dropped.
 _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
     [
@@ -163,9 +159,7 @@ def split_outside_brackets(text: str, operators: tuple[str, ...]) -> list[str]:
     return [*parts, text[start:]]
 
 
-def _merge_into_membership(
-    left: PythonExpression, right: PythonExpression
-) -> PythonExpression | None:
+def _merge_into_membership(left: PythonExpression, right: PythonExpression) -> PythonExpression | None:
     """Merge the alternatives `x == 1` and `x == 2` into `x in (1, 2)`.
 
     Return None unless both compare the same side-effect-free expression with constants.
@@ -177,9 +171,7 @@ def _merge_into_membership(
     if not left.precedence == right.precedence == COMPARISON_PRECEDENCE:
         return None
     literals = f"{match[2].strip('()')}, {other[2].strip('()')}".split(", ")
-    return PythonExpression(
-        f"{match[1]} in ({', '.join(dict.fromkeys(literals))})", BOOL_TYPE, COMPARISON_PRECEDENCE
-    )
+    return PythonExpression(f"{match[1]} in ({', '.join(dict.fromkeys(literals))})", BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
 def negate_expression(value: PythonExpression) -> PythonExpression:
@@ -191,19 +183,13 @@ def negate_expression(value: PythonExpression) -> PythonExpression:
     if value.precedence == COMPARISON_PRECEDENCE:
         operators = _COMPARISON_PATTERN.findall(value.text)
         is_last = len(operators) == 1 and operators[0].endswith("None")
-        if is_last or (
-            len(operators) == 1 and value.text.partition(operators[0])[0].count('"') % 2 == 0
-        ):
+        if is_last or (len(operators) == 1 and value.text.partition(operators[0])[0].count('"') % 2 == 0):
             negated = _NEGATED_OPERATORS[operators[0]].join(value.text.rsplit(operators[0], 1))
             return PythonExpression(negated, BOOL_TYPE, COMPARISON_PRECEDENCE)
-    return PythonExpression(
-        f"not {value.as_parenthesized_operand(COMPARISON_PRECEDENCE)}", BOOL_TYPE, NOT_PRECEDENCE
-    )
+    return PythonExpression(f"not {value.as_parenthesized_operand(COMPARISON_PRECEDENCE)}", BOOL_TYPE, NOT_PRECEDENCE)
 
 
-def simplify_return_code(
-    return_code: PythonExpression, condition: PythonExpression
-) -> PythonExpression:
+def simplify_return_code(return_code: PythonExpression, condition: PythonExpression) -> PythonExpression:
     """Simplify the expression for a script return code inside a branch where `condition` is true.
 
     For example, `(1 if found else -1)` becomes `1` if `found` is known to be true.
@@ -216,9 +202,7 @@ def simplify_return_code(
 
 def is_side_effect_free(value: PythonExpression) -> bool:
     """Return True if evaluating the expression has no side effects."""
-    return _SIDE_EFFECT_FREE_CALLS.issuperset(
-        filter(None, _SIDE_EFFECT_OR_CALL_PATTERN.findall(value.text))
-    )
+    return _SIDE_EFFECT_FREE_CALLS.issuperset(filter(None, _SIDE_EFFECT_OR_CALL_PATTERN.findall(value.text)))
 
 
 def quote_python_string(text: str) -> str:
@@ -234,9 +218,7 @@ def str_literal(text: str) -> PythonExpression:
 
 def regex_literal(pattern: str) -> str:
     """Return a regular expression as a literal, raw where that avoids doubled backslashes."""
-    is_raw = (
-        "\\" in pattern and '"' not in pattern and pattern.isprintable() and pattern[-1] != "\\"
-    )
+    is_raw = "\\" in pattern and '"' not in pattern and pattern.isprintable() and pattern[-1] != "\\"
     return f'r"{pattern}"' if is_raw else quote_python_string(pattern)
 
 
@@ -271,23 +253,16 @@ def strip_or_none_suffix(expression: PythonExpression) -> PythonExpression:
         return expression
     if plain.startswith(("name_addr(", "param_value(", "uri_par")):  # None for malformed text
         return PythonExpression(f'{plain} or ""', STR_TYPE, OR_PRECEDENCE)
-    return parse_python_expression(
-        plain, STR_TYPE if expression.kind == OPTIONAL_STR_TYPE else INT_TYPE
-    )
+    return parse_python_expression(plain, STR_TYPE if expression.kind == OPTIONAL_STR_TYPE else INT_TYPE)
 
 
-def build_expression_with_default(
-    value: PythonExpression, default: PythonExpression
-) -> PythonExpression:
+def build_expression_with_default(value: PythonExpression, default: PythonExpression) -> PythonExpression:
     """Return an expression that yields the constant `default` where `value` yields None."""
     if value.kind not in NULLABLE_TYPES or is_not_converted_placeholder(value):
         return value
     if value.kind == NONE_TYPE:
         return default
-    is_same = (value.kind, default.kind) in (
-        (OPTIONAL_STR_TYPE, STR_TYPE),
-        (OPTIONAL_INT_TYPE, INT_TYPE),
-    )
+    is_same = (value.kind, default.kind) in ((OPTIONAL_STR_TYPE, STR_TYPE), (OPTIONAL_INT_TYPE, INT_TYPE))
     kind, plain = default.kind if is_same else STR_OR_INT_TYPE, strip_or_none_suffix(value)
     is_empty = is_same and default.text in ('""', "0")
     if plain != value and is_empty:
@@ -320,10 +295,7 @@ def as_str(value: PythonExpression) -> PythonExpression:
 
 def as_bool(test: PythonExpression) -> PythonExpression:
     """Convert a condition to a real bool, wrapping it in `bool()` if necessary."""
-    is_plain = test in (TRUE_LITERAL, FALSE_LITERAL) or test.precedence in (
-        COMPARISON_PRECEDENCE,
-        NOT_PRECEDENCE,
-    )
+    is_plain = test in (TRUE_LITERAL, FALSE_LITERAL) or test.precedence in (COMPARISON_PRECEDENCE, NOT_PRECEDENCE)
     is_plain |= test.precedence == ATOM_PRECEDENCE and test.text.startswith("bool(")
     if is_not_converted_placeholder(test) or (is_plain and test.kind == BOOL_TYPE):
         return test
@@ -354,6 +326,4 @@ def concatenate(parts: list[PythonExpression]) -> PythonExpression:
             joined[-1] = str_literal(before + text)
         elif text != "":
             joined.append(part)
-    return reduce(
-        lambda head, tail: binary_operation(head, "+", tail, STR_TYPE), joined or [str_literal("")]
-    )
+    return reduce(lambda head, tail: binary_operation(head, "+", tail, STR_TYPE), joined or [str_literal("")])

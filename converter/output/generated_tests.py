@@ -33,9 +33,7 @@ def _sample_requests(domain: str) -> list[_SampleRequest]:
     routed = {**eve, "headers": {"Route": "<sip:192.0.2.66;lr>"}}
     return [
         _SampleRequest("options_to_the_server", "OPTIONS", f"sip:{domain}", alice),
-        _SampleRequest(
-            "registration", "REGISTER", f"sip:{domain}", {**alice, "to": alice["caller"]}
-        ),
+        _SampleRequest("registration", "REGISTER", f"sip:{domain}", {**alice, "to": alice["caller"]}),
         _SampleRequest("call_to_a_registered_user", "INVITE", f"sip:bob@{domain}", alice),
         _SampleRequest("call_to_an_unknown_user", "INVITE", f"sip:nobody@{domain}", alice),
         _SampleRequest("call_to_a_number", "INVITE", f"sip:0049301234567@{domain}", alice),
@@ -79,9 +77,7 @@ def make_placeholder_gateways(policy: str, settings: dict[str, Any]) -> dict[str
     """
     names = sorted(set(re.findall(r'b?"((?:dispatcher|load_balancer):[\w.-]+)"', policy)))
     tables = settings.get("gateways", {})
-    keeps_uri = {
-        name: tables.get(name.partition(":")[0], {}).get("keep_uri", False) for name in names
-    }
+    keeps_uri = {name: tables.get(name.partition(":")[0], {}).get("keep_uri", False) for name in names}
     return {
         name: {"members": {f"gateway-{number}": {"uri": f"sip:192.0.2.{50 + number}"}}}
         | ({"keep_uri": True} if keeps_uri[name] else {})
@@ -94,9 +90,7 @@ def generate_policy_tests(directory: Path, domain: str, policy: str) -> str:
     from workers.testing.policy_kit import PolicyKit  # imports all of the routing code
 
     users = {"alice": TEST_USER_PASSWORD, "bob": TEST_USER_PASSWORD}
-    gateways = make_placeholder_gateways(
-        policy, tomllib.loads((directory / "sipherd.toml").read_text("utf-8"))
-    )
+    gateways = make_placeholder_gateways(policy, tomllib.loads((directory / "sipherd.toml").read_text("utf-8")))
     options = "settings=SETTINGS"
     kit_options: dict[str, Any] = {"settings": directory / "sipherd.toml"}
     if ".authorize(" in policy:
@@ -138,9 +132,7 @@ def _format_test(case: _SampleRequest, lines: list[str], failure: str) -> str:
     """Return the source of a generated test that sends a sample request and expects the output
     `lines`. If `failure` gives a reason, the test is marked xfail.
     """
-    extra_arguments = "".join(
-        f", {name}={value!r}" for name, value in case.request_keyword_arguments.items()
-    )
+    extra_arguments = "".join(f", {name}={value!r}" for name, value in case.request_keyword_arguments.items())
     arguments = f"{case.method!r}, {case.uri!r}{extra_arguments}".replace("'", '"')
     out = [f"def test_{case.test_name}() -> None:"]
     out += wrap_statement(f"sent = send(kit(), {arguments})", 1)

@@ -76,9 +76,7 @@ def walk_nodes(nodes: CodeNodes) -> Iterator[GeneratedStatementNode]:
     while waiting:
         yield (node := waiting.pop())
         if isinstance(node, IfNode | LoopNode):
-            waiting += reversed(
-                node.body if isinstance(node, LoopNode) else node.then_body + node.else_body
-            )
+            waiting += reversed(node.body if isinstance(node, LoopNode) else node.then_body + node.else_body)
 
 
 def always_ends_in_jump(nodes: CodeNodes) -> bool:
@@ -136,11 +134,7 @@ class PythonFunctionWriter:
                 self._write_block(node.body, depth + 1, False)
 
     def _write_jump(self, node: JumpNode, depth: int, is_last: bool) -> None:
-        value = (
-            node.value
-            if node.kind == "return" and node.value
-            else self.return_value_by_jump_kind[node.kind]
-        )
+        value = node.value if node.kind == "return" and node.value else self.return_value_by_jump_kind[node.kind]
         if node.kind in ("break", "continue"):
             self._write_line(node.kind, depth)
         elif value or not is_last:
@@ -150,9 +144,7 @@ class PythonFunctionWriter:
         before = len(self.lines)
         self.write_body(nodes, depth, is_tail)
         if not any(line.strip() and line.lstrip()[0] != "#" for line in self.lines[before:]):
-            self._write_line(
-                "return" if nodes and isinstance(nodes[-1], JumpNode) else "pass", depth
-            )
+            self._write_line("return" if nodes and isinstance(nodes[-1], JumpNode) else "pass", depth)
 
     def _write_if(self, node: IfNode, depth: int, is_last: bool) -> None:
         """Write an `if`/`elif` chain, splitting it if it is too long for the Python compiler."""
@@ -268,12 +260,7 @@ def drop_trailing_returns(nodes: CodeNodes, may_drop_exits: bool) -> CodeNodes:
 def _merge_nested_ifs(if_node: IfNode) -> IfNode:
     """Merge `if a: if b:` into `if a and b:` if the result fits on one line."""
     inner = if_node.then_body[0]
-    if (
-        len(if_node.then_body) > 1
-        or if_node.else_body
-        or not isinstance(inner, IfNode)
-        or inner.else_body
-    ):
+    if len(if_node.then_body) > 1 or if_node.else_body or not isinstance(inner, IfNode) or inner.else_body:
         return if_node
     test = logical_and(if_node.test, inner.test)
     if len(test.text) > _MAX_ONE_LINE_CONDITION_LENGTH:
@@ -302,10 +289,7 @@ def simplify_nodes(nodes: CodeNodes) -> CodeNodes:
             if not then:
                 test, then, other = negate_expression(test), other, []
             after, other = (other, []) if always_ends_in_jump(then) else ([], other)
-            code_nodes += [
-                _merge_nested_ifs(IfNode(test, then, other, comments=node.comments)),
-                *after,
-            ]
+            code_nodes += [_merge_nested_ifs(IfNode(test, then, other, comments=node.comments)), *after]
         else:
             _drop_redundant_return(code_nodes, node)
             code_nodes.append(node)
@@ -324,16 +308,13 @@ def _drop_redundant_return(nodes: CodeNodes, end: GeneratedStatementNode) -> Non
     if not isinstance(end, JumpNode) or not isinstance(last, IfNode) or last.else_body:
         return
     jumps = [
-        (code_node.kind, code_node.value) if isinstance(code_node, JumpNode) else None
-        for code_node in last.then_body
+        (code_node.kind, code_node.value) if isinstance(code_node, JumpNode) else None for code_node in last.then_body
     ]
     if jumps == [(end.kind, end.value)] and _ROUTE_FUNCTION_CALL_PATTERN.fullmatch(last.test.text):
         nodes[-1] = SimpleStatementNode(last.test.text, comments=last.comments)
 
 
-_ROUTE_FUNCTION_CALL_PATTERN: Final = re.compile(
-    r"\w+\(request[^()]*\)"
-)  # a route call, which may have side effects
+_ROUTE_FUNCTION_CALL_PATTERN: Final = re.compile(r"\w+\(request[^()]*\)")  # a route call, which may have side effects
 
 
 def has_only_log_statements(nodes: CodeNodes) -> bool:

@@ -40,9 +40,7 @@ from converter.script.index import ScriptIndex
 from proxy.sip.uri import escape_user
 
 _STRING_OR_COMMENT_REGEX: Final = f"{STRING_LITERAL_REGEX}|#.*"
-_IDENTIFIER_PATTERN: Final = re.compile(
-    rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])"
-)
+_IDENTIFIER_PATTERN: Final = re.compile(rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])")
 _ON_REPLY_TEMPLATE: Final = '''
 @sipherd.on_reply
 def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
@@ -55,9 +53,7 @@ def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
 class PolicyBuilder:
     """Assembles the translated routes into the source text of the policy module."""
 
-    def __init__(
-        self, translator: RouteTranslator, title: str, periodic_function_sources: Iterable[str] = ()
-    ) -> None:
+    def __init__(self, translator: RouteTranslator, title: str, periodic_function_sources: Iterable[str] = ()) -> None:
         self.translator = translator
         # source of the periodic task functions
         self.periodic_function_sources = periodic_function_sources
@@ -78,26 +74,19 @@ class PolicyBuilder:
                 if any(f'"{name}"' in text for text in functions.values())
             )
             first += "    every_reply(request, reply)\n" * (DEFAULT_ONREPLY_ROUTE_KEY in functions)
-            functions["on_reply"] = _ON_REPLY_TEMPLATE.replace(
-                "    if route", f"{first}    if route", 1
-            )
+            functions["on_reply"] = _ON_REPLY_TEMPLATE.replace("    if route", f"{first}    if route", 1)
         body = "\n\n".join([*functions.values(), *self.periodic_function_sources])
         used = identifiers_used_transitively(body)
-        body += "".join(
-            f"\n\n{text}" for name, text in SOURCE_BY_HELPER_FUNCTION.items() if name in used
-        )
+        body += "".join(f"\n\n{text}" for name, text in SOURCE_BY_HELPER_FUNCTION.items() if name in used)
         constants = self._build_constants(any(key.startswith("failure_") for key in functions))
         head = [
             "\n".join(
                 sorted(
-                    {IMPORT_LINE_BY_NAME[name] for name in used if name in IMPORT_LINE_BY_NAME},
-                    key=_import_sort_key,
+                    {IMPORT_LINE_BY_NAME[name] for name in used if name in IMPORT_LINE_BY_NAME}, key=_import_sort_key
                 )
             ),
             "import sipherd",
-            "\n".join(
-                f"{name} = {value}" for name, value in constants.items() if value and name in used
-            ),
+            "\n".join(f"{name} = {value}" for name, value in constants.items() if value and name in used),
         ]
         body = re.sub(r"\n{4,}", "\n\n\n", body.strip())
         return "\n\n".join([f'"""{self.title}\n"""', *filter(None, head)]) + f"\n\n\n{body}\n"
@@ -106,9 +95,9 @@ class PolicyBuilder:
         """Return the source of each constant that the policy and its helpers may use, by name."""
         scope, script = self.translator, self.translator.script
         # Without these features, a gateway from dispatcher.list is only a next hop that is pinged.
-        needs_gateway_state = script.find_function_calls(
-            "ds_mark_dst", "uac_auth"
-        ) or script.loads_any_module("load_balancer", "drouting", "lcr")
+        needs_gateway_state = script.find_function_calls("ds_mark_dst", "uac_auth") or script.loads_any_module(
+            "load_balancer", "drouting", "lcr"
+        )
         switches = {
             "IS_KAMAILIO": scope.is_kamailio,
             "IS_OLD_OPENSIPS": not scope.is_kamailio and script.assumes_opensips_older_than_3_1(),
@@ -116,8 +105,7 @@ class PolicyBuilder:
             "IS_DOMAIN_IN_AOR": scope.is_modparam_enabled("usrloc.use_domain"),
             "STORES_RECEIVED": script.find_function_calls("fix_nated_register"),
             "HAS_FAILURE_ROUTES": has_failure_routes,
-            "USES_RELAY_TO": needs_gateway_state
-            or SCRIPT_PROPERTY_USES_DISPATCHER_FILE not in scope.constants,
+            "USES_RELAY_TO": needs_gateway_state or SCRIPT_PROPERTY_USES_DISPATCHER_FILE not in scope.constants,
         }
         return {
             **scope.constants,
@@ -132,18 +120,12 @@ class PolicyBuilder:
         sipherd would follow, and methods in lower case. For B2BUA calls, it also relays in-dialog
         requests.
         """
-        text = "".join(
-            join_code_nodes_into_text(route.code_nodes) for route in self.translated_routes.values()
-        )
+        text = "".join(join_code_nodes_into_text(route.code_nodes) for route in self.translated_routes.values())
         main = self.translated_routes.get(MAIN_ROUTE) or TranslatedRouteSummary()
-        if SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE not in self.translator.constants and re.search(
-            r"relay\w*\(", text
-        ):
+        if SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE not in self.translator.constants and re.search(r"relay\w*\(", text):
             self.rejects_preloaded_route = True
             test = "not request.in_dialog and request.has_route"
-            main.code_nodes.insert(
-                0, _build_conditional_exit(test, 'request.reply(403, "Preload Route denied")')
-            )
+            main.code_nodes.insert(0, _build_conditional_exit(test, 'request.reply(403, "Preload Route denied")'))
         if "request.method" in text and re.search(r"relay\w*\(", text):
             # The old servers take "invite" for INVITE, so it must not bypass a test of the method.
             test = f"not request.method.isupper() and {self._build_known_method_test(text)}"
@@ -154,9 +136,7 @@ class PolicyBuilder:
         )
         tracks_calls = re.search("anchor_media|create_dialog|set_dialog_|join_profile", text)
         if "request.b2bua()" in text or (tracks_calls and not expects_dialogs):
-            main.code_nodes.insert(
-                0, _build_conditional_exit("request.came_by_our_route", "request.relay()")
-            )
+            main.code_nodes.insert(0, _build_conditional_exit("request.came_by_our_route", "request.relay()"))
         if self.translator.is_modparam_enabled("force_rport"):
             main.code_nodes.insert(0, SimpleStatementNode("request.force_rport()"))
 
@@ -165,10 +145,7 @@ class PolicyBuilder:
         that the script names and the generated `code` has in upper case.
         """
         script = self.translator.script
-        texts = [
-            *script.strings,
-            *(call.argument_text() for call in script.find_function_calls("is_method")),
-        ]
+        texts = [*script.strings, *(call.argument_text() for call in script.find_function_calls("is_method"))]
         names = {name for text in texts for name in re.findall(r"[\w.!%*+`'~-]+", text.upper())}
         tests = " ".join(re.findall(r"request\.method.*", code))
         tested = sorted(n for n in names.difference(TRACKED_SIP_METHODS) if f'"{n}"' in tests)
@@ -191,9 +168,7 @@ class PolicyBuilder:
             and self.translated_routes[DEFAULT_ONREPLY_ROUTE_KEY].has_side_effect
         )
         used = [
-            key
-            for key in (MAIN_ROUTE, *[DEFAULT_ONREPLY_ROUTE_KEY] * has_default)
-            if key in self.translated_routes
+            key for key in (MAIN_ROUTE, *[DEFAULT_ONREPLY_ROUTE_KEY] * has_default) if key in self.translated_routes
         ]
         callers: dict[str, set[str]] = {key: set() for key in used}
         waiting = []
@@ -209,9 +184,7 @@ class PolicyBuilder:
             if self._function_name_for_route(key) not in self.async_function_names:
                 self.async_function_names.add(self._function_name_for_route(key))
                 waiting += callers[key]
-        used.sort(
-            key=lambda key: (key != MAIN_ROUTE, self._route_block_for_key(key).first_line, key)
-        )
+        used.sort(key=lambda key: (key != MAIN_ROUTE, self._route_block_for_key(key).first_line, key))
         return {key: self._build_function_source(key, self.translated_routes[key]) for key in used}
 
     def _build_function_source(self, key: str, summary: TranslatedRouteSummary) -> str:
@@ -230,33 +203,20 @@ class PolicyBuilder:
         writer.write_body(nodes, 1, is_end_of_function=return_type == "None")
         if return_type != "None" and not always_ends_in_jump(nodes):
             writer.lines.append(f"    return {words['return']}")
-        body = _ROUTE_CALL_PATTERN.sub(
-            self._add_await_if_async, "\n".join(writer.lines or ["    return"])
-        )
+        body = _ROUTE_CALL_PATTERN.sub(self._add_await_if_async, "\n".join(writer.lines or ["    return"]))
         parameters = "request: sipherd.Request" + ", reply: sipherd.Reply" * (
             ROUTING_PHASE_BY_ROUTE_TYPE[kind] == ROUTING_PHASE_REPLY
         )
-        head = (
-            f"{'async ' * (name in self.async_function_names)}def "
-            f"{name}({parameters}) -> {return_type}:"
-        )
+        head = f"{'async ' * (name in self.async_function_names)}def {name}({parameters}) -> {return_type}:"
         if len(head) > MAX_LINE_LENGTH:
             head = head.replace(parameters, f"\n    {parameters}\n")
         names = _identifiers_in_code(body)
         initial = [
-            f"    {item} = {value}"
-            for item, value in summary.initial_value_by_variable.items()
-            if item in names
+            f"    {item} = {value}" for item, value in summary.initial_value_by_variable.items() if item in names
         ]
         options = "(acks=True)" * (SCRIPT_PROPERTY_ROUTES_ACKS in self.translator.constants)
         decorator = [f"@sipherd.on_every_request{options}"] * (key == MAIN_ROUTE)
-        lines = [
-            *decorator,
-            head,
-            f'    """{_route_docstring(self._route_block_for_key(key), key)}"""',
-            *initial,
-            body,
-        ]
+        lines = [*decorator, head, f'    """{_route_docstring(self._route_block_for_key(key), key)}"""', *initial, body]
         return "\n" + "\n".join(lines) + "\n"
 
     def _add_await_if_async(self, call: re.Match[str]) -> str:
@@ -267,9 +227,7 @@ class PolicyBuilder:
         return self.translator.route_blocks[kind, name]
 
 
-_ROUTE_CALL_PATTERN: Final = re.compile(
-    rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])(\w+)(?=\(\s*request)"
-)
+_ROUTE_CALL_PATTERN: Final = re.compile(rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])(\w+)(?=\(\s*request)")
 
 
 def _has_needless_escapes(script: ScriptIndex) -> bool:
@@ -277,9 +235,7 @@ def _has_needless_escapes(script: ScriptIndex) -> bool:
     such as `%61` for "a".
     """
     arguments = (
-        text
-        for each in script.find_variable_reads(include_log_statements=False)
-        for text in each.transformations
+        text for each in script.find_variable_reads(include_log_statements=False) for text in each.transformations
     )
     texts = " ".join([*script.strings, *script.patterns, *arguments])
     escapes = re.findall(r"%[2-7][0-9a-fA-F]", texts)
@@ -318,9 +274,7 @@ def _route_docstring(block: RouteBlock, key: str) -> str:
     for comment in block.comments[-3:]:
         lines = [line for line in comments_to_plain_text([comment]) if line[0] not in "-["]
         text = " ".join([text, *lines]) if comment[:1] == "#" else " ".join(lines[:1])
-    text = textwrap.shorten(
-        text.replace("\\", "/").replace('"', "'"), MAX_LINE_LENGTH - 12, placeholder=""
-    )
+    text = textwrap.shorten(text.replace("\\", "/").replace('"', "'"), MAX_LINE_LENGTH - 12, placeholder="")
     text = text[:1].upper() + text[1:].rstrip(" ,-")
     if len(text) < 5:
         return "The main route." if key == MAIN_ROUTE else f"{key}."

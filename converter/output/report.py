@@ -17,9 +17,7 @@ VERDICT_NOTHING_TO_DO = "nothing to do"
 VERDICT_NEEDS_DECISION = "to decide"
 # a later line of a block that is reported on its first line
 VERDICT_CONTINUATION_LINE: Final = "continued"
-POINTER_TO_DIFFERENCES_DOC: Final = (
-    "The differences that concern every script are in docs/converter-differences.md."
-)
+POINTER_TO_DIFFERENCES_DOC: Final = "The differences that concern every script are in docs/converter-differences.md."
 
 
 class ReportEntry(NamedTuple):
@@ -47,29 +45,20 @@ class ReportCollector:
         self.forced_verdicts_with_line_ranges: list[tuple[int, int, ReportEntry]] = []
 
     def record_verdict(
-        self,
-        first_line: int,
-        last_line: int,
-        verdict: str,
-        text: str,
-        severity: str = SEVERITY_ROUTING,
+        self, first_line: int, last_line: int, verdict: str, text: str, severity: str = SEVERITY_ROUTING
     ) -> None:
         """Record for the report how the script lines with indexes `first_line` to `last_line` were
         converted.
 
         `text` explains the verdict, and `severity` is its severity.
         """
-        self.verdicts_with_line_ranges.append(
-            (first_line, last_line, ReportEntry(verdict, text, severity))
-        )
+        self.verdicts_with_line_ranges.append((first_line, last_line, ReportEntry(verdict, text, severity)))
 
     def override_verdict(
         self, first_line: int, last_line: int, text: str, verdict: str = VERDICT_NOTHING_TO_DO
     ) -> None:
         """Record a verdict for a line range that overrides all other verdicts on it."""
-        self.forced_verdicts_with_line_ranges.append(
-            (first_line, last_line, ReportEntry(verdict, text))
-        )
+        self.forced_verdicts_with_line_ranges.append((first_line, last_line, ReportEntry(verdict, text)))
 
     def report_entries_by_line(self) -> list[list[ReportEntry]]:
         """Return the conversion report entries that apply to each script line.
@@ -78,9 +67,7 @@ class ReportCollector:
         entry with the narrowest line range.
         """
         found: list[list[ReportEntry]] = [[] for _ in self.script_lines]
-        for first_line, last_line, entry in sorted(
-            self.verdicts_with_line_ranges, key=lambda mark: mark[0] - mark[1]
-        ):
+        for first_line, last_line, entry in sorted(self.verdicts_with_line_ranges, key=lambda mark: mark[0] - mark[1]):
             for row in range(first_line, last_line + 1):
                 has_decision = found[row] and found[row][0].verdict == VERDICT_NEEDS_DECISION
                 if entry.verdict == VERDICT_NEEDS_DECISION:
@@ -108,17 +95,13 @@ class LineConversionResult(NamedTuple):
     report_entry: ReportEntry
 
 
-def format_conversion_summary(
-    line_reports: list[LineConversionResult], has_general_problems: bool
-) -> str:
+def format_conversion_summary(line_reports: list[LineConversionResult], has_general_problems: bool) -> str:
     """Return the report's summary sentence, which says whether the conversion is complete.
 
     It is incomplete if important lines need a decision, or if `has_general_problems` is True.
     """
     severities = [
-        item.report_entry.severity
-        for item in line_reports
-        if item.report_entry.verdict == VERDICT_NEEDS_DECISION
+        item.report_entry.severity for item in line_reports if item.report_entry.verdict == VERDICT_NEEDS_DECISION
     ]
     lines = f"{len(severities)} line{'s' * (len(severities) != 1)}"
     if has_general_problems or any(item != SEVERITY_MINOR for item in severities):
@@ -168,20 +151,14 @@ def _format_known_differences(lines: list[SourceLine]) -> list[str]:
     return ["", "Known differences:", "", *out] if out else []
 
 
-def format_report(
-    line_reports: list[LineConversionResult], summary: str, remarks: list[str]
-) -> str:
+def format_report(line_reports: list[LineConversionResult], summary: str, remarks: list[str]) -> str:
     """Return the text of the conversion report, convert.txt.
 
     The lines that need a decision by the operator come first, the most severe at the top.
     """
     out = [f"{summary}.", *remarks, POINTER_TO_DIFFERENCES_DOC]
     for severity in SEVERITIES:
-        found = [
-            item
-            for item in line_reports
-            if item.report_entry[::2] == (VERDICT_NEEDS_DECISION, severity)
-        ]
+        found = [item for item in line_reports if item.report_entry[::2] == (VERDICT_NEEDS_DECISION, severity)]
         out += ["", f"For you to decide: {_SEVERITY_HEADINGS[severity]}", ""] if found else []
         for line, entry in found:
             out += [f"  {line.location}  {entry.explanation}", f"      {line.text.strip()}"]
@@ -196,9 +173,7 @@ def format_report(
     for reason, quotes in by_reason.items():
         out += [f"  {reason}", *quotes]
     out += ["", "Carried over:", ""]
-    for (entry, _), rows in groupby(
-        line_reports, key=lambda item: (item.report_entry, item.source_line.file)
-    ):
+    for (entry, _), rows in groupby(line_reports, key=lambda item: (item.report_entry, item.source_line.file)):
         first_line, *source_lines = (item.source_line for item in rows)
         if entry.verdict == VERDICT_CONVERTED:
             upto = f"-{source_lines[-1].number}" if source_lines else ""

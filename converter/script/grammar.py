@@ -30,12 +30,8 @@ _ROUTE_KEYWORDS: Final = frozenset(
     )
 )
 # The binary operators of each server, from the lowest precedence to the highest.
-_KAMAILIO_PRECEDENCE: Final = (
-    "|| or, && and, |, &, ^, << >>, == != =~ !~ eq ne ieq ine, < > <= >=, + -, * / % mod"
-)
-_OPENSIPS_PRECEDENCE: Final = (
-    "|| or && and, == != =~ !~ < > <= >= eq ne, | & ^ << >>, + - * / % mod"
-)
+_KAMAILIO_PRECEDENCE: Final = "|| or, && and, |, &, ^, << >>, == != =~ !~ eq ne ieq ine, < > <= >=, + -, * / % mod"
+_OPENSIPS_PRECEDENCE: Final = "|| or && and, == != =~ !~ < > <= >= eq ne, | & ^ << >>, + - * / % mod"
 _ASSIGNMENT_OPERATORS: Final = ("=", ":=", "+=", "-=", "|=", "&=", "*=", "/=")
 _PROTOCOLS: Final = frozenset(split_words("udp tcp tls ws wss sctp hep_udp hep_tcp hep bin any"))
 
@@ -163,9 +159,7 @@ class _ScriptParser:
         self.tokens = source.tokens
         self.is_kamailio = is_kamailio
         levels = (_KAMAILIO_PRECEDENCE if is_kamailio else _OPENSIPS_PRECEDENCE).split(",")
-        self.operator_precedence = {
-            sign: n for n, signs in enumerate(levels) for sign in signs.split()
-        }
+        self.operator_precedence = {sign: n for n, signs in enumerate(levels) for sign in signs.split()}
         self.token_index = 0
         self.comments = deque(comment for comment in source.comments if comment.is_on_own_line)
         self.trailing_comments = {
@@ -193,9 +187,7 @@ class _ScriptParser:
         token = self.current_token
         if text and token.text != text:
             token_text = token.text[:30] or "the end of the file"
-            raise ScriptSyntaxError(
-                token.first_line, f"{token_text!r} found where {text!r} was expected"
-            )
+            raise ScriptSyntaxError(token.first_line, f"{token_text!r} found where {text!r} was expected")
         if token.kind == END_TOKEN:
             raise ScriptSyntaxError(token.first_line, "unexpected end of file inside a block")
         self.token_index += 1
@@ -254,17 +246,11 @@ class _ScriptParser:
         depth, self.token_index = 0, start_index
         while self.current_token.kind != END_TOKEN:
             token = self.current_token
-            depth += (
-                (token.text == "{") - (token.text == "}") if token.kind == PUNCTUATION_TOKEN else 0
-            )
+            depth += (token.text == "{") - (token.text == "}") if token.kind == PUNCTUATION_TOKEN else 0
             self.token_index += 1
             if depth <= 0:
                 return
-            if (
-                token.text == "}"
-                and self.current_token.text in _ROUTE_KEYWORDS
-                and self.peek().text in ("[", "{")
-            ):
+            if token.text == "}" and self.current_token.text in _ROUTE_KEYWORDS and self.peek().text in ("[", "{"):
                 return
 
     def _parse_body(self) -> list[Statement]:
@@ -293,18 +279,12 @@ class _ScriptParser:
         comments = [comment.text for comment in self.consume_comments_before(token.first_line)]
         if token.kind == WORD_TOKEN and token.text in _STATEMENT_PARSERS:
             statement = _STATEMENT_PARSERS[token.text](self)
-        elif token.kind in (WORD_TOKEN, VARIABLE_TOKEN) or (
-            token.kind == PUNCTUATION_TOKEN and token.text == "("
-        ):
+        elif token.kind in (WORD_TOKEN, VARIABLE_TOKEN) or (token.kind == PUNCTUATION_TOKEN and token.text == "("):
             statement = self._parse_simple_statement()
         else:
-            raise ScriptSyntaxError(
-                token.first_line, f"{token.text[:30] or 'the end'!r} cannot start a statement"
-            )
+            raise ScriptSyntaxError(token.first_line, f"{token.text[:30] or 'the end'!r} cannot start a statement")
         script_comment = (
-            self.trailing_comments.get(statement.last_line)
-            if statement.first_line == statement.last_line
-            else None
+            self.trailing_comments.get(statement.last_line) if statement.first_line == statement.last_line else None
         )
         statement.comments = comments + ([script_comment.text] if script_comment else [])
         return [statement]
@@ -336,13 +316,9 @@ class _ScriptParser:
         """Consume a statement's semicolon, which is optional before a brace or a line end."""
         if self.is_current_token_one_of(";"):
             self.consume_token()
-        elif (
-            not self.is_current_token_one_of("}")
-            and self.current_token.first_line == self._previous_token_line()
-        ):
+        elif not self.is_current_token_one_of("}") and self.current_token.first_line == self._previous_token_line():
             raise ScriptSyntaxError(
-                self.current_token.first_line,
-                f"unexpected {self.current_token.text[:30]!r} after a statement",
+                self.current_token.first_line, f"unexpected {self.current_token.text[:30]!r} after a statement"
             )
 
     def _parse_if(self) -> Statement:
@@ -374,10 +350,7 @@ class _ScriptParser:
         self.consume_token()
         body = self._parse_statement()
         return WhileStatement(
-            first,
-            self._previous_token_line(),
-            FunctionCall("for", [Literal(STRING_TOKEN, " ".join(words))]),
-            body,
+            first, self._previous_token_line(), FunctionCall("for", [Literal(STRING_TOKEN, " ".join(words))]), body
         )
 
     def _parse_switch(self) -> Statement:
@@ -388,18 +361,14 @@ class _ScriptParser:
         while not self.is_current_token_one_of("}"):
             labels: list[Expression | None] = []
             while self.is_current_token_one_of("case", "default"):
-                labels.append(
-                    self._parse_case_label(value) if self.consume_token().text == "case" else None
-                )
+                labels.append(self._parse_case_label(value) if self.consume_token().text == "case" else None)
                 self.consume_token(":")
             if labels:
                 cases.append((labels, []))
             elif cases:
                 cases[-1][1].extend(self._parse_statement())
             else:
-                raise ScriptSyntaxError(
-                    self.current_token.first_line, "a switch must begin with a case"
-                )
+                raise ScriptSyntaxError(self.current_token.first_line, "a switch must begin with a case")
         self.consume_token("}")
         return SwitchStatement(first, self._previous_token_line(), value, cases)
 
@@ -416,18 +385,11 @@ class _ScriptParser:
         value = None
         if self.is_current_token_one_of("(") and self.peek().text == ")":
             self.token_index += 2
-        elif (
-            not self.is_current_token_one_of(";", "}")
-            and self.current_token.first_line == token.first_line
-        ):
+        elif not self.is_current_token_one_of(";", "}") and self.current_token.first_line == token.first_line:
             value = self._parse_expression()
-        if self.is_kamailio and isinstance(
-            value, FunctionCall
-        ):  # 1 for success, and else 0, which exits
+        if self.is_kamailio and isinstance(value, FunctionCall):  # 1 for success, and else 0, which exits
             value = UnaryOperation("!", UnaryOperation("!", value))
-        jump_statement = JumpStatement(
-            token.first_line, self._previous_token_line(), token.text, value
-        )
+        jump_statement = JumpStatement(token.first_line, self._previous_token_line(), token.text, value)
         self._end_statement()
         return jump_statement
 
@@ -497,9 +459,7 @@ class _ScriptParser:
                 parts.append(self.consume_token().text)
             self.consume_token()
             return Literal(STRING_TOKEN, '"' + "".join(parts) + '"')
-        raise ScriptSyntaxError(
-            token.first_line, f"unexpected {token.text[:30] or 'the end'!r} in an expression"
-        )
+        raise ScriptSyntaxError(token.first_line, f"unexpected {token.text[:30] or 'the end'!r} in an expression")
 
     def _parse_socket_address(self) -> str:
         self.consume_token()
@@ -511,9 +471,7 @@ class _ScriptParser:
 
     def _parse_arguments(self) -> list[Expression]:
         self.consume_token("(")
-        arguments: list[Expression] = (
-            [OMITTED_ARGUMENT] if self.is_current_token_one_of(",") else []
-        )
+        arguments: list[Expression] = [OMITTED_ARGUMENT] if self.is_current_token_one_of(",") else []
         while not self.is_current_token_one_of(")"):
             if self.is_current_token_one_of(","):
                 if self.peek().text in (",", ")"):  # omitted argument
@@ -528,9 +486,7 @@ class _ScriptParser:
             if loose and isinstance(arguments[-1], Literal):
                 arguments[-1] = Literal(STRING_TOKEN, f'"{arguments[-1].text}{"".join(loose)}"')
             elif loose:
-                raise ScriptSyntaxError(
-                    self._previous_token_line(), f"unexpected {loose[0][:30]!r}"
-                )
+                raise ScriptSyntaxError(self._previous_token_line(), f"unexpected {loose[0][:30]!r}")
         self.consume_token(")")
         return arguments
 
@@ -602,11 +558,7 @@ class ParsedScript:
         parser = self.parser
         while parser.current_token.kind != END_TOKEN:
             token = parser.current_token
-            if (
-                token.kind == WORD_TOKEN
-                and token.text in _ROUTE_KEYWORDS
-                and parser.peek().text in ("[", "{")
-            ):
+            if token.kind == WORD_TOKEN and token.text in _ROUTE_KEYWORDS and parser.peek().text in ("[", "{"):
                 try:
                     self._add_block(parser.parse_route_block())
                 except ScriptSyntaxError:
@@ -617,15 +569,9 @@ class ParsedScript:
                 self._parse_setting()
             elif token.text.startswith("loadmodule") or token.text in _SETTINGS_WITHOUT_EQUALS_SIGN:
                 parser.consume_token()
-                value = (
-                    parser.consume_token()
-                    if parser.current_token.first_line == token.first_line
-                    else token
-                )
+                value = parser.consume_token() if parser.current_token.first_line == token.first_line else token
                 self.settings.append(
-                    GlobalSetting(
-                        token.text, [value.text.strip("\"'")], token.first_line, value.last_line
-                    )
+                    GlobalSetting(token.text, [value.text.strip("\"'")], token.first_line, value.last_line)
                 )
             elif token.text == "scale" and self.settings:  # it continues auto_scaling_profile
                 self.settings[-1].last_line = self._skip_line()
@@ -653,21 +599,15 @@ class ParsedScript:
         depth, last = 1, opened
         while parser.current_token.kind != END_TOKEN:
             now = parser.current_token
-            if now.first_line > last.last_line and (
-                now.text in _TOP_LEVEL_KEYWORDS or now.text in _ROUTE_KEYWORDS
-            ):
+            if now.first_line > last.last_line and (now.text in _TOP_LEVEL_KEYWORDS or now.text in _ROUTE_KEYWORDS):
                 break  # a closing parenthesis is missing
             if opened.text == "(":
-                depth += (
-                    (now.text == "(") - (now.text == ")") if now.kind == PUNCTUATION_TOKEN else 0
-                )
+                depth += (now.text == "(") - (now.text == ")") if now.kind == PUNCTUATION_TOKEN else 0
                 if depth == 0:
                     last = now
                     parser.token_index += 1
                     break
-            elif now.text == ";" or (
-                now.first_line > last.last_line and (values or parser.peek().text == "=")
-            ):
+            elif now.text == ";" or (now.first_line > last.last_line and (values or parser.peek().text == "=")):
                 break
             values.append(now)
             last = now

@@ -23,16 +23,10 @@ from converter.script.grammar import (
 from converter.script.reading import normalize_bool_or_hex_setting
 from converter.script.statements import nested_statements
 from converter.script.tokens import NUMBER_TOKEN, STRING_TOKEN, unquote_string_literal
-from converter.script.variable_syntax import (
-    ParsedVariable,
-    parse_variable,
-    split_format_string,
-)
+from converter.script.variable_syntax import ParsedVariable, parse_variable, split_format_string
 from converter.tables.mappings import split_words
 
-LOG_FUNCTIONS: Final = split_words(
-    "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
-)
+LOG_FUNCTIONS: Final = split_words("xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml")
 USE_AS_VALUE, USE_AS_CONDITION, USE_IN_LOG = "value", "condition", "log"
 # Core settings and variables that exist only before OpenSIPS 3.1 (True), or only since (False).
 # `listen` proves nothing, because 3.6 still accepts it.
@@ -117,9 +111,7 @@ class ScriptIndex:
 
     def calls_matching(self, name_regex: str) -> list[ScriptFunctionCall]:
         """Return all calls of the functions whose whole name matches a regular expression."""
-        return self.find_function_calls(
-            *(name for name in self._calls_by_name if re.fullmatch(name_regex, name))
-        )
+        return self.find_function_calls(*(name for name in self._calls_by_name if re.fullmatch(name_regex, name)))
 
     def loads_any_module(self, *modules: str) -> bool:
         """Return True if the script loads any of these modules."""
@@ -134,9 +126,7 @@ class ScriptIndex:
         if it has something that older versions do not accept, and otherwise None.
         """
         for is_old, settings, variables in _OPENSIPS_VERSION_EVIDENCE:
-            if any(map(self.parameter_values, settings.split())) or self.find_variable_reads(
-                *variables.split()
-            ):
+            if any(map(self.parameter_values, settings.split())) or self.find_variable_reads(*variables.split()):
                 return is_old
         return None
 
@@ -147,9 +137,7 @@ class ScriptIndex:
         is_old = self.is_before_opensips_3_1()
         return bool(self.parameter_values("listen")) if is_old is None else is_old
 
-    def find_variable_reads(
-        self, *variable_classes: str, include_log_statements: bool = True
-    ) -> list[ParsedVariable]:
+    def find_variable_reads(self, *variable_classes: str, include_log_statements: bool = True) -> list[ParsedVariable]:
         """Return the distinct variables of these classes, such as "avp" or "rU", that occur in an
         expression, a string, or another variable's name, index or transformation. Without
         classes, return all variables.
@@ -169,16 +157,12 @@ class ScriptIndex:
         `USE_AS_CONDITION`, `USE_IN_LOG` or `USE_AS_VALUE`.
         """
         key = _variable_key(self._parse_variable(variable))
-        found = (
-            uses for each, uses in self._uses_by_variable.items() if _variable_key(each) == key
-        )
+        found = (uses for each, uses in self._uses_by_variable.items() if _variable_key(each) == key)
         return set[str]().union(*found)
 
     def assignments(self, *variable_classes: str) -> list[ScriptAssignment]:
         """Return all assignments to variables of these classes."""
-        return [
-            each for each in self._assignments if each.variable.variable_class in variable_classes
-        ]
+        return [each for each in self._assignments if each.variable.variable_class in variable_classes]
 
     def assignments_to(self, variable: str) -> list[ScriptAssignment]:
         """Return all assignments to one variable, such as "$var(flags)", with any index."""
@@ -189,9 +173,7 @@ class ScriptIndex:
         """Return a value with the script's defined names substituted and quotes removed."""
         value = self.defines.get(value.strip(), value).strip()
         return re.sub(
-            r"\b[A-Z][A-Z0-9_]+\b",
-            lambda match: self.defines.get(match[0], match[0]).strip("\"'"),
-            value.strip("\"'"),
+            r"\b[A-Z][A-Z0-9_]+\b", lambda match: self.defines.get(match[0], match[0]).strip("\"'"), value.strip("\"'")
         )
 
     def _parse_variable(self, text: str) -> ParsedVariable:
@@ -231,9 +213,7 @@ class ScriptIndex:
             if value:
                 self._add_expression(value, route)
 
-    def _add_expression(
-        self, value: Expression, route: RouteBlock, use: str = USE_AS_VALUE
-    ) -> None:
+    def _add_expression(self, value: Expression, route: RouteBlock, use: str = USE_AS_VALUE) -> None:
         if isinstance(value, FunctionCall):
             texts = tuple(expression_text(each, self.defines) for each in value.arguments)
             call = ScriptFunctionCall(value.name, texts, route, value)

@@ -30,22 +30,15 @@ _DEFINE_PATTERN: Final = re.compile(r"(\w+)\s*=?\s*(.*)", re.DOTALL)
 _STRING_OR_LINE_COMMENT_REGEX: Final = r"""("(?:\\.|[^"\\])*"?|'[^']*')|(?:#|(?<!:)//).*"""
 _STRING_OR_COMMENT_PATTERN: Final = re.compile(rf"{_STRING_OR_LINE_COMMENT_REGEX}|/\*.*?(?:\*/|$)")
 # What matters outside and inside a comment.
-_COMMENT_SCANNERS: Final = (
-    re.compile(rf"{_STRING_OR_LINE_COMMENT_REGEX}|/\*"),
-    re.compile(r"/\*|\*/"),
-)
+_COMMENT_SCANNERS: Final = (re.compile(rf"{_STRING_OR_LINE_COMMENT_REGEX}|/\*"), re.compile(r"/\*|\*/"))
 _STRING_OR_VARIABLE_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
 _IDENTIFIER_PATTERN: Final = re.compile(r"\w+")
 _TEMPLATE_TAG_PATTERN: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
-_TEMPLATE_PLACEHOLDER_PATTERN: Final = re.compile(
-    r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@"
-)
+_TEMPLATE_PLACEHOLDER_PATTERN: Final = re.compile(r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
 
 
 # Modules that identify each server. In OpenSIPS, `#!ifdef` is only a comment.
-_OPENSIPS_SCRIPT_PATTERN: Final = re.compile(
-    r"^[ \t]*loadmodule\s+[\"'][^\"']*(?:proto_|signaling|sipmsgops)", re.M
-)
+_OPENSIPS_SCRIPT_PATTERN: Final = re.compile(r"^[ \t]*loadmodule\s+[\"'][^\"']*(?:proto_|signaling|sipmsgops)", re.M)
 _KAMAILIO_SCRIPT_PATTERN: Final = re.compile(
     r"""^[ \t]*(?:#!(?:KAMAILIO|SER)\b|request_route|reply_route|loadmodule\s*["'](?:\S*/)?"""
     r"""(?:kex|pv|tmx|siputils|corex|ctl|jsonrpcs|htable|sanity)(?:\.so)?["'])""",
@@ -71,9 +64,7 @@ class SubstdefRule(NamedTuple):
         pieces = _STRING_OR_VARIABLE_PATTERN.split(line)
         for at, piece in enumerate(pieces):
             if at % 2:
-                pieces[at] = self.pattern.sub(
-                    self._expand_backreferences, piece, self.max_replacements
-                )
+                pieces[at] = self.pattern.sub(self._expand_backreferences, piece, self.max_replacements)
             elif self.macro_value is not None and self.macro_name in piece:
                 pieces[at] = re.sub(rf"\b{self.macro_name}\b", lambda _: self.macro_value, piece)
         return "".join(pieces)
@@ -115,14 +106,11 @@ class Preprocessor:
         self.is_m4_expanded = uses_m4(script)
         self._read_file(script, 0)
         for _ in range(MAX_DEFINE_DEPTH):  # a name may stand for another name
-            self.defines = {
-                name: self.defines.get(value, value) for name, value in self.defines.items()
-            }
+            self.defines = {name: self.defines.get(value, value) for name, value in self.defines.items()}
         code = "\n".join(line.text for line in self.active_and_skipped_lines)
         names_kamailio = "kamailio" in script.name or re.search(r"(?m)^mpath.*kamailio", code)
         self.is_kamailio = bool(
-            _KAMAILIO_SCRIPT_PATTERN.search(code)
-            or (names_kamailio and not _OPENSIPS_SCRIPT_PATTERN.search(code))
+            _KAMAILIO_SCRIPT_PATTERN.search(code) or (names_kamailio and not _OPENSIPS_SCRIPT_PATTERN.search(code))
         )
         self.is_server_guessed = not (
             self.is_kamailio
@@ -130,9 +118,7 @@ class Preprocessor:
             or re.search(r"(?m)^(?:mpath.*)?open(?:sips|ser)", f"{script.name}\n{code}")
         )
         if self.ifdef_stack:
-            reason = (
-                f"an #!endif is missing: the lines after `{self.ifdef_stack[-1][0]}` may be skipped"
-            )
+            reason = f"an #!endif is missing: the lines after `{self.ifdef_stack[-1][0]}` may be skipped"
             self._report(self.active_and_skipped_lines[-1], reason)
 
     def _report(self, line: SourceLine, text: str) -> None:
@@ -206,9 +192,7 @@ class Preprocessor:
         if "{{" in text or "${" in text or "@@" in text:
             code = "" if was_in_comment else strip_comments(text)
             is_code = bool(_TEMPLATE_PLACEHOLDER_PATTERN.search(code))
-            text = _TEMPLATE_PLACEHOLDER_PATTERN.sub(
-                partial(self._fill_placeholder, line, is_code), text
-            )
+            text = _TEMPLATE_PLACEHOLDER_PATTERN.sub(partial(self._fill_placeholder, line, is_code), text)
         self.lines.append(line._replace(text=text))
 
     def _fill_placeholder(self, line: SourceLine, is_code: bool, match: re.Match[str]) -> str:
@@ -220,9 +204,7 @@ class Preprocessor:
             self._report(line, f"give the value with -A {name}=...")
         return self.defines[name] if name in self._command_line_defines else name
 
-    def _include(
-        self, line: SourceLine, include: re.Match[str], directory: Path, depth: int
-    ) -> None:
+    def _include(self, line: SourceLine, include: re.Match[str], directory: Path, depth: int) -> None:
         kind, name = include[1], self._apply_substitutions(f'"{include[2]}"')[1:-1]
         # An absolute path may be another server's, so a copy below the script's directory wins.
         parts = Path(name).parts
@@ -284,9 +266,7 @@ class Preprocessor:
         plain = text.strip()
         for sign, joined in (("||", any), ("&&", all)):
             if len(operands := split_outside_brackets(plain, (sign,))) > 1:
-                return joined(
-                    self._evaluate_ifexp(operand.removeprefix(sign)) for operand in operands
-                )
+                return joined(self._evaluate_ifexp(operand.removeprefix(sign)) for operand in operands)
         if plain.startswith("("):
             return self._evaluate_ifexp(plain[1:].removesuffix(")"))
         if plain.startswith("!"):
@@ -312,17 +292,13 @@ class Preprocessor:
         name, value = match[1], match[2]
         if name in self._command_line_defines and directive.endswith("envs"):
             self.defines[name] = '"{}"'.format(self.defines[name].strip('"'))
-        if name in self._command_line_defines or (
-            name in self.names_defined_for_ifdef and directive.startswith("try")
-        ):
+        if name in self._command_line_defines or (name in self.names_defined_for_ifdef and directive.startswith("try")):
             return
         if "env" in directive:
             self._report(line, f"give the value with -A {name}=...")
             return
         if "exp" in directive and not re.fullmatch(r'\d+|"[^"]*"', strip_comments(value)):
-            self._report(
-                line, f"the expression is not evaluated: give its result with -A {name}=..."
-            )
+            self._report(line, f"the expression is not evaluated: give its result with -A {name}=...")
         if name in self.defines and any(name in earlier.text for earlier in self.lines):
             self._report(line, f"the new value of {name} also applies to the lines above")
         self.names_defined_for_ifdef.add(name)
@@ -338,9 +314,7 @@ class Preprocessor:
         old, new = (self._apply_substitutions(f'"{part}"')[1:-1] for part in parts[:2])
         new, definition = new.replace(f"\\{text[0]}", text[0]), None
         if re.search(r"\$\(?\w", new) and name not in self._command_line_defines:
-            self._report(
-                line, f"{new} is evaluated at the start: give the value with -A {name}=..."
-            )
+            self._report(line, f"{new} is evaluated at the start: give the value with -A {name}=...")
         if directive != "subst" and _IDENTIFIER_PATTERN.fullmatch(name):
             self.names_defined_for_ifdef.add(name)
             self.names_defined_by_substdef.add(name)
@@ -373,9 +347,5 @@ def unmet_ifdef_conditions(preprocessor_notes: list[PreprocessorNote]) -> dict[s
 
     Only conditions that could be met by defining a name are included.
     """
-    texts = (
-        remark.text.removeprefix("skipped: ")
-        for remark in preprocessor_notes
-        if "skipped: " in remark.text
-    )
+    texts = (remark.text.removeprefix("skipped: ") for remark in preprocessor_notes if "skipped: " in remark.text)
     return dict.fromkeys(text for text in texts if not text.endswith(" is defined"))

@@ -10,9 +10,7 @@ from typing import Final, NamedTuple
 from proxy.errors import ConfigError
 
 MAX_SCRIPT_BYTES: Final = 16 * 1024 * 1024
-_M4_MACRO_PATTERN: Final = re.compile(
-    r"^(?:dnl\b|changequote\(|include\(`|(?:define|ifelse|ifdef)\(`)", re.MULTILINE
-)
+_M4_MACRO_PATTERN: Final = re.compile(r"^(?:dnl\b|changequote\(|include\(`|(?:define|ifelse|ifdef)\(`)", re.MULTILINE)
 _M4_LINE_MARKER_PATTERN: Final = re.compile(r'#line (\d+)(?: "(.*)")?')
 M4_TIMEOUT_S: Final = 20
 # disabled m4 builtins that have side effects

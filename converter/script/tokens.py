@@ -8,15 +8,7 @@ from typing import Final, NamedTuple
 
 from converter.script.reading import SourceLine
 
-(
-    STRING_TOKEN,
-    NUMBER_TOKEN,
-    VARIABLE_TOKEN,
-    ADDRESS_TOKEN,
-    WORD_TOKEN,
-    PUNCTUATION_TOKEN,
-    END_TOKEN,
-) = (
+(STRING_TOKEN, NUMBER_TOKEN, VARIABLE_TOKEN, ADDRESS_TOKEN, WORD_TOKEN, PUNCTUATION_TOKEN, END_TOKEN) = (
     *("text", "number", "variable", "address"),
     *("word", "sign", "end"),
 )
@@ -113,11 +105,7 @@ class TokenizedSource:
 
         If the value is a single token, the name is kept, because it is more readable.
         """
-        parts = [
-            lexeme
-            for lexeme in _scan_lexemes(self.defines[token.text].strip())
-            if lexeme[0] != "blank"
-        ]
+        parts = [lexeme for lexeme in _scan_lexemes(self.defines[token.text].strip()) if lexeme[0] != "blank"]
         if len(parts) < 2 or depth == MAX_DEFINE_DEPTH:
             yield token
             return

@@ -13,9 +13,7 @@ from converter.script.tokens import _offset_after_closing_bracket
 # a regular expression may contain braces itself
 _TRANSFORMATION_PATTERN: Final = re.compile(r"\{((?:\\.|[^{}\\]|\{[^{}]*\})*)\}")
 # Only these names contain a dot; after any other, a dot is text.
-_VARIABLE_NAME_PATTERN: Final = re.compile(
-    r"\$(?:(?:ct|err|from|to|ruri|ouri|auth|src|msg)\.\w+|\w+|[?$(])"
-)
+_VARIABLE_NAME_PATTERN: Final = re.compile(r"\$(?:(?:ct|err|from|to|ruri|ouri|auth|src|msg)\.\w+|\w+|[?$(])")
 
 
 class ParsedVariable(NamedTuple):
@@ -46,9 +44,7 @@ def parse_variable(text: str) -> ParsedVariable:
         argument, rest = rest[1 : end - 1], rest[end:]
     subscript = rest[1:-1].strip() if rest[:1] + rest[-1:] == "[]" else rest
     subscript += _TRANSFORMATION_PATTERN.sub("", inner[at:])
-    return ParsedVariable(
-        base, argument, subscript, tuple(_TRANSFORMATION_PATTERN.findall(inner[at:]))
-    )
+    return ParsedVariable(base, argument, subscript, tuple(_TRANSFORMATION_PATTERN.findall(inner[at:])))
 
 
 def split_format_string(text: str) -> Iterator[str | Variable]:

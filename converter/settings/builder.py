@@ -12,25 +12,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from converter.functions.shared_tables import policy_table_name
-from converter.language.scope import (
-    SCRIPT_PROPERTY_IS_KAMAILIO,
-    SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
-)
+from converter.language.scope import SCRIPT_PROPERTY_IS_KAMAILIO, SCRIPT_PROPERTY_USES_DISPATCHER_FILE
 from converter.output.code import quote_python_string
-from converter.output.report import (
-    VERDICT_CONVERTED,
-    VERDICT_NEEDS_DECISION,
-    VERDICT_NOTHING_TO_DO,
-    ReportCollector,
-)
+from converter.output.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION, VERDICT_NOTHING_TO_DO, ReportCollector
 from converter.script.grammar import GlobalSetting
 from converter.script.index import ScriptIndex, ScriptSetting
 from converter.script.reading import NUMBER_BY_BOOLEAN_KEYWORD, normalize_bool_or_hex_setting
 from converter.script.tokens import parse_script_number
-from converter.settings.converters import (
-    SETTING_CONVERTER_BY_CONVERSION_KIND,
-    DispatcherEntry,
-)
+from converter.settings.converters import SETTING_CONVERTER_BY_CONVERSION_KIND, DispatcherEntry
 from converter.settings.listeners import apply_listener_defaults
 from converter.tables.mappings import SEVERITY_ROUTING
 from converter.tables.settings import (
@@ -42,9 +31,7 @@ from converter.tables.settings import (
 from workers.settings.sections import Config
 
 TomlValue = str | int | float | bool | list[str]
-_PLACE_OF_POLICY_PARAMETER = (
-    "routing.py, if a converted statement uses it: apply it yourself to those that you rewrite"
-)
+_PLACE_OF_POLICY_PARAMETER = "routing.py, if a converted statement uses it: apply it yourself to those that you rewrite"
 
 
 class SettingValue(NamedTuple):
@@ -79,9 +66,7 @@ class SettingsBuilder:
         self.gateway_sets: dict[str, dict[str, TomlValue]] = {}
         self.members_by_gateway_set: dict[str, dict[str, dict[str, TomlValue]]] = {}
         self.dispatcher_list_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
-        self.constants_for_route_translation: dict[str, str] = (
-            {SCRIPT_PROPERTY_IS_KAMAILIO: ""} if is_kamailio else {}
-        )
+        self.constants_for_route_translation: dict[str, str] = {SCRIPT_PROPERTY_IS_KAMAILIO: ""} if is_kamailio else {}
         self.current_script_setting = GlobalSetting("", [], 0, 0)
         self.current_toml_setting_name: str = ""  # what it becomes, such as "[nat] ping"
         self._carried_over: list[tuple[GlobalSetting, str, str]] = []  # line, section, key
@@ -141,10 +126,7 @@ class SettingsBuilder:
         does not set. The report attributes each default to its module's `loadmodule` line.
         """
         values = self.script_setting_values
-        defaults = {
-            name: pair[not self.is_kamailio]
-            for name, pair in KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS.items()
-        }
+        defaults = {name: pair[not self.is_kamailio] for name, pair in KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS.items()}
         if self.is_kamailio and "dispatcher.db_url" not in values:
             defaults["dispatcher.list_file"] = "dispatcher.list"
         defaults["uac_registrant.db_url"] = values.get("db_default_url")
@@ -178,8 +160,7 @@ class SettingsBuilder:
             if not key.endswith("_flag") or self._is_flag_set(value)
         ]
         return any(
-            fnmatch.filter(values if "=" in pattern else self._used_words, pattern)
-            for pattern in patterns.split()
+            fnmatch.filter(values if "=" in pattern else self._used_words, pattern) for pattern in patterns.split()
         )
 
     def _convert_custom_parameter(self, setting: GlobalSetting) -> None:
@@ -198,9 +179,7 @@ class SettingsBuilder:
     def convert_setting(self, name: str, value: str) -> None:
         """Convert one script setting by its rule in tables/settings.py."""
         # tls_mgm has `[domain]value`
-        row = find_setting_conversion_rule(
-            name, normalize_bool_or_hex_setting(value.rpartition("]")[2])
-        )
+        row = find_setting_conversion_rule(name, normalize_bool_or_hex_setting(value.rpartition("]")[2]))
         text, mode = row.sipherd_equivalent, row.conversion_mode
         is_switched_later = {value, self.script_setting_values.get(name)} == {"0", "1"}
         if mode == "nothing":
@@ -247,14 +226,10 @@ class SettingsBuilder:
     def _is_flag_set(self, flag: str) -> bool:
         if not self.script.is_complete or self.script.assignments("mf", "mF"):
             return True
-        arguments = {
-            call.constant_argument() for call in self.script.find_function_calls("setflag")
-        }
+        arguments = {call.constant_argument() for call in self.script.find_function_calls("setflag")}
         return any(text is None or self.script.resolve_defines(text) == flag for text in arguments)
 
-    def _report_setting_conversion_result(
-        self, verdict: str, text: str, severity: str = SEVERITY_ROUTING
-    ) -> None:
+    def _report_setting_conversion_result(self, verdict: str, text: str, severity: str = SEVERITY_ROUTING) -> None:
         lines = self.current_script_setting.first_line, self.current_script_setting.last_line
         self.report.record_verdict(*lines, verdict, text, severity)
 
@@ -317,17 +292,12 @@ class SettingsBuilder:
                     comment_text = _replace_forbidden_characters(comment)
                     out.append(f"{line:<38} # {comment_text}" if comment else line)
             if section == "listen":
-                out += [
-                    f"# {line}" for line in _format_toml_assignments(self.pending_tls_listeners)
-                ]
+                out += [f"# {line}" for line in _format_toml_assignments(self.pending_tls_listeners)]
         for name, values in self.gateway_sets.items():
             out += ["", f"[gateways.{name}]", *_format_toml_assignments(values)]
             if members := self.members_by_gateway_set.get(name):
                 out += ["", f"[gateways.{name}.members]"]
-                out += [
-                    f"{key} = {{ {', '.join(_format_toml_assignments(members[key]))} }}"
-                    for key in members
-                ]
+                out += [f"{key} = {{ {', '.join(_format_toml_assignments(members[key]))} }}" for key in members]
         return "\n".join(out) + "\n"
 
 

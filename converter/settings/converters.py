@@ -48,25 +48,19 @@ def _convert_numeric_setting(builder: SettingsBuilder, name: str, value: str) ->
     if not match:
         builder.report_setting_needs_review(f"{name}: {value} is not a number")
         return
-    number: float = parse_script_number(match[1]) or (
-        math.inf if name.startswith("registrar.max_") else 0
-    )
+    number: float = parse_script_number(match[1]) or (math.inf if name.startswith("registrar.max_") else 0)
     is_in_milliseconds = name.startswith("tm.") and builder.is_kamailio
     if is_in_milliseconds and number > _MAX_TM_TIMER_READ_AS_SECONDS:
         number = number / 1000 if name == "tm.fr_timer" else math.ceil(number / 1000)
     elif is_in_milliseconds:
-        builder.report_setting_needs_review(
-            f"{name}: taken for seconds, but Kamailio 5 reads milliseconds"
-        )
+        builder.report_setting_needs_review(f"{name}: taken for seconds, but Kamailio 5 reads milliseconds")
     section, key = builder.current_toml_setting_name[1:].split("] ")
     model: Any = Config.model_fields[section].annotation
     allowed = number
     for limits in model.model_fields[key].metadata:
         allowed = min(max(allowed, getattr(limits, "ge", 0)), getattr(limits, "le", math.inf))
     if allowed != number and number != math.inf:
-        builder.report_setting_needs_review(
-            f"{name}: sipherd uses {allowed}, not {number}", SEVERITY_MINOR
-        )
+        builder.report_setting_needs_review(f"{name}: sipherd uses {allowed}, not {number}", SEVERITY_MINOR)
     builder.set_setting(builder.current_toml_setting_name, allowed, name)
 
 
@@ -83,17 +77,11 @@ def _convert_database_url(builder: SettingsBuilder, name: str, value: str) -> No
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
     location = _database_host_and_name(url) if path else ""
     if not location:
-        builder.report_setting_needs_review(
-            f"{name}: invalid host: set the database in [storage] urls"
-        )
+        builder.report_setting_needs_review(f"{name}: invalid host: set the database in [storage] urls")
         return
     # Redis stores registrations in addition to an SQL database
     is_redis = scheme.startswith("redis")
-    listed = [
-        item
-        for item in builder.get_list_setting("storage", "urls")
-        if item.startswith("redis") == is_redis
-    ]
+    listed = [item for item in builder.get_list_setting("storage", "urls") if item.startswith("redis") == is_redis]
     if not listed:
         builder.append_to_list_setting("storage", "urls", url)
     elif _database_host_and_name(listed[0]) != location:
@@ -157,18 +145,14 @@ def _convert_path_mode(builder: SettingsBuilder, name: str, value: str) -> None:
     values = builder.script_setting_values
     mode = {"0": "off", "1": "lazy"}.get(values.get("registrar.path_mode", "2"), "strict")
     builder.set_setting(
-        builder.current_toml_setting_name,
-        "none" if values.get("registrar.use_path") == "0" else mode,
-        name,
+        builder.current_toml_setting_name, "none" if values.get("registrar.use_path") == "0" else mode, name
     )
 
 
 def _convert_usrloc_sql_only_mode(builder: SettingsBuilder, name: str, value: str) -> None:
     builder.apply_toml_setting_line(builder.current_toml_setting_name, name)
     if builder.is_kamailio:
-        builder.report_setting_needs_review(
-            "servers that share the table location need [cluster] instead"
-        )
+        builder.report_setting_needs_review("servers that share the table location need [cluster] instead")
     else:
         builder.report_setting_needs_review(
             "in sql-only mode, lookup() queries only the local user to which an initial request"
@@ -180,9 +164,7 @@ def _convert_dialog_db_mode(builder: SettingsBuilder, name: str, value: str) -> 
     if mode := {"0": "none", "1": "realtime", "2": "delayed", "3": "shutdown"}.get(value):
         builder.set_setting(builder.current_toml_setting_name, mode, name)
     else:
-        builder.report_setting_needs_review(
-            f"{name}: {value} is not a known mode", SEVERITY_RECORD_KEEPING
-        )
+        builder.report_setting_needs_review(f"{name}: {value} is not a known mode", SEVERITY_RECORD_KEEPING)
 
 
 def _convert_dialog_profiles(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -220,9 +202,7 @@ def _convert_media_relays(builder: SettingsBuilder, name: str, value: str) -> No
 
 def _convert_media_relay_table(builder: SettingsBuilder, name: str, value: str) -> None:
     if builder.is_kamailio:
-        builder.report_setting_needs_review(
-            f"{name}: copy the rows of its table to [media] rtpengine"
-        )
+        builder.report_setting_needs_review(f"{name}: copy the rows of its table to [media] rtpengine")
     else:
         builder.set_setting(builder.current_toml_setting_name, "rtpengine", name)
         _convert_database_url(builder, name, value)
@@ -325,18 +305,12 @@ def _convert_cdr_fields(builder: SettingsBuilder, name: str, value: str) -> None
         column, _, source = map(str.strip, field.partition("="))
         if name == "acc.extra_fields":  # `tag->column`: the script assigns $acc_extra(tag)
             tag, _, column = map(str.strip, field.partition("->"))
-            column = builder.constants_for_route_translation.setdefault(
-                f"acc_extra {tag}", column or tag
-            )
+            column = builder.constants_for_route_translation.setdefault(f"acc_extra {tag}", column or tag)
         elif name == "acc.log_extra" and source in _STANDARD_CDR_VARIABLES:
             continue
         elif name != "acc.cdr_extra" and _VARIABLE_UNCHANGED_AFTER_RELAY_PATTERN.fullmatch(source):
-            fields = builder.constants_for_route_translation.get(
-                SCRIPT_PROPERTY_EXTRA_CDR_FIELDS, ""
-            )
-            builder.constants_for_route_translation[SCRIPT_PROPERTY_EXTRA_CDR_FIELDS] = (
-                f"{fields} {column}={source}"
-            )
+            fields = builder.constants_for_route_translation.get(SCRIPT_PROPERTY_EXTRA_CDR_FIELDS, "")
+            builder.constants_for_route_translation[SCRIPT_PROPERTY_EXTRA_CDR_FIELDS] = f"{fields} {column}={source}"
         elif not re.fullmatch(rf"\$dlg_va[rl]\({re.escape(column)}\)", source):
             column = ""
         if column.isidentifier() and len(builder.get_list_setting("dialog", "cdr_variables")) < 32:
@@ -355,13 +329,9 @@ def _convert_hep_collector(builder: SettingsBuilder, name: str, value: str) -> N
     if is_hep_id and "0" in (get("tracer.trace_on"), get("siptrace.trace_on")):
         builder.report_setting_has_no_effect("tracing is off")
     elif match and is_hep and is_unicast_ip(match[1]):
-        builder.set_setting(
-            builder.current_toml_setting_name, f"{'tcp' if is_tcp else 'udp'}:{match[0]}", name
-        )
+        builder.set_setting(builder.current_toml_setting_name, f"{'tcp' if is_tcp else 'udp'}:{match[0]}", name)
     else:
-        builder.report_setting_needs_review(
-            "sipherd sends only HEP, to an IP address", SEVERITY_RECORD_KEEPING
-        )
+        builder.report_setting_needs_review("sipherd sends only HEP, to an IP address", SEVERITY_RECORD_KEEPING)
 
 
 def _report_htable_options(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -369,21 +339,15 @@ def _report_htable_options(builder: SettingsBuilder, name: str, value: str) -> N
     table, _, rest = value.partition("=>")
     options = dict(re.findall(r"(\w+)\s*=\s*([^;\s]*)", rest))
     if "dbtable" in options:
-        builder.report_setting_needs_review(
-            f"load {table} from its database table in an on_start handler"
-        )
+        builder.report_setting_needs_review(f"load {table} from its database table in an on_start handler")
     if options.get("dmqreplicate", "0") != "0":
         builder.report_setting_needs_review(f"configure [cluster] to replicate {table}")
 
 
-SETTING_CONVERTER_BY_CONVERSION_KIND: Final[
-    dict[str, Callable[[SettingsBuilder, str, str], None]]
-] = {
+SETTING_CONVERTER_BY_CONVERSION_KIND: Final[dict[str, Callable[[SettingsBuilder, str, str], None]]] = {
     "number": _convert_numeric_setting,
     **dict.fromkeys(("together", "policy"), lambda *_: None),
-    "set": lambda builder, name, _: builder.apply_toml_setting_line(
-        builder.current_toml_setting_name, name
-    ),
+    "set": lambda builder, name, _: builder.apply_toml_setting_line(builder.current_toml_setting_name, name),
     "port": listeners.check_port,
     "listener": listeners.convert_listeners,
     "websocket": listeners.convert_websocket_listeners,

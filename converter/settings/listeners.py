@@ -8,11 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from converter.script.grammar import format_expression
 from converter.script.statements import nested_statements
-from converter.tables.mappings import (
-    SEVERITY_MINOR,
-    SEVERITY_ROUTING,
-    split_words,
-)
+from converter.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, split_words
 
 if TYPE_CHECKING:
     from converter.settings.builder import SettingsBuilder
@@ -21,19 +17,14 @@ LOOPBACK_ADDRESS: Final = "127.0.0.1"
 TRANSPORTS: Final = split_words("udp tcp tls ws wss")
 _TRANSPORT_PREFIX_REGEX: Final = f"(?:{'|'.join(TRANSPORTS)}):"
 _ADVERTISED_ADDRESS_PATTERN: Final = re.compile(
-    rf"\s(?:as|advertise)\s+[\"']?(?:{_TRANSPORT_PREFIX_REGEX})?(\[[^\]]+\]|[\w.-]+)(?::(\w+))?",
-    re.IGNORECASE,
+    rf"\s(?:as|advertise)\s+[\"']?(?:{_TRANSPORT_PREFIX_REGEX})?(\[[^\]]+\]|[\w.-]+)(?::(\w+))?", re.IGNORECASE
 )
-_LISTENER_PATTERN: Final = re.compile(
-    r"(?:([a-zA-Z_]+):+(?!\d+(?:\s|$)))?(\[[^\]]+\]|[^:\s\"']*)(?::(\w+))?"
-)
+_LISTENER_PATTERN: Final = re.compile(r"(?:([a-zA-Z_]+):+(?!\d+(?:\s|$)))?(\[[^\]]+\]|[^:\s\"']*)(?::(\w+))?")
 _LISTENER_OPTION_PATTERN: Final = re.compile(
     rf"{_ADVERTISED_ADDRESS_PATTERN.pattern}|\s(?:name|tag|use_(?:workers|children))\s+\S+", re.I
 )
 _DOMAIN_PATTERN: Final = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
-_LISTENER_SEPARATOR: Final = re.compile(
-    rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_TRANSPORT_PREFIX_REGEX})"
-)
+_LISTENER_SEPARATOR: Final = re.compile(rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_TRANSPORT_PREFIX_REGEX})")
 
 
 def convert_listeners(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -84,21 +75,15 @@ def apply_listener_defaults(builder: SettingsBuilder) -> None:
     is_implied = builder.is_kamailio and not builder.listeners
     # sipherd needs a UDP listener, but must not expose it
     for transport in reversed(_default_transports(builder, "listen") if is_implied else ["udp"]):
-        if not (
-            builder.get_setting("listen", transport) or _is_transport_disabled(builder, transport)
-        ):
+        if not (builder.get_setting("listen", transport) or _is_transport_disabled(builder, transport)):
             _convert_listener(builder, transport, LOOPBACK_ADDRESS, "", "")
     hosts = filter(is_unicast_ip, builder.script.parameter_values("advertised_address"))
-    host_by_family = {
-        ":" in host: f"[{host.strip('[]')}]" if ":" in host else host for host in hosts
-    }
+    host_by_family = {":" in host: f"[{host.strip('[]')}]" if ":" in host else host for host in hosts}
     port = builder.script_setting_values.get("advertised_port", "")
     for listed in (builder.get_list_setting("listen", transport) for transport in TRANSPORTS):
         for index, listener in enumerate(listed):
             host, _, own_port = listener.rpartition(":")
-            address = (
-                f"{host_by_family.get('[' in host, host)}:{port if is_port(port) else own_port}"
-            )
+            address = f"{host_by_family.get('[' in host, host)}:{port if is_port(port) else own_port}"
             is_taken = any(other.rpartition("=")[2] == address for other in listed)
             if "=" not in listener and not is_taken:
                 listed[index] = f"{listener}={address}"
@@ -111,9 +96,7 @@ def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
     OpenSIPS or Kamailio would listen. An ordinary host is returned as the only item.
     """
     is_any = host in ("*", "0.0.0.0", "[::]")
-    names = (
-        sorted(builder.addresses_by_interface, key=lambda name: name == "lo") if is_any else [host]
-    )
+    names = sorted(builder.addresses_by_interface, key=lambda name: name == "lo") if is_any else [host]
     addresses = [
         f"[{address}]" if ":" in address else address
         for name in names
@@ -122,9 +105,7 @@ def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
     ]
     if addresses:
         text = f"{host} became this machine's {', '.join(addresses)}"
-        builder.report_setting_needs_review(
-            f"{text}: change [listen] for another one", SEVERITY_MINOR
-        )
+        builder.report_setting_needs_review(f"{text}: change [listen] for another one", SEVERITY_MINOR)
     return addresses or [LOOPBACK_ADDRESS if host == "localhost" else host]
 
 
@@ -156,9 +137,7 @@ def _default_port(builder: SettingsBuilder, transport: str) -> str:
     return next(filter(is_port, ports), default)
 
 
-def _convert_listener(
-    builder: SettingsBuilder, transport: str, host: str, port: str, value: str
-) -> None:
+def _convert_listener(builder: SettingsBuilder, transport: str, host: str, port: str, value: str) -> None:
     """Convert one listener, such as `udp:10.0.0.5:5060 as 203.0.113.5`."""
     if not is_unicast_ip(host):
         builder.report_setting_needs_review(f"replace {host or '*'} with an IP address")
@@ -167,9 +146,7 @@ def _convert_listener(
     address = f"{host}:{port}"
     known = builder.get_list_setting("listen", transport)
     if any(listener.endswith(f"={address}") for listener in known):
-        builder.report_setting_needs_review(
-            f"{address} is left out, because another listener advertises it"
-        )
+        builder.report_setting_needs_review(f"{address} is left out, because another listener advertises it")
     if any(address in listener.split("=") for listener in known):
         return
     if match := re.search(r"\s(?:name|tag)\s+[\"']?([\w.-]+)", value):
@@ -180,15 +157,11 @@ def _convert_listener(
     if advertised and is_unicast_ip(advertised[1]) and (":" in host) == (":" in advertised[1]):
         suffix = f"={advertised[1]}:{_valid_port_or_default(builder, advertised[2] or '', port)}"
         if any(f"={listener}".endswith(suffix) for listener in known):
-            builder.report_setting_needs_review(
-                f"only one {transport} listener can advertise {suffix[1:]}"
-            )
+            builder.report_setting_needs_review(f"only one {transport} listener can advertise {suffix[1:]}")
         else:
             address += suffix
     elif advertised:
-        builder.report_setting_needs_review(
-            f"advertise an address of {host}'s family, not {advertised[1]}"
-        )
+        builder.report_setting_needs_review(f"advertise an address of {host}'s family, not {advertised[1]}")
         if _DOMAIN_PATTERN.fullmatch(advertised[1].lower()) and not is_unicast_ip(advertised[1]):
             builder.append_to_list_setting("node", "domains", advertised[1].lower())
     builder.append_to_list_setting("listen", transport, address)
@@ -201,9 +174,7 @@ def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str)
     The WebSocket ports are taken from the `$Rp != PORT` tests in the route with the handshake.
     Without such a test, the listeners are converted only if they all have the same port.
     """
-    route = next(
-        (call.route for call in builder.script.find_function_calls("ws_handle_handshake")), None
-    )
+    route = next((call.route for call in builder.script.find_function_calls("ws_handle_handshake")), None)
     statements = nested_statements(route.body if route else [])
     conditions = (format_expression(each.test) for each in statements if hasattr(each, "test"))
     tests = re.findall(r'\$Rp != "?(\w+)', " ".join(conditions).partition("ws_handle_handshake")[0])
@@ -224,9 +195,7 @@ def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str)
     if moved:
         text = f"port {' and '.join(sorted(ports))} now accepts only WebSocket, and no plain SIP"
         is_sip_port = bool(ports & {"5060", "5061"})
-        builder.report_setting_needs_review(
-            text, SEVERITY_ROUTING if is_sip_port else SEVERITY_MINOR
-        )
+        builder.report_setting_needs_review(text, SEVERITY_ROUTING if is_sip_port else SEVERITY_MINOR)
     else:
         text = "move the listeners that browsers use from tcp and tls to [listen] ws and wss"
         builder.report_setting_needs_review(text)

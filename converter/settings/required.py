@@ -34,9 +34,7 @@ _COMPATIBILITY_SETTINGS: Final = {
 _TIMER_C_S: Final = 181
 
 
-def add_required_settings(
-    builder: SettingsBuilder, policy: str, notes: Mapping[str, str]
-) -> list[str]:
+def add_required_settings(builder: SettingsBuilder, policy: str, notes: Mapping[str, str]) -> list[str]:
     """Add the settings without which the policy cannot run. Return remarks for the report."""
     _comment_out_tls_without_certificate(builder)
     builder.set_setting("[routing] script", "routing.py")
@@ -73,9 +71,7 @@ def add_required_settings(
         builder.set_setting("[dialog] enabled", True)
     _track_only_created_dialogs(builder, policy)
     _trust_own_addresses_in_flood_guard(builder)
-    if builder.script.find_function_calls("forward") and not builder.script.calls_matching(
-        "t_relay.*"
-    ):
+    if builder.script.find_function_calls("forward") and not builder.script.calls_matching("t_relay.*"):
         builder.set_setting("[routing] forward_503", True, "forward() was stateless")
     ring_seconds = builder.get_setting("routing", "answer_seconds")
     # Only Kamailio has a second limit, max_inv_lifetime.
@@ -101,9 +97,7 @@ def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
     """
     needs_dialog = r'anchor_media|b2bua\(|hide_topology|_profile\(|"load_balancer|"route_params"'
     is_needed = builder.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
-    is_tested = builder.script.find_function_calls(
-        "is_known_dlg", "match_dialog", "validate_dialog"
-    )
+    is_tested = builder.script.find_function_calls("is_known_dlg", "match_dialog", "validate_dialog")
     if is_tested and not is_needed:
         note = "the script decides which calls are tracked"
         builder.set_setting("[dialog] automatic", False, note)
@@ -123,9 +117,7 @@ def _make_expires_consistent(builder: SettingsBuilder) -> None:
     """Adjust the registrar's expiry settings so that min <= default <= max."""
     defaults = {"min_expires": 60, "default_expires": 3600, "max_expires": 7200}
     given = {key: builder.get_setting("registrar", key) for key in defaults}
-    values = {
-        key: value if isinstance(value, int) else defaults[key] for key, value in given.items()
-    }
+    values = {key: value if isinstance(value, int) else defaults[key] for key, value in given.items()}
     least, default, most = values.values()
     least = min(least, most)  # the old servers apply the maximum last
     for key, value in zip(values, (least, min(max(default, least), most), most), strict=True):
@@ -169,8 +161,7 @@ def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
         is_loaded = f"{probe.partition('.')[0]}.so" in builder.script_setting_values
         is_pinged = options.get("probe", is_loaded and not builder.is_kamailio)
         is_listed = (
-            table == "dispatcher"
-            and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in builder.constants_for_route_translation
+            table == "dispatcher" and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in builder.constants_for_route_translation
         )
         if mark in policy or ((f'"{table}"' in policy or is_pinged) and not is_listed):
             builder.gateway_sets[table] = {"table": table, **options}
@@ -184,37 +175,22 @@ def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
         builder.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db", note)
 
 
-def _add_dispatcher_list_sets(
-    builder: SettingsBuilder, policy: str, notes: Mapping[str, str]
-) -> None:
+def _add_dispatcher_list_sets(builder: SettingsBuilder, policy: str, notes: Mapping[str, str]) -> None:
     """Add the sets from dispatcher.list, with priorities or weights if the algorithm uses them."""
-    used: dict[str, list[DispatcherEntry]] = {
-        number: [] for number in re.findall(r'"dispatcher-([\w-]+)"', policy)
-    }
+    used: dict[str, list[DispatcherEntry]] = {number: [] for number in re.findall(r'"dispatcher-([\w-]+)"', policy)}
     for number, rows in (used | builder.dispatcher_list_gateways).items():
         name = f"dispatcher-{number}"
-        builder.gateway_sets[name] = {
-            "keep_uri": True,
-            **_gateway_set_options(builder, "dispatcher.ds_ping_interval"),
-        }
+        builder.gateway_sets[name] = {"keep_uri": True, **_gateway_set_options(builder, "dispatcher.ds_ping_interval")}
         # Of equal priorities, Kamailio takes the last line first.
-        ranked = sorted(
-            enumerate(rows, 1),
-            key=lambda row: (row[1].priority, row[0]),
-            reverse=builder.is_kamailio,
-        )
+        ranked = sorted(enumerate(rows, 1), key=lambda row: (row[1].priority, row[0]), reverse=builder.is_kamailio)
         if is_ordered := SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY in notes:
             builder.gateway_sets[name]["order"] = "listed"
         weights = _compute_dispatcher_weights(ranked, builder.is_kamailio)
         pings_all = builder.script_setting_values.get("dispatcher.ds_probing_mode") == "1"
         for at, row in ranked if is_ordered else enumerate(rows, 1):
             member: dict[str, TomlValue] = {"uri": row.uri}
-            is_pinged = builder.gateway_sets[name].get("probe") and (
-                pings_all or row.flags & _DISPATCHER_FLAG_PROBING
-            )
-            if row.flags & _DISPATCHER_FLAG_DISABLED or (
-                row.flags & _DISPATCHER_FLAG_INACTIVE and not is_pinged
-            ):
+            is_pinged = builder.gateway_sets[name].get("probe") and (pings_all or row.flags & _DISPATCHER_FLAG_PROBING)
+            if row.flags & _DISPATCHER_FLAG_DISABLED or (row.flags & _DISPATCHER_FLAG_INACTIVE and not is_pinged):
                 member["enabled"] = False
             if SCRIPT_PROPERTY_DISPATCHES_BY_WEIGHT in notes and at in weights:
                 member["weight"] = weights[at]
@@ -222,9 +198,7 @@ def _add_dispatcher_list_sets(
             builder.members_by_gateway_set.setdefault(name, {})[f"gateway-{number}-{at}"] = member
 
 
-def _compute_dispatcher_weights(
-    ranked: list[tuple[int, DispatcherEntry]], is_kamailio: bool
-) -> dict[int, int]:
+def _compute_dispatcher_weights(ranked: list[tuple[int, DispatcherEntry]], is_kamailio: bool) -> dict[int, int]:
     """Return the weight of each gateway in a set from dispatcher.list. The keys are the gateway
     numbers given in `ranked`.
 
@@ -260,9 +234,7 @@ def _disable_storage_in_kamailio_tables(builder: SettingsBuilder) -> list[str]:
             note, setting = f"Kamailio's table {table} is not written", f"[{section}] {key}"
             builder.set_setting(setting, off, note)
             builder.report_overridden_setting(section, key, f"{note}, so {setting} is {off}")
-            remarks.append(
-                f"{note}, so {setting} is {off}: see docs/migrate.md#kamailios-database."
-            )
+            remarks.append(f"{note}, so {setting} is {off}: see docs/migrate.md#kamailios-database.")
     return remarks
 
 

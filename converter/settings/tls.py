@@ -12,9 +12,7 @@ from converter.tables.mappings import SEVERITY_SECURITY
 if TYPE_CHECKING:
     from converter.settings.builder import SettingsBuilder
 
-_HINT_FOR_CLIENT_CERTIFICATES = (
-    "check request.certificate_names in the policy, and set [tls] client_ca"
-)
+_HINT_FOR_CLIENT_CERTIFICATES = "check request.certificate_names in the policy, and set [tls] client_ca"
 
 
 def convert_certificate(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -32,9 +30,7 @@ def convert_certificate(builder: SettingsBuilder, name: str, value: str) -> None
     elif builder.get_setting("tls", key) in (None, str(file)):
         builder.set_setting(builder.current_toml_setting_name, str(file), name)
     else:
-        builder.report_setting_needs_review(
-            f"add {path} to [tls] {key if key == 'server_ca' else 'more'}"
-        )
+        builder.report_setting_needs_review(f"add {path} to [tls] {key if key == 'server_ca' else 'more'}")
 
 
 def convert_ca_list(builder: SettingsBuilder, name: str, value: str) -> None:
@@ -101,16 +97,11 @@ def convert_tls_domains(builder: SettingsBuilder, name: str, value: str) -> None
 def _set_server_verification(builder: SettingsBuilder, name: str, verifies: set[bool]) -> None:
     builder.set_setting("[tls] verify_servers", any(verifies), name)
     if len(verifies) > 1:
-        builder.report_setting_needs_review(
-            "[tls] verify_servers applies to all servers, not only to some"
-        )
+        builder.report_setting_needs_review("[tls] verify_servers applies to all servers, not only to some")
 
 
 def _list_domains(builder: SettingsBuilder, client_or_server: str) -> list[str]:
-    return [
-        value.partition("=")[0]
-        for value in builder.script.parameter_values(f"tls_mgm.{client_or_server}_domain")
-    ]
+    return [value.partition("=")[0] for value in builder.script.parameter_values(f"tls_mgm.{client_or_server}_domain")]
 
 
 def _split_domain(value: str) -> tuple[str, str]:

@@ -10,12 +10,7 @@ SEVERITY_SECURITY = "safety"
 SEVERITY_ROUTING = "calls"
 SEVERITY_RECORD_KEEPING = "records"
 SEVERITY_MINOR = "comfort"
-SEVERITIES: Final = (
-    SEVERITY_SECURITY,
-    SEVERITY_ROUTING,
-    SEVERITY_RECORD_KEEPING,
-    SEVERITY_MINOR,
-)  # most severe first
+SEVERITIES: Final = (SEVERITY_SECURITY, SEVERITY_ROUTING, SEVERITY_RECORD_KEEPING, SEVERITY_MINOR)  # most severe first
 
 
 def split_words(text: str) -> tuple[str, ...]:
@@ -48,7 +43,5 @@ def parse_conversion_rules(table: str) -> dict[str, ConversionRule]:
         names, _, signature = line.removesuffix(" $rc").partition(" (")
         details = tuple(signature[:-1].split(", ")) if signature else (), line.endswith(" $rc")
         for name in names.split():
-            entries[name] = ConversionRule(
-                name, equivalent, mode, severity or SEVERITY_ROUTING, *details
-            )
+            entries[name] = ConversionRule(name, equivalent, mode, severity or SEVERITY_ROUTING, *details)
     return entries

@@ -469,16 +469,12 @@ FUNCTIONS_BY_PASSIVE_MODULE: Final = {
     "sqlops": "sql_*",
 }
 
-_NOTE_FOR_MODULE_INERT_ON_LOAD: Final = (
-    "only provides functions and parameters, which are listed where they are used"
-)
+_NOTE_FOR_MODULE_INERT_ON_LOAD: Final = "only provides functions and parameters, which are listed where they are used"
 CONVERSION_RULE_BY_SETTING: Final = parse_conversion_rules(
     f"{SETTING_TABLE_TEXT}{_NOTE_FOR_MODULE_INERT_ON_LOAD} | nothing\n"
     f" {' '.join(f'{name}.so' for name in _MODULES_INERT_ON_LOAD.split())}"
 )
-_WILDCARD_SETTING_NAMES: Final = [
-    name for name in CONVERSION_RULE_BY_SETTING if "*" in name or "?" in name
-]
+_WILDCARD_SETTING_NAMES: Final = [name for name in CONVERSION_RULE_BY_SETTING if "*" in name or "?" in name]
 
 
 def find_setting_conversion_rule(name: str, value: str) -> ConversionRule:

@@ -51,26 +51,16 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
             deployment.stop()
             deployment = start_server()
             deployment.run_load(WARMUP_S)
-        run = deployment.run_load(
-            _RATE_TRIAL_DURATION_FACTOR * seconds, "-r", rate, "-H", CALL_DURATION_S
-        )
-        is_sustained = (
-            not count_failures(run)
-            and run["resent"] <= _MAX_RETRANSMITTED_CALL_FRACTION * run["done"]
-        )
+        run = deployment.run_load(_RATE_TRIAL_DURATION_FACTOR * seconds, "-r", rate, "-H", CALL_DURATION_S)
+        is_sustained = not count_failures(run) and run["resent"] <= _MAX_RETRANSMITTED_CALL_FRACTION * run["done"]
         print(
-            f"{deployment.title} at {rate} CPS: {count_failures(run)} failed, "
-            f"{run['resent']} retransmissions",
+            f"{deployment.title} at {rate} CPS: {count_failures(run)} failed, {run['resent']} retransmissions",
             file=sys.stderr,
             flush=True,
         )
-        sustained_rate, failed_rate = (
-            (rate, failed_rate) if is_sustained else (sustained_rate, rate)
-        )
+        sustained_rate, failed_rate = (rate, failed_rate) if is_sustained else (sustained_rate, rate)
         if not sustained_rate or not failed_rate:
-            rate = round(
-                rate * _RATE_SEARCH_STEP_FACTOR if is_sustained else rate / _RATE_SEARCH_STEP_FACTOR
-            )
+            rate = round(rate * _RATE_SEARCH_STEP_FACTOR if is_sustained else rate / _RATE_SEARCH_STEP_FACTOR)
         elif failed_rate > RATE_SEARCH_PRECISION_FACTOR * sustained_rate:
             rate = (sustained_rate + failed_rate) // 2
         else:
@@ -79,9 +69,7 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
     return sustained_rate
 
 
-def measure_latency(
-    deployment: Deployment, rate: int, rounds: int, seconds: float
-) -> dict[str, Any]:
+def measure_latency(deployment: Deployment, rate: int, rounds: int, seconds: float) -> dict[str, Any]:
     """Return the median and the p99 latency at a steady rate.
 
     Each value is the median over `rounds` rounds. For calls, the latency is the set-up time from
@@ -110,9 +98,7 @@ def start_server_filled_to_capacity(phones: int, directory: Path, cleanup: ExitS
     It gets one routing prefix per phone, one established call per two phones, and a full history.
     """
     case = replace(ALL_CASES["provider-carrier"], server_setup_variant="lcr", phone_count=phones)
-    deployment = SipherdDeployment(
-        case, BenchmarkHelperServices(case, directory, cleanup), directory / str(phones)
-    )
+    deployment = SipherdDeployment(case, BenchmarkHelperServices(case, directory, cleanup), directory / str(phones))
     deployment.title = f"{phones:,} phones"
     _write_full_call_history_file(deployment.directory / "var" / EVENT_HISTORY_FILE, phones)
     deployment.start(cleanup)

@@ -70,12 +70,7 @@ VOIP_PROVIDER_BENCHMARKS: Final = {
         0.7,
     ),
     "provider-carrier": BenchmarkCase(
-        "Provider: call to a carrier",
-        "provider",
-        "",
-        "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_CARRIER_CALL_OPTIONS),
-        0.7,
+        "Provider: call to a carrier", "provider", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_CARRIER_CALL_OPTIONS), 0.7
     ),
     "hidden": BenchmarkCase(
         "Provider: topology hiding",
@@ -93,103 +88,45 @@ VOIP_PROVIDER_BENCHMARKS: Final = {
         (*_MEDIA_RELAY_OPTIONS, *_CARRIER_CALL_OPTIONS),
         0.9,
     ),
-    "trunk": BenchmarkCase(
-        "Trunk", "trunk", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.7
-    ),
+    "trunk": BenchmarkCase("Trunk", "trunk", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.7),
     "trunk-500": BenchmarkCase(
-        "Trunk, 500 CPS",
-        "trunk",
-        "",
-        "call",
-        (*_FIXED_RATE_GENERATOR_OPTIONS, *_PBX_CALL_OPTIONS),
-        0.9,
+        "Trunk, 500 CPS", "trunk", "", "call", (*_FIXED_RATE_GENERATOR_OPTIONS, *_PBX_CALL_OPTIONS), 0.9
     ),
     "cluster": BenchmarkCase(
-        "Trunk on two nodes",
-        "trunk",
-        "cluster",
-        "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS),
-        0.7,
+        "Trunk on two nodes", "trunk", "cluster", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.7
     ),
     "sql": BenchmarkCase(
-        "Call with an SQL query",
-        "lookup",
-        "sql",
-        "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS),
-        0.9,
+        "Call with an SQL query", "lookup", "sql", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.9
     ),
     "http": BenchmarkCase(
-        "Call with an HTTP request",
-        "lookup",
-        "http",
-        "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS),
-        0.9,
+        "Call with an HTTP request", "lookup", "http", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.9
     ),
     "table": BenchmarkCase(
-        "Call with a counter",
-        "lookup",
-        "table",
-        "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS),
-        0.7,
+        "Call with a counter", "lookup", "table", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.7
     ),
     "debian-register": BenchmarkCase(
-        "Debian's script: REGISTER",
-        "debian",
-        "nat",
-        "refresh",
-        (*_REGISTER_GENERATOR_OPTIONS, "-N"),
-        0.5,
+        "Debian's script: REGISTER", "debian", "nat", "refresh", (*_REGISTER_GENERATOR_OPTIONS, "-N"), 0.5
     ),
-    "debian-call": BenchmarkCase(
-        "Debian's script: call", "debian", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.7
-    ),
+    "debian-call": BenchmarkCase("Debian's script: call", "debian", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.7),
     "debian-nat-call": BenchmarkCase(
-        "Debian's script: rtpengine, 300 CPS",
-        "debian",
-        "nat",
-        "call",
-        (*_MEDIA_RELAY_OPTIONS, "-N"),
-        0.9,
+        "Debian's script: rtpengine, 300 CPS", "debian", "nat", "call", (*_MEDIA_RELAY_OPTIONS, "-N"), 0.9
     ),
-    "plain": BenchmarkCase(
-        "Default policy: call", "plain", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.5
-    ),
+    "plain": BenchmarkCase("Default policy: call", "plain", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.5),
     "plain-500": BenchmarkCase(
         "Default policy: call, 500 CPS", "plain", "", "call", _FIXED_RATE_GENERATOR_OPTIONS, 0.9
     ),
 }
 MINIMAL_CONFIG_CASES: Final = {
     "options": BenchmarkCase("OPTIONS", "minimal", "", "options", _REGISTER_GENERATOR_OPTIONS, 0.4),
-    "refresh": BenchmarkCase(
-        "REGISTER refresh", "minimal", "", "refresh", _REGISTER_GENERATOR_OPTIONS, 0.4
-    ),
-    "call": BenchmarkCase(
-        "Call, 64 in flight", "minimal", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.52, 1_000
-    ),
+    "refresh": BenchmarkCase("REGISTER refresh", "minimal", "", "refresh", _REGISTER_GENERATOR_OPTIONS, 0.4),
+    "call": BenchmarkCase("Call, 64 in flight", "minimal", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.52, 1_000),
     "call-16": BenchmarkCase("Call, 16 in flight", "minimal", "", "call", ("-w", 16), 1.0, 1_000),
-    "call-256": BenchmarkCase(
-        "Call, 256 in flight", "minimal", "", "call", ("-w", 256), 0.52, 1_000
-    ),
+    "call-256": BenchmarkCase("Call, 256 in flight", "minimal", "", "call", ("-w", 256), 0.52, 1_000),
     "tracked": BenchmarkCase(
-        "Call with dialog tracking",
-        "minimal",
-        "dialogs",
-        "call",
-        _CLOSED_LOOP_CALL_OPTIONS,
-        0.52,
-        1_000,
+        "Call with dialog tracking", "minimal", "dialogs", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.52, 1_000
     ),
     "digest": BenchmarkCase(
-        "REGISTER refresh, SHA-256",
-        "minimal",
-        "auth",
-        "refresh",
-        (*_REGISTER_GENERATOR_OPTIONS, "-a", PASSWORD),
-        0.45,
+        "REGISTER refresh, SHA-256", "minimal", "auth", "refresh", (*_REGISTER_GENERATOR_OPTIONS, "-a", PASSWORD), 0.45
     ),
 }
 STREAM_TRANSPORT_CASES: Final = {

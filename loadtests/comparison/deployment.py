@@ -47,8 +47,7 @@ _TRANSACTION_LIMIT_TOML: Final = "[limits]\ntransactions = 2_000_000\n"
 _NO_KEEPALIVES_TOML: Final = "[nat]\nping = 0\n"
 _MINIMAL_SETTINGS: Final = {
     "dialogs": "[dialog]\nenabled = true\ncapacity = 200_000\n",
-    "streams": '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
-    '[streams]\ntrusted = ["127.0.0.0/8"]\n',
+    "streams": '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n[streams]\ntrusted = ["127.0.0.0/8"]\n',
 }
 
 
@@ -76,9 +75,7 @@ class BenchmarkHelperServices:
         cleanup.callback(server.stop)
         server.start()
         server.prepare_empty_database("routing")
-        rows = ",".join(
-            f"('{NATIONAL_PREFIX}{n}', '{self.gateway_address}')" for n in range(number_count)
-        )
+        rows = ",".join(f"('{NATIONAL_PREFIX}{n}', '{self.gateway_address}')" for n in range(number_count))
         server.execute_sql(
             "CREATE TABLE numbers (number VARCHAR(32) PRIMARY KEY, gateway VARCHAR(64));"
             f"INSERT INTO numbers VALUES {rows};"
@@ -113,16 +110,9 @@ class Deployment:
     state_cleanup_wait_s = 0.0
 
     def __init__(
-        self,
-        benchmark_case: BenchmarkCase,
-        helper_services: BenchmarkHelperServices,
-        directory: Path,
+        self, benchmark_case: BenchmarkCase, helper_services: BenchmarkHelperServices, directory: Path
     ) -> None:
-        self.benchmark_case, self.helper_services, self.directory = (
-            benchmark_case,
-            helper_services,
-            directory,
-        )
+        self.benchmark_case, self.helper_services, self.directory = (benchmark_case, helper_services, directory)
         self.nodes: list[Server] = []
         directory.mkdir()
 
@@ -144,13 +134,7 @@ class Deployment:
             node.start()
         self.wait_until_ready()
         if self.benchmark_case.needs_registrations and not self.benchmark_case.uses_tcp_or_tls:
-            options = (
-                "-u",
-                self.benchmark_case.phone_count,
-                *self.benchmark_case.generator_options,
-                "-d",
-                0,
-            )
+            options = ("-u", self.benchmark_case.phone_count, *self.benchmark_case.generator_options, "-d", 0)
             run_load_generator(self.nodes[0], self.benchmark_case.load_generator_mode, *options)
 
     def wait_until_ready(self) -> None:
@@ -160,15 +144,7 @@ class Deployment:
         """Run the load generator and return its result, whether or not calls failed."""
         node, case = self.nodes[0], self.benchmark_case
         if not case.uses_tcp_or_tls:
-            arguments = (
-                "-K",
-                "-u",
-                case.phone_count,
-                *case.generator_options,
-                "-d",
-                seconds,
-                *options,
-            )
+            arguments = ("-K", "-u", case.phone_count, *case.generator_options, "-d", seconds, *options)
             return run_load_generator(node, case.load_generator_mode, *arguments, strict=False)
         try:
             return run_tcp_tls_benchmark(node, case.load_generator_mode, seconds)
@@ -199,14 +175,8 @@ class Deployment:
         """Write Debian's kamailio.cfg with the changes that every installation needs."""
         text = replace_once(_DEBIAN_KAMAILIO_SCRIPT.read_text(), "^children=8$", "children=2")
         text = text.replace("udp:127.0.0.1:2223", f"udp:{self.helper_services.media_relay_address}")
-        defines = (
-            "#!define WITH_NAT\n#!define WITH_RTPENGINE\n"
-            if self.benchmark_case.server_setup_variant
-            else ""
-        )
-        local_settings = (
-            f'#LISTEN#\nalias="{DOMAIN}"\nauto_aliases=no\ndisable_tcp=yes\nshm_force_alloc=yes\n'
-        )
+        defines = "#!define WITH_NAT\n#!define WITH_RTPENGINE\n" if self.benchmark_case.server_setup_variant else ""
+        local_settings = f'#LISTEN#\nalias="{DOMAIN}"\nauto_aliases=no\ndisable_tcp=yes\nshm_force_alloc=yes\n'
         path = self.directory / "debian.cfg"
         path.write_text(f"#!KAMAILIO\n{defines}{local_settings}{text}")
         return path
@@ -225,9 +195,7 @@ class SipherdDeployment(Deployment):
         if self.benchmark_case.server_setup_variant == "cluster":
             directories = [self.directory / f"node-{number}" for number in (1, 2)]
             sections = [self._build_settings_toml(directory) for directory in directories]
-            nodes = [
-                *make_cluster_pair(self.directory, capacity, sections, ("dialogs", "profiles"))
-            ]
+            nodes = [*make_cluster_pair(self.directory, capacity, sections, ("dialogs", "profiles"))]
         elif self.benchmark_case.server_setup == "debian":
             nodes = [self._convert_debian_kamailio_config()]
         else:
@@ -255,12 +223,8 @@ class SipherdDeployment(Deployment):
         """Return the TOML sections that this benchmark case adds to the default test settings."""
         case, services = self.benchmark_case, self.helper_services
         if case.server_setup in ("plain", "minimal"):
-            return _TRANSACTION_LIMIT_TOML + _MINIMAL_SETTINGS.get(
-                case.server_setup_variant, services.auth_settings
-            )
-        sections = (
-            _TRANSACTION_LIMIT_TOML + _NO_KEEPALIVES_TOML + '[routing]\nscript = "routing.py"\n'
-        )
+            return _TRANSACTION_LIMIT_TOML + _MINIMAL_SETTINGS.get(case.server_setup_variant, services.auth_settings)
+        sections = _TRANSACTION_LIMIT_TOML + _NO_KEEPALIVES_TOML + '[routing]\nscript = "routing.py"\n'
         if case.server_setup == "lookup":
             return sections + {
                 "sql": f'[storage]\nurls = ["{services.database}"]\n',
@@ -306,9 +270,7 @@ class SipherdDeployment(Deployment):
         users = [(n, DOMAIN, md5(f"{n}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()) for n in names]
         _insert_rows(directory, "subscriber (username, domain, ha1)", users)
         if self.benchmark_case.server_setup_variant == "lcr":
-            gateways = [
-                (f"gw{n}", f"sip:{self.helper_services.gateway_address};trunk={n}") for n in (1, 2)
-            ]
+            gateways = [(f"gw{n}", f"sip:{self.helper_services.gateway_address};trunk={n}") for n in (1, 2)]
             _insert_rows(directory, "dr_gateways (gwid, address)", gateways)
             rules = [("0", f"{E164_PREFIX}{number}", "gw1,gw2") for number in numbers]
             _insert_rows(directory, "dr_rules (groupid, prefix, gwlist)", rules)
@@ -318,9 +280,7 @@ class SipherdDeployment(Deployment):
         script = self._write_debian_kamailio_config()
         listen = f"listen=udp:{node.host}:{node.port}"
         script.write_text(script.read_text().replace("#LISTEN#", listen))
-        converted = node.run_command(
-            "convert", str(script), "-o", str(self.directory / "converted")
-        )
+        converted = node.run_command("convert", str(script), "-o", str(self.directory / "converted"))
         if converted.returncode:
             raise ServerFailed(f"sipherd convert: {converted.stdout}{converted.stderr}")
         node.config_path = self.directory / "converted" / "sipherd.toml"
@@ -345,15 +305,11 @@ class KamailioDeployment(Deployment):
             nodes[1].directory.mkdir()
         for node, peer in zip(nodes, reversed(nodes), strict=True):
             node.tcp_port = self._allocate_tcp_and_tls_ports()
-            if not case.uses_tcp_or_tls and (
-                case.load_generator_mode != "call" or "-r" in case.generator_options
-            ):
+            if not case.uses_tcp_or_tls and (case.load_generator_mode != "call" or "-r" in case.generator_options):
                 node.memory_mb = 512  # it takes a second per gigabyte to allocate
             elif case.server_setup != "minimal":
                 node.memory_mb = 2_560
-            node.preprocessor_defines = (
-                (case.server_setup_variant.upper(),) if case.server_setup_variant else ()
-            )
+            node.preprocessor_defines = (case.server_setup_variant.upper(),) if case.server_setup_variant else ()
             node.template_substitutions = {
                 "SELF": f"{node.host}:{node.port}",
                 "PEER": f"{peer.host}:{peer.port}",
@@ -365,10 +321,7 @@ class KamailioDeployment(Deployment):
                 "WEB_SERVICE": self.helper_services.web_service,
             }
             if case.server_setup == "debian":
-                node.config_template_path, node.preprocessor_defines = (
-                    self._write_debian_kamailio_config(),
-                    (),
-                )
+                node.config_template_path, node.preprocessor_defines = (self._write_debian_kamailio_config(), ())
             elif case.server_setup != "minimal":
                 node.config_template_path = settings.SETUPS_DIR / "kamailio.cfg"
                 node.preprocessor_defines += (case.server_setup.upper(),)
@@ -401,9 +354,7 @@ class OpenSipsDeployment(Deployment):
         run_load_generator(self.nodes[0], "call", "-w", 64, "-u", 1_000, "-d", 15, strict=False)
 
 
-def _insert_rows(
-    directory: Path, table_and_columns: str, rows: Iterable[tuple[object, ...]]
-) -> None:
+def _insert_rows(directory: Path, table_and_columns: str, rows: Iterable[tuple[object, ...]]) -> None:
     """Insert rows into a node's SQLite database, which is created if it is missing."""
     file = directory / "sipherd.db"
     if not file.exists():

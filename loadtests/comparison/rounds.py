@@ -51,9 +51,7 @@ class CpuCostMeter:
         self._last_round_ended_at = time.monotonic()
         self._seconds_under_load += self._last_round_ended_at - started_at
         self._cpu_seconds_under_load += cpu_s
-        if (
-            not deployment.benchmark_case.uses_tcp_or_tls
-        ):  # that benchmark leaves out its own set-up
+        if not deployment.benchmark_case.uses_tcp_or_tls:  # that benchmark leaves out its own set-up
             raise_if_load_run_failed(deployment, run)
             run["server_cpu_us"] = 1e6 * cpu_s / run["done"]
         self.load_results.append(run)
@@ -64,22 +62,11 @@ class CpuCostMeter:
         """
         deployment = self.deployment
         if not deployment.benchmark_case.uses_tcp_or_tls:
-            time.sleep(
-                max(
-                    0.0,
-                    self._last_round_ended_at + deployment.state_cleanup_wait_s - time.monotonic(),
-                )
-            )
-            self.idle_cpu_fraction = min(
-                self._sample_cpu_fraction() for _ in range(_IDLE_CPU_SAMPLE_COUNT)
-            )
+            time.sleep(max(0.0, self._last_round_ended_at + deployment.state_cleanup_wait_s - time.monotonic()))
+            self.idle_cpu_fraction = min(self._sample_cpu_fraction() for _ in range(_IDLE_CPU_SAMPLE_COUNT))
             ended_at, cpu_s = time.monotonic(), deployment.cpu_seconds()
-            idle_cpu_s = self.idle_cpu_fraction * (
-                ended_at - self._started_at - self._seconds_under_load
-            )
-            deferred_s = (
-                cpu_s - self._cpu_seconds_at_start - self._cpu_seconds_under_load - idle_cpu_s
-            )
+            idle_cpu_s = self.idle_cpu_fraction * (ended_at - self._started_at - self._seconds_under_load)
+            deferred_s = cpu_s - self._cpu_seconds_at_start - self._cpu_seconds_under_load - idle_cpu_s
             operation_count = sum(run["done"] for run in self.load_results)
             self.cleanup_cpu_us_per_operation = 1e6 * max(0.0, deferred_s) / operation_count
             self._raise_if_cdrs_are_missing(operation_count)
@@ -99,19 +86,14 @@ class CpuCostMeter:
         if case.load_generator_mode == "call" and case.server_setup in ("provider", "trunk"):
             cdr_count = self.deployment.count_cdrs() - self._cdr_count_at_start
             if cdr_count < call_count * (1 - _MAX_TIMED_OUT_OPERATION_FRACTION):
-                raise LoadFailed(
-                    f"{self.deployment.title} wrote {cdr_count} CDRs for {call_count} calls"
-                )
+                raise LoadFailed(f"{self.deployment.title} wrote {cdr_count} CDRs for {call_count} calls")
 
     @property
     def cpu_us_per_operation(self) -> list[float]:
         """The CPU microseconds per operation in each load round, including the server's cleanup
         after the load.
         """
-        return [
-            run["server_cpu_us"] + self.cleanup_cpu_us_per_operation
-            for run in self.load_results[1:]
-        ]
+        return [run["server_cpu_us"] + self.cleanup_cpu_us_per_operation for run in self.load_results[1:]]
 
     def summarize(self) -> dict[str, Any]:
         """Return this server's results as a dict. It has the median CPU time per operation and the
@@ -139,11 +121,7 @@ def count_failures(run: dict[str, Any]) -> int:
 
 def raise_if_load_run_failed(deployment: Deployment, run: dict[str, Any]) -> None:
     """Raise `LoadFailed` if any operation was rejected, or more than a few timed out."""
-    if (
-        run["refused"]
-        or not run["done"]
-        or count_failures(run) > _MAX_TIMED_OUT_OPERATION_FRACTION * run["done"]
-    ):
+    if run["refused"] or not run["done"] or count_failures(run) > _MAX_TIMED_OUT_OPERATION_FRACTION * run["done"]:
         raise LoadFailed(
             f"{deployment.title} completed {run['done']} operations, rejected {run['refused']} "
             f"{run['statuses']} and left {run['gave_up']} without a response. Its log ends with:\n"
@@ -151,9 +129,7 @@ def raise_if_load_run_failed(deployment: Deployment, run: dict[str, Any]) -> Non
         )
 
 
-def run_alternating_rounds(
-    deployments: Sequence[Deployment], rounds: int, seconds: float
-) -> list[CpuCostMeter]:
+def run_alternating_rounds(deployments: Sequence[Deployment], rounds: int, seconds: float) -> list[CpuCostMeter]:
     """Warm up the running servers, then send load to one at a time for several rounds, reversing
     their order in each round.
     """
@@ -179,12 +155,7 @@ def compare_cpu_costs(
 
     The row's goal is met if sipherd needs at most `max_ratio` times the other server's CPU time.
     """
-    ratios = [
-        a / b
-        for a, b in zip(
-            sipherd_meter.cpu_us_per_operation, other_meter.cpu_us_per_operation, strict=True
-        )
-    ]
+    ratios = [a / b for a, b in zip(sipherd_meter.cpu_us_per_operation, other_meter.cpu_us_per_operation, strict=True)]
     return {
         "title": title,
         "ratio": median(ratios),

@@ -13,9 +13,7 @@ def serve(port: int, text: str) -> None:
     """Respond to every HTTP request on 127.0.0.1:`port` with the body `text`, until killed.
     Connections are kept alive.
     """
-    response = (
-        f"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {len(text)}\r\n\r\n{text}"
-    ).encode()
+    response = (f"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {len(text)}\r\n\r\n{text}").encode()
     selector = selectors.DefaultSelector()
     listener = socket.create_server(("127.0.0.1", port), backlog=1_024)
     selector.register(listener, selectors.EVENT_READ)

@@ -52,19 +52,13 @@ class DatabaseProxy:
     recent_statements: deque[str] = field(default_factory=lambda: deque(maxlen=100))
     open_connections: dict[asyncio.Task[None], asyncio.StreamWriter] = field(default_factory=dict)
 
-    def accept(
-        self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter
-    ) -> None:
+    def accept(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
         """Start a task for a new connection and record it in `open_connections` for shutdown."""
-        task = asyncio.get_running_loop().create_task(
-            self._proxy_connection(client_reader, client_writer)
-        )
+        task = asyncio.get_running_loop().create_task(self._proxy_connection(client_reader, client_writer))
         self.open_connections[task] = client_writer
         task.add_done_callback(self.open_connections.pop)
 
-    async def _proxy_connection(
-        self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter
-    ) -> None:
+    async def _proxy_connection(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
         """Proxy one connection until either side closes it or it times out."""
         try:
             await self._wait_while_link_down()
@@ -88,9 +82,7 @@ class DatabaseProxy:
         """Forward data in both directions until one side closes or the idle timeout expires."""
         last_used_at = [asyncio.get_running_loop().time()]
         directions = [
-            asyncio.create_task(
-                self.forward_queries(client, server_writer, client_writer, last_used_at)
-            ),
+            asyncio.create_task(self.forward_queries(client, server_writer, client_writer, last_used_at)),
             asyncio.create_task(self.copy_server_to_client(server, client_writer, last_used_at)),
             asyncio.create_task(self._wait_for_idle_timeout(last_used_at)),
         ]
@@ -128,10 +120,7 @@ class DatabaseProxy:
             await server_writer.drain()
 
     async def copy_server_to_client(
-        self,
-        server: asyncio.StreamReader,
-        client_writer: asyncio.StreamWriter,
-        last_used_at: list[float],
+        self, server: asyncio.StreamReader, client_writer: asyncio.StreamWriter, last_used_at: list[float]
     ) -> None:
         """Forward the database server's data to the client.
 
@@ -200,10 +189,7 @@ class RawTcpProxy(DatabaseProxy):
         await self.copy_until_eof(client, server_writer, last_used_at)
 
     async def copy_server_to_client(
-        self,
-        server: asyncio.StreamReader,
-        client_writer: asyncio.StreamWriter,
-        last_used_at: list[float],
+        self, server: asyncio.StreamReader, client_writer: asyncio.StreamWriter, last_used_at: list[float]
     ) -> None:
         await self.copy_until_eof(server, client_writer, last_used_at)
 

@@ -46,9 +46,7 @@ class MariaDb(SqlServer):
         super().start()
         if self.idle_timeout_s and self.port_used_by_sipherd == self.port:
             proxy = DatabaseProxy(self.port, self.idle_timeout_s)
-            self.port_used_by_sipherd = self.tcp_proxy_exit_stack.enter_context(
-                run_proxy_in_thread(proxy)
-            ).port
+            self.port_used_by_sipherd = self.tcp_proxy_exit_stack.enter_context(run_proxy_in_thread(proxy)).port
 
     def create_user(self) -> None:
         """Create sipherd's database user with the password used in the URL."""

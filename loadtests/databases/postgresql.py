@@ -13,17 +13,13 @@ from typing import IO, Any
 from loadtests.databases.database_proxy import RawTcpProxy
 from loadtests.databases.sql_server import PASSWORD, USER, SqlServer
 
-_DEBIAN_INSTALL_DIR = Path(
-    "/usr/lib/postgresql"
-)  # Debian has one directory of binaries per version
+_DEBIAN_INSTALL_DIR = Path("/usr/lib/postgresql")  # Debian has one directory of binaries per version
 _OS_ACCOUNT = "postgres"  # the server refuses to run as root
 
 
 def _postgresql_binary_path(name: str) -> str:
     """Return the path of a PostgreSQL binary of the newest installed version."""
-    paths = sorted(
-        _DEBIAN_INSTALL_DIR.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3])
-    )
+    paths = sorted(_DEBIAN_INSTALL_DIR.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
     return str(paths[-1]) if paths else shutil.which(name) or name
 
 
@@ -68,13 +64,7 @@ class PostgreSql(SqlServer):
         }
         options = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
         return subprocess.Popen(
-            [
-                _postgresql_binary_path("postgres"),
-                "-D",
-                str(self.data_dir),
-                *options,
-                *self.command_line_options,
-            ],
+            [_postgresql_binary_path("postgres"), "-D", str(self.data_dir), *options, *self.command_line_options],
             stdout=subprocess.DEVNULL,
             stderr=log,
             cwd="/",
@@ -88,10 +78,7 @@ class PostgreSql(SqlServer):
         assert self.process is not None
         with suppress(FileNotFoundError):
             pid_fields = (self.data_dir / "postmaster.pid").read_text().split()
-            return pid_fields[:1] == [str(self.process.pid)] and pid_fields[-1] in {
-                "ready",
-                "standby",
-            }
+            return pid_fields[:1] == [str(self.process.pid)] and pid_fields[-1] in {"ready", "standby"}
         return False
 
     def create_user(self) -> None:
@@ -129,17 +116,7 @@ class PostgreSql(SqlServer):
         """Run statements as the administrator and return the client's output."""
         return subprocess.run(
             [
-                *(
-                    _postgresql_binary_path("psql"),
-                    "-X",
-                    "-q",
-                    "-A",
-                    "-t",
-                    "-F",
-                    "\t",
-                    "-v",
-                    "ON_ERROR_STOP=1",
-                ),
+                *(_postgresql_binary_path("psql"), "-X", "-q", "-A", "-t", "-F", "\t", "-v", "ON_ERROR_STOP=1"),
                 *("-h", str(self.directory), "-p", str(self.port), "-U", "postgres"),
                 *("-d", database or "postgres"),
             ],

@@ -48,9 +48,7 @@ class RedisServer(DatabaseServerProcess):
         }
         options = [word for name, value in settings.items() for word in (f"--{name}", str(value))]
         with (self.directory / "log").open("ab") as log:
-            self.process = subprocess.Popen(
-                ["redis-server", *options, *self.options], stdout=log, stderr=log
-            )
+            self.process = subprocess.Popen(["redis-server", *options, *self.options], stdout=log, stderr=log)
         deadline = time.monotonic() + START_TIMEOUT_S
         while not self.is_responding():
             if self.process.poll() is not None or time.monotonic() > deadline:

@@ -69,10 +69,7 @@ class SqlServer(DatabaseServerProcess):
 
     def database_url(self, database: str) -> str:
         """Return the URL of a database without creating the database."""
-        return (
-            f"{self.scheme}://{USER}:{quote(PASSWORD, safe='')}"
-            f"@127.0.0.1:{self.port_used_by_sipherd}/{database}"
-        )
+        return f"{self.scheme}://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{self.port_used_by_sipherd}/{database}"
 
     def url(self, database: str) -> str:
         """Create a database unless it exists, and return its URL."""

@@ -27,16 +27,11 @@ class SubscriberDatabase:
 
     def auth_settings_toml(self) -> str:
         """Return the sipherd settings that enable authentication against this database."""
-        return (
-            f"[storage]\nurls = [{json.dumps(self.url)}]\n"
-            '[auth]\nenabled = true\nalgorithms = ["SHA-256"]\n'
-        )
+        return f'[storage]\nurls = [{json.dumps(self.url)}]\n[auth]\nenabled = true\nalgorithms = ["SHA-256"]\n'
 
 
 @contextmanager
-def run_subscriber_database(
-    count: int, disk_mib: int = 0, idle_timeout_s: float = 0.0
-) -> Iterator[SubscriberDatabase]:
+def run_subscriber_database(count: int, disk_mib: int = 0, idle_timeout_s: float = 0.0) -> Iterator[SubscriberDatabase]:
     """Run a database with callers u0, u1, … and callees b0, b1, …, all with `PASSWORD`.
 
     `disk_mib` limits the size of the database's disk. It is ignored if this process is not allowed
@@ -64,9 +59,7 @@ def run_subscriber_database(
 def insert_users(database: MariaDb, count: int, database_name: str = "sipherd") -> None:
     """Insert the test users into the `subscriber` table."""
     rows = ",".join(f"('{user}', '{DOMAIN}', '{ha1}')" for user, ha1 in _iter_users_with_ha1(count))
-    database.execute_sql(
-        f"INSERT INTO {database_name}.subscriber (username, domain, ha1_sha256) VALUES {rows}"
-    )
+    database.execute_sql(f"INSERT INTO {database_name}.subscriber (username, domain, ha1_sha256) VALUES {rows}")
 
 
 def _iter_users_with_ha1(count: int, prefixes: str = "ub") -> Iterator[tuple[str, str]]:

@@ -51,14 +51,8 @@ while :; do sleep 3600 & wait $! || true; done
 class SimulatedHost:
     """A simulated host. Its PID 1 runs the `services` script; killing it ends all processes."""
 
-    def __init__(
-        self, network: NamespaceNetwork, node_number: int, directory: Path, services: str
-    ) -> None:
-        self.network, self.node_number, self.disk_dir = (
-            network,
-            node_number,
-            directory / f"node{node_number}",
-        )
+    def __init__(self, network: NamespaceNetwork, node_number: int, directory: Path, services: str) -> None:
+        self.network, self.node_number, self.disk_dir = (network, node_number, directory / f"node{node_number}")
         self.process: subprocess.Popen[bytes] | None = None
         self.disk_dir.mkdir()
         names = [f"{node_static_address(node)} node{node}" for node in network.nodes]
@@ -102,9 +96,7 @@ class SimulatedHost:
             check=False,
         )
         if raise_on_failure and result.returncode:
-            raise ServerFailed(
-                f"node{self.node_number}: {' '.join(argv)}: {result.stderr or result.stdout}"
-            )
+            raise ServerFailed(f"node{self.node_number}: {' '.join(argv)}: {result.stderr or result.stdout}")
         return result.stdout
 
     def cut_power(self) -> None:
@@ -116,9 +108,7 @@ class SimulatedHost:
 
     def _set_link_state(self, state: str) -> None:
         """Set the host's network link "up" or "down"."""
-        self.network.run_ip_command(
-            PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", state
-        )
+        self.network.run_ip_command(PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", state)
 
     def set_isolated_from_peers(self, is_isolated: bool) -> None:
         """Cut this host off from the other cluster nodes, or reconnect it. The phones can reach it

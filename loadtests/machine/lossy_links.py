@@ -92,9 +92,7 @@ class LossyNodeLinks(NamespaceNetwork):
             device = os.open(Path("/dev/net/tun"), os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
             ifreq = struct.pack("16sH22x", _TUN_DEVICE_NAME.encode(), _IFF_TUN | _IFF_NO_PI)
             fcntl.ioctl(device, _TUNSETIFF, ifreq)
-        self.run_ip_command(
-            node, "addr", "add", f"{node_ip_on_lossy_link(node)}/24", "dev", _TUN_DEVICE_NAME
-        )
+        self.run_ip_command(node, "addr", "add", f"{node_ip_on_lossy_link(node)}/24", "dev", _TUN_DEVICE_NAME)
         self.run_ip_command(node, "link", "set", _TUN_DEVICE_NAME, "up")
         return device
 
@@ -106,11 +104,7 @@ class LossyNodeLinks(NamespaceNetwork):
 
     def set_quality_between_nodes(self, node_a: int, node_b: int, quality: LinkQuality) -> None:
         """Set the quality of both directions between two nodes."""
-        self.quality_by_direction = {
-            **self.quality_by_direction,
-            (node_a, node_b): quality,
-            (node_b, node_a): quality,
-        }
+        self.quality_by_direction = {**self.quality_by_direction, (node_a, node_b): quality, (node_b, node_a): quality}
 
     def set_one_way_quality(self, source: int, target: int, quality: LinkQuality) -> None:
         """Set the quality of one direction between two nodes."""
@@ -146,9 +140,7 @@ class LossyNodeLinks(NamespaceNetwork):
             self.dropped_packet_count += 1
         elif quality.delay_ms:
             due_at = time.monotonic() + self._random.uniform(0.5, 1.5) * quality.delay_ms / 1_000
-            heapq.heappush(
-                self._delayed_packets, (due_at, next(self._packet_sequence), direction[1], packet)
-            )
+            heapq.heappush(self._delayed_packets, (due_at, next(self._packet_sequence), direction[1], packet))
         else:
             self._deliver(direction[1], packet)
 

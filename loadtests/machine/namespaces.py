@@ -53,13 +53,9 @@ class NamespaceNetwork:
             self._create_namespaces()
         except subprocess.CalledProcessError as error:
             self._remove_namespaces()
-            raise NamespacesNotPermitted(
-                f"no network namespaces here: {error.stderr.strip()}"
-            ) from None
+            raise NamespacesNotPermitted(f"no network namespaces here: {error.stderr.strip()}") from None
         except FileNotFoundError:
-            raise NamespacesNotPermitted(
-                "no network namespaces here: ip is missing (iproute2)"
-            ) from None
+            raise NamespacesNotPermitted("no network namespaces here: ip is missing (iproute2)") from None
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -77,9 +73,7 @@ class NamespaceNetwork:
             peer = ["peer", "name", "eth0", "netns", self.namespace_name(node)]
             self.run_ip_command(PHONES_NAMESPACE, "link", "add", port, "type", "veth", *peer)
             self.run_ip_command(PHONES_NAMESPACE, "link", "set", port, "master", "br0", "up")
-            self.run_ip_command(
-                node, "addr", "add", f"{node_static_address(node)}/24", "dev", "eth0"
-            )
+            self.run_ip_command(node, "addr", "add", f"{node_static_address(node)}/24", "dev", "eth0")
             self.run_ip_command(node, "link", "set", "eth0", "up")
 
     def _remove_namespaces(self) -> None:
@@ -98,9 +92,7 @@ class NamespaceNetwork:
     def move_virtual_ip(self, node: int) -> None:
         """Move the virtual IP to a node and flush the phones' ARP entry."""
         if self.virtual_ip_holder:
-            self.run_ip_command(
-                self.virtual_ip_holder, "addr", "del", f"{VIRTUAL_IP}/24", "dev", "eth0"
-            )
+            self.run_ip_command(self.virtual_ip_holder, "addr", "del", f"{VIRTUAL_IP}/24", "dev", "eth0")
         self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/24", "dev", "eth0")
         # same effect as the gratuitous ARP of a real failover
         self.run_ip_command(PHONES_NAMESPACE, "neigh", "flush", "to", VIRTUAL_IP)

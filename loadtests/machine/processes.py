@@ -87,9 +87,7 @@ def _read_proc_kilobytes(pid: int, file: str, name: str) -> int:
 
 def pss_bytes(pid: int) -> int:
     """Return the proportional set size of a process tree (shared pages count once)."""
-    return 1024 * sum(
-        _read_proc_kilobytes(member, "smaps_rollup", "Pss") for member in process_tree_pids(pid)
-    )
+    return 1024 * sum(_read_proc_kilobytes(member, "smaps_rollup", "Pss") for member in process_tree_pids(pid))
 
 
 def rss_bytes(pid: int) -> int:

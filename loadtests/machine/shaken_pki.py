@@ -41,9 +41,7 @@ class CertificateWithKey:
         key_format = PrivateFormat.TraditionalOpenSSL
         return self.key.private_bytes(Encoding.PEM, key_format, NoEncryption())
 
-    def sign_identity_header(
-        self, url: str, claims: dict[str, Any], ppt: str = "shaken", **header: Any
-    ) -> str:
+    def sign_identity_header(self, url: str, claims: dict[str, Any], ppt: str = "shaken", **header: Any) -> str:
         """Sign `claims` as a PASSporT and return the SIP Identity header value.
 
         `url` is where verifiers download this certificate, and `ppt` is the PASSporT type. Further
@@ -54,9 +52,7 @@ class CertificateWithKey:
         return f"{token};info=<{url}>;alg=ES256;ppt={ppt}"
 
 
-def build_shaken_passport_claims(
-    orig: str, dest: str, iat: float, attest: str = "A"
-) -> dict[str, Any]:
+def build_shaken_passport_claims(orig: str, dest: str, iat: float, attest: str = "A") -> dict[str, Any]:
     """Return the claims of a SHAKEN PASSporT (RFC 8588). `orig` and `dest` are the calling and
     called numbers, `iat` is the Unix time of signing, and `attest` is the attestation level.
     """
@@ -104,13 +100,9 @@ def issue_certificate(
     return CertificateWithKey(key, certificate, (issuer.certificate, *issuer.intermediates))
 
 
-def issue_ca_certificate(
-    name: str, issuer: CertificateWithKey | None = None, **options: Any
-) -> CertificateWithKey:
+def issue_ca_certificate(name: str, issuer: CertificateWithKey | None = None, **options: Any) -> CertificateWithKey:
     """Issue a root or an intermediate certificate."""
-    return issue_certificate(
-        name, issuer, x509.BasicConstraints(True, None), build_key_usage(True), **options
-    )
+    return issue_certificate(name, issuer, x509.BasicConstraints(True, None), build_key_usage(True), **options)
 
 
 def issue_signer_certificate(
@@ -122,19 +114,12 @@ def issue_signer_certificate(
     policies = x509.CertificatePolicies([x509.PolicyInformation(_SHAKEN_POLICY_OID, None)])
     extensions = (x509.BasicConstraints(False, None), build_key_usage(False), policies)
     return issue_certificate(
-        f"SHAKEN {service_provider_code}",
-        issuer,
-        *extensions,
-        encode_tn_auth_list(service_provider_code),
-        **options,
+        f"SHAKEN {service_provider_code}", issuer, *extensions, encode_tn_auth_list(service_provider_code), **options
     )
 
 
 def build_revocation_list(
-    issuer: CertificateWithKey,
-    *revoked: CertificateWithKey,
-    days: float = 1,
-    encoding: Encoding = Encoding.PEM,
+    issuer: CertificateWithKey, *revoked: CertificateWithKey, days: float = 1, encoding: Encoding = Encoding.PEM
 ) -> bytes:
     """Return a certificate revocation list (CRL) of the `revoked` certificates, signed by `issuer`
     and valid for `days` days.
@@ -143,16 +128,12 @@ def build_revocation_list(
     where the issuer changes (RFC 5280 §5.3.3).
     """
     now, current_issuer = datetime.now(UTC), issuer.certificate.subject
-    builder = x509.CertificateRevocationListBuilder(
-        current_issuer, now - timedelta(days=9), now + timedelta(days=days)
-    )
+    builder = x509.CertificateRevocationListBuilder(current_issuer, now - timedelta(days=9), now + timedelta(days=days))
     for holder in revoked:
         entry = x509.RevokedCertificateBuilder(holder.certificate.serial_number, now)
         if holder.certificate.issuer != current_issuer:
             current_issuer = holder.certificate.issuer
-            entry = entry.add_extension(
-                x509.CertificateIssuer([x509.DirectoryName(current_issuer)]), True
-            )
+            entry = entry.add_extension(x509.CertificateIssuer([x509.DirectoryName(current_issuer)]), True)
         builder = builder.add_revoked_certificate(entry.build())
     return builder.sign(issuer.key, hashes.SHA256()).public_bytes(encoding)
 

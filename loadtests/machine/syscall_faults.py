@@ -59,9 +59,7 @@ def build_fault_injection_library(directory: Path) -> Path:
     library = directory / "failing_calls.so"
     calls_define = "-DCALLS=" + ",".join(call.upper() for call in ERRNO_BY_SYSCALL)
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", calls_define]
-    subprocess.run(
-        ["cc", *flags, "-o", str(library), str(_FAULT_INJECTION_LIBRARY_SOURCE), "-ldl"], check=True
-    )
+    subprocess.run(["cc", *flags, "-o", str(library), str(_FAULT_INJECTION_LIBRARY_SOURCE), "-ldl"], check=True)
     return library
 
 
@@ -97,9 +95,7 @@ class SyscallFaultInjector:
             0,
         )
         _SYSCALL_COUNTS_STRUCT.pack_into(
-            self._control_mmap,
-            _PID_RANGE_STRUCT.size + _SYSCALL_FAULT_STRUCT.size,
-            *bytes(len(ERRNO_BY_SYSCALL) + 2),
+            self._control_mmap, _PID_RANGE_STRUCT.size + _SYSCALL_FAULT_STRUCT.size, *bytes(len(ERRNO_BY_SYSCALL) + 2)
         )
 
     def set_target_pids(self, pid_range: PidRange) -> None:

@@ -27,9 +27,7 @@ class ApiClient:
     def __init__(self, port: int) -> None:
         self.port = port
 
-    def request(
-        self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
-    ) -> ApiResponse:
+    def request(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> ApiResponse:
         """Send a request for a path below /api/v1. A body that is not `bytes` is sent as JSON."""
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body).encode()
@@ -38,13 +36,9 @@ class ApiClient:
             connection.request(method, f"/api/v1/{path}", body, all_headers)
             response = connection.getresponse()
             data = response.read()
-        return ApiResponse(
-            response.status, json.loads(data) if data else None, dict(response.headers)
-        )
+        return ApiResponse(response.status, json.loads(data) if data else None, dict(response.headers))
 
-    def request_and_assert_status(
-        self, status: int, method: str, path: str, body: Any = None
-    ) -> Any:
+    def request_and_assert_status(self, status: int, method: str, path: str, body: Any = None) -> Any:
         """Send a request, assert its status, and return the response body."""
         reply = self.request(method, path, body)
         assert reply.status == status, (method, path, reply)

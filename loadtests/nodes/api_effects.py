@@ -47,10 +47,7 @@ def write_policy_and_build_settings(directory: Path) -> str:
     """Write the test policy into a directory and return the settings that it needs."""
     script = directory / "api_policy.py"
     script.write_text(POLICY)
-    return (
-        f'[routing]\nscript = "{script}"\n[auth]\nenabled = true\n'
-        '[gateways.carriers]\ntable = "dr_gateways"\n'
-    )
+    return f'[routing]\nscript = "{script}"\n[auth]\nenabled = true\n[gateways.carriers]\ntable = "dr_gateways"\n'
 
 
 class ProvisioningEndToEndTest:
@@ -64,9 +61,7 @@ class ProvisioningEndToEndTest:
         self.propagation_delays_s: list[float] = []
         self._exit_stack = ExitStack()
         names = ("caller", "alice", "bob", "north", "south")
-        self.phones = {
-            name: self._exit_stack.enter_context(Phone(name, nodes[0])) for name in names
-        }
+        self.phones = {name: self._exit_stack.enter_context(Phone(name, nodes[0])) for name in names}
 
     def run(self) -> None:
         """Run all steps; raise AssertionError if one has no effect."""
@@ -83,9 +78,7 @@ class ProvisioningEndToEndTest:
         self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "first")
         self.api.request_and_assert_status(201, "PUT", f"users/{_ALICE_AOR}", {"password": "first"})
         self._expect_on_all_nodes(True, self._can_register, _ALICE_AOR, "first")
-        self.api.request_and_assert_status(
-            200, "PUT", f"users/{_ALICE_AOR}", {"password": "second"}
-        )
+        self.api.request_and_assert_status(200, "PUT", f"users/{_ALICE_AOR}", {"password": "second"})
         self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "first")
         self._expect_on_all_nodes(True, self._can_register, _ALICE_AOR, "second")
         self.api.request_and_assert_status(200, "PUT", f"users/{_ALICE_AOR}", {})
@@ -98,9 +91,7 @@ class ProvisioningEndToEndTest:
         self._expect_on_all_nodes(True, self._can_register, "bob@example.com", "bob's")
 
     def _check_domain_provisioning(self) -> None:
-        self.api.request_and_assert_status(
-            201, "PUT", "users/bob@example.net", {"password": "tenant"}
-        )
+        self.api.request_and_assert_status(201, "PUT", "users/bob@example.net", {"password": "tenant"})
         self._expect_on_all_nodes(421, self._register, "bob@example.net", "tenant")
         self.api.request_and_assert_status(201, "PUT", "domains/example.net", {})
         self._expect_on_all_nodes(200, self._register, "bob@example.net", "tenant")
@@ -109,9 +100,7 @@ class ProvisioningEndToEndTest:
 
     def _check_ip_group_provisioning(self) -> None:
         self._expect_on_all_nodes("403", self._dial_and_describe_outcome, "nobody")
-        self.api.request_and_assert_status(
-            201, "PUT", "addresses/7", {"addresses": [{"ip": "127.0.0.0/8"}]}
-        )
+        self.api.request_and_assert_status(201, "PUT", "addresses/7", {"addresses": [{"ip": "127.0.0.0/8"}]})
         self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "nobody")
         self.api.request_and_assert_status(204, "DELETE", "addresses/7")
         self._expect_on_all_nodes("403", self._dial_and_describe_outcome, "nobody")
@@ -129,9 +118,7 @@ class ProvisioningEndToEndTest:
         self.api.request_and_assert_status(201, "PUT", path, {"user": "bob@example.com"})
         self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
         self.api.request_and_assert_status(200, "PUT", path, {"user": _ALICE_AOR})
-        self._expect_on_all_nodes(
-            "alice got alice", self._dial_and_describe_outcome, _DID_PHONE_NUMBER
-        )
+        self._expect_on_all_nodes("alice got alice", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
 
     def _check_route_provisioning(self) -> None:
         north, south = (f"sip:{self.phones[name].address}" for name in ("north", "south"))
@@ -140,13 +127,9 @@ class ProvisioningEndToEndTest:
         rule = {"gateways": [{"name": "north"}, {"name": "south"}]}
         self.api.request_and_assert_status(201, "PUT", "routes/0/49", {"rules": [rule]})
         self._expect_on_all_nodes("north got 4930123", self._dial_and_describe_outcome, "4930123")
-        self.api.request_and_assert_status(
-            200, "PUT", "gateways/north", {"address": north, "strip": 2, "prefix": "0"}
-        )
+        self.api.request_and_assert_status(200, "PUT", "gateways/north", {"address": north, "strip": 2, "prefix": "0"})
         self._expect_on_all_nodes("north got 030123", self._dial_and_describe_outcome, "4930123")
-        self.api.request_and_assert_status(
-            200, "PUT", "gateways/north", {"address": north, "enabled": False}
-        )
+        self.api.request_and_assert_status(200, "PUT", "gateways/north", {"address": north, "enabled": False})
         self._expect_on_all_nodes("south got 4930123", self._dial_and_describe_outcome, "4930123")
         self.api.request_and_assert_status(409, "DELETE", "gateways/north")
         self.api.request_and_assert_status(204, "DELETE", "routes/0/49")
@@ -155,9 +138,7 @@ class ProvisioningEndToEndTest:
 
     def _check_deleted_user(self) -> None:
         self.api.request_and_assert_status(201, "PUT", "domains/example.net", {})
-        self._expect_on_all_nodes(
-            "bob got bob", self._dial_and_describe_outcome, "sip:bob@example.net"
-        )
+        self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, "sip:bob@example.net")
         self.api.request_and_assert_status(204, "DELETE", "users/bob@example.net")
         self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "sip:bob@example.net")
         self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, "bob")
@@ -168,21 +149,14 @@ class ProvisioningEndToEndTest:
         # Last, because a REGISTER that reaches a peer before the deletion does creates a binding.
         self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "third")
 
-    def _expect_on_all_nodes(
-        self, expected: object, probe: Callable[..., object], *values: str
-    ) -> None:
+    def _expect_on_all_nodes(self, expected: object, probe: Callable[..., object], *values: str) -> None:
         started_at = time.monotonic()
         first, *peers = self.nodes
         result = probe(first, *values)
         assert result == expected, (probe.__name__, values, result, expected)
         for peer in peers:
             has_effect = lambda: probe(peer, *values) == expected  # noqa: B023, E731
-            assert wait_until(has_effect, WAIT_TIMEOUT_S, 0.25), (
-                peer,
-                probe.__name__,
-                values,
-                expected,
-            )
+            assert wait_until(has_effect, WAIT_TIMEOUT_S, 0.25), (peer, probe.__name__, values, expected)
             self.propagation_delays_s.append(time.monotonic() - started_at)
 
     def _can_register(self, node: Address, aor: str, password: str) -> bool:

@@ -58,26 +58,16 @@ class FaultInjectionNode(Sipherd):
     """A sipherd cluster node in its own network namespace."""
 
     def __init__(
-        self,
-        lossy_links: LossyNodeLinks,
-        directory: Path,
-        node_number: int,
-        clock_shift_library: Path,
+        self, lossy_links: LossyNodeLinks, directory: Path, node_number: int, clock_shift_library: Path
     ) -> None:
         directory.mkdir()
         super().__init__(directory, port=5060)
-        self.lossy_links, self.node_number, self.clock_shift_library = (
-            lossy_links,
-            node_number,
-            clock_shift_library,
-        )
+        self.lossy_links, self.node_number, self.clock_shift_library = (lossy_links, node_number, clock_shift_library)
         self.host = node_static_address(node_number)
         self.clock_shift_file = directory / "clock"
         self.shift_clock(0)
 
-    def configure(
-        self, key_pair_by_node: dict[int, tuple[str, str]], capacity: int, extra_settings: str
-    ) -> None:
+    def configure(self, key_pair_by_node: dict[int, tuple[str, str]], capacity: int, extra_settings: str) -> None:
         """Write the configuration; `key_pair_by_node` maps each node to its public and secret
         key.
         """
@@ -92,9 +82,7 @@ class FaultInjectionNode(Sipherd):
             capacity=capacity,
             link=node_ip_on_lossy_link(self.node_number),
             port=CLUSTER_PORT,
-            peers=", ".join(
-                f'{n} = "tcp://{node_ip_on_lossy_link(n)}:{CLUSTER_PORT}"' for n in peer_ids
-            ),
+            peers=", ".join(f'{n} = "tcp://{node_ip_on_lossy_link(n)}:{CLUSTER_PORT}"' for n in peer_ids),
             keys=", ".join(f'{n} = "{key_pair_by_node[n][0]}"' for n in peer_ids),
             seed=str(self.node_number == 1).lower(),
             more=extra_settings,
@@ -102,13 +90,8 @@ class FaultInjectionNode(Sipherd):
         self.config_path.write_text(settings)
 
     def server_command_line(self) -> list[str]:
-        clock = [
-            f"LD_PRELOAD={self.clock_shift_library}",
-            f"CLOCK_SHIFT_FILE={self.clock_shift_file}",
-        ]
-        return self.lossy_links.command_in_namespace(
-            self.node_number, ["env", *clock, *super().server_command_line()]
-        )
+        clock = [f"LD_PRELOAD={self.clock_shift_library}", f"CLOCK_SHIFT_FILE={self.clock_shift_file}"]
+        return self.lossy_links.command_in_namespace(self.node_number, ["env", *clock, *super().server_command_line()])
 
     def wait_ready(self, deadline: float) -> None:
         """Wait until the control socket responds."""
@@ -180,10 +163,7 @@ def make_nodes(
     for number in links.nodes:
         public_key, secret_key = zmq.curve_keypair()
         keys[number] = (public_key.decode(), secret_key.decode())
-    nodes = [
-        FaultInjectionNode(links, directory / f"node-{n}", n, clock_shift_library)
-        for n in links.nodes
-    ]
+    nodes = [FaultInjectionNode(links, directory / f"node-{n}", n, clock_shift_library) for n in links.nodes]
     for node in nodes:
         node.configure(keys, capacity, extra_settings)
     return nodes
@@ -194,9 +174,7 @@ def are_nodes_in_sync(nodes: list[FaultInjectionNode]) -> bool:
     replicated data.
     """
     statuses = [node.cluster_status() for node in nodes]
-    return (
-        all(item.get("synced") for item in statuses) and len({s["digest"] for s in statuses}) == 1
-    )
+    return all(item.get("synced") for item in statuses) and len({s["digest"] for s in statuses}) == 1
 
 
 def wait_for_convergence(nodes: list[FaultInjectionNode], timeout_s: float = 30.0) -> None:

@@ -53,9 +53,7 @@ class _PhonePair:
         self.caller.sock.close()
         self.callee.sock.close()
 
-    def send_request(
-        self, text: str, timeout_s: float = RESPONSE_TIMEOUT_S
-    ) -> ReceivedSipMessage | None:
+    def send_request(self, text: str, timeout_s: float = RESPONSE_TIMEOUT_S) -> ReceivedSipMessage | None:
         """Retransmit a request until its final response arrives; return None on timeout."""
         request = ReceivedSipMessage(text.encode())
         deadline = time.monotonic() + timeout_s
@@ -75,18 +73,14 @@ class _PhonePair:
         ready = select.select([self.caller.sock, self.callee.sock], [], [], wait_s)[0]
         if self.callee.sock in ready:
             self._respond_as_callee(ReceivedSipMessage(self.callee.sock.recv(65_536)))
-        return (
-            [ReceivedSipMessage(self.caller.sock.recv(65_536))] if self.caller.sock in ready else []
-        )
+        return [ReceivedSipMessage(self.caller.sock.recv(65_536))] if self.caller.sock in ready else []
 
     def _respond_as_callee(self, packet: ReceivedSipMessage) -> None:
         if packet.status or packet.method == "ACK":
             return
         if packet.method == "INVITE":
             self.callee.respond(packet, 180, "Ringing")
-        self.callee.respond(
-            packet, 200, "OK", body=SAMPLE_AUDIO_SDP if packet.method == "INVITE" else ""
-        )
+        self.callee.respond(packet, 200, "OK", body=SAMPLE_AUDIO_SDP if packet.method == "INVITE" else "")
 
     def register(self, user: str, expires: int = 600) -> int:
         """Send a REGISTER and return the response status, or 0 on timeout."""
@@ -121,9 +115,7 @@ class _PhonePair:
             return final.status, 0
         dialog = Dialog.for_caller(invite, final)
         self.caller.send(dialog.build_in_dialog_request(self.caller, "ACK"))
-        return 200, self._send_and_get_status(
-            dialog.build_in_dialog_request(self.caller, "BYE", dialog.cseq + 1)
-        )
+        return 200, self._send_and_get_status(dialog.build_in_dialog_request(self.caller, "BYE", dialog.cseq + 1))
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -177,14 +169,8 @@ class FaultInjectionResult:
 class SyscallFaultTestBench:
     """A test bench that runs fault scenarios and reuses the server while it stays healthy."""
 
-    def __init__(
-        self, fault_injector: SyscallFaultInjector, fork_server: ForkServerClient, directory: Path
-    ) -> None:
-        self.fault_injector, self._preloaded_server_launcher, self._directory = (
-            fault_injector,
-            fork_server,
-            directory,
-        )
+    def __init__(self, fault_injector: SyscallFaultInjector, fork_server: ForkServerClient, directory: Path) -> None:
+        self.fault_injector, self._preloaded_server_launcher, self._directory = (fault_injector, fork_server, directory)
         self.port = find_free_port()
         self.server: FastStartingSipherd | None = None
         self.phone_pair = _PhonePair(("127.0.0.1", self.port))
@@ -196,9 +182,7 @@ class SyscallFaultTestBench:
 
     # -- servers -----------------------------------------------------------------------------------
 
-    def new_server(
-        self, uses_database: bool = False, old_runtime_dir: Path | None = None
-    ) -> FastStartingSipherd:
+    def new_server(self, uses_database: bool = False, old_runtime_dir: Path | None = None) -> FastStartingSipherd:
         """Create an unstarted server in a new directory. If `old_runtime_dir` is given, it is
         copied, so that the server starts with the shared memory tables of an earlier server.
         """
@@ -206,21 +190,15 @@ class SyscallFaultTestBench:
         self._created_server_count += 1
         directory = self._directory / str(self._created_server_count)
         directory.mkdir()
-        settings = (
-            _BASE_SERVER_CONFIG_TEMPLATE + (_SQLITE_CONFIG_TEMPLATE if uses_database else "")
-        ).format(folder=directory)
+        settings = (_BASE_SERVER_CONFIG_TEMPLATE + (_SQLITE_CONFIG_TEMPLATE if uses_database else "")).format(
+            folder=directory
+        )
         if uses_database:
             create_tables(f"sqlite:///{directory}/sipherd.db")
-        self.server = FastStartingSipherd(
-            self._preloaded_server_launcher, directory, settings, self.port
-        )
+        self.server = FastStartingSipherd(self._preloaded_server_launcher, directory, settings, self.port)
         if old_runtime_dir is not None:
             shutil.copytree(old_runtime_dir, self.server.runtime_dir, dirs_exist_ok=True)
-        self.uses_database, self._crash_count, self._log_offset_at_scenario_start = (
-            uses_database,
-            0,
-            0,
-        )
+        self.uses_database, self._crash_count, self._log_offset_at_scenario_start = (uses_database, 0, 0)
         self.phone_pair.user_to_is_registered = (
             dict.fromkeys(_PREREGISTERED_USER_NAMES, True) if old_runtime_dir is not None else {}
         )
@@ -228,11 +206,7 @@ class SyscallFaultTestBench:
 
     def ensure_running(self, uses_database: bool) -> FastStartingSipherd:
         """Return a running server with some registered users, starting one if needed."""
-        if (
-            self.server is not None
-            and self.uses_database == uses_database
-            and self._crash_count <= _MAX_CRASHES
-        ):
+        if self.server is not None and self.uses_database == uses_database and self._crash_count <= _MAX_CRASHES:
             return self.server
         server = self.new_server(uses_database)
         server.start_without_waiting()
@@ -250,9 +224,7 @@ class SyscallFaultTestBench:
             server.kill_supervisor()
             self._killed_server_runtime_dir = self._directory / "kept"
             shutil.copytree(
-                server.runtime_dir,
-                self._killed_server_runtime_dir,
-                ignore=shutil.ignore_patterns("*.sock"),
+                server.runtime_dir, self._killed_server_runtime_dir, ignore=shutil.ignore_patterns("*.sock")
             )
             self.kill_server_and_delete_directory()
         return self._killed_server_runtime_dir
@@ -286,34 +258,25 @@ class SyscallFaultTestBench:
 
     def child_pids_by_title(self) -> dict[str, int]:
         """Return the PIDs of the supervisor's children by process title."""
-        pids = {
-            processes.process_title(pid): pid
-            for pid in processes.child_pids(self.current_server.pid)
-        }
+        pids = {processes.process_title(pid): pid for pid in processes.child_pids(self.current_server.pid)}
         return {title.removeprefix("sipherd: "): pid for title, pid in pids.items()}
 
     def worker_pids(self) -> list[int]:
         """Return the PIDs of the UDP workers."""
-        return [
-            pid
-            for title, pid in self.child_pids_by_title().items()
-            if title.startswith("udp worker")
-        ]
+        return [pid for title, pid in self.child_pids_by_title().items() if title.startswith("udp worker")]
 
     def are_process_titles_as_expected(self, titles: set[str]) -> bool:
         """Return True if `titles` are exactly the process titles of a healthy server's children."""
         non_workers = {title for title in titles if not title.startswith("udp worker")}
-        expected = {"timekeeper", "control", "notifier", "tracer"} | (
-            {"storage"} if self.uses_database else set()
-        )
+        expected = {"timekeeper", "control", "notifier", "tracer"} | ({"storage"} if self.uses_database else set())
         return non_workers == expected and len(titles - non_workers) == WORKER_COUNT
 
     def _has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
         pids = self.child_pids_by_title()
-        if not self.are_process_titles_as_expected(set(pids)) or set(
-            processes.child_pids(self.current_server.pid)
-        ) != {*pids.values()}:
+        if not self.are_process_titles_as_expected(set(pids)) or set(processes.child_pids(self.current_server.pid)) != {
+            *pids.values()
+        }:
             return False
         ps_result = self.run_control_command("ps", {})
         rows = ps_result["Processes"] if ps_result else []
@@ -328,16 +291,12 @@ class SyscallFaultTestBench:
         if has_traceback(text):
             outcome.problems.append("the log has a traceback")
         if self.current_server.has_ended():
-            outcome.problems.append(
-                f"the server ended with status {self.current_server.exit_status}"
-            )
+            outcome.problems.append(f"the server ended with status {self.current_server.exit_status}")
         else:
             outcome.problems += self._find_service_problems()
             crashes = len(_CRASH_LINE_PATTERN.findall(self.read_log_of_current_scenario()))
         # Log messages are rate-limited per cause, so an earlier line also counts.
-        if outcome.was_operation_rejected and not _ERROR_OR_WARNING_PATTERN.search(
-            self.current_server.log
-        ):
+        if outcome.was_operation_rejected and not _ERROR_OR_WARNING_PATTERN.search(self.current_server.log):
             outcome.problems.append("an operation failed without a log message")
         outcome.crashes = crashes
         self._crash_count += crashes
@@ -369,9 +328,7 @@ class SyscallFaultTestBench:
         if faults := check_table_file(str(table)).errors:
             problems.append(f"{table.name}: {faults}")
         quarantined = [path.name for path in table.parent.glob("*.bad-*")]
-        if quarantined and self.phone_pair.user_to_is_registered.keys() >= {
-            *_PREREGISTERED_USER_NAMES
-        }:
+        if quarantined and self.phone_pair.user_to_is_registered.keys() >= {*_PREREGISTERED_USER_NAMES}:
             problems.append(f"quarantined files: {quarantined}")
         # the control process may crash late
         while (result := self.run_control_command("ul_dump", {})) is None:
@@ -393,9 +350,7 @@ class SyscallFaultTestBench:
     def run_control_command(self, method: str, params: dict[str, Any]) -> Any:
         """Run a control command and return its result, or None if it failed."""
         with suppress(SipherdError):
-            return send_command(
-                self.current_server.runtime_dir, method, params, COMMAND_TIMEOUT_S
-            ).get("result")
+            return send_command(self.current_server.runtime_dir, method, params, COMMAND_TIMEOUT_S).get("result")
         return None
 
 

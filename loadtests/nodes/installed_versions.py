@@ -30,9 +30,7 @@ class InstalledSipherdVersions:
         root.mkdir()
         for name in ("proxy", "conf"):
             (root / name).symlink_to(PROJECT_ROOT / name)
-        shutil.copytree(
-            PROJECT_ROOT / "workers", root / "workers", ignore=_ignore_generated_c_files
-        )
+        shutil.copytree(PROJECT_ROOT / "workers", root / "workers", ignore=_ignore_generated_c_files)
         for module, (old, new) in (edits or {}).items():
             path = root / "workers" / f"{module}.py"
             text = path.read_text()
@@ -40,9 +38,7 @@ class InstalledSipherdVersions:
             path.write_text(text.replace(old, new))
         dist_info = root / f"sipherd-{version}.dist-info"
         dist_info.mkdir()
-        (dist_info / "METADATA").write_text(
-            f"Metadata-Version: 2.1\nName: sipherd\nVersion: {version}\n"
-        )
+        (dist_info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: sipherd\nVersion: {version}\n")
         self._select_version(version)
         return root
 

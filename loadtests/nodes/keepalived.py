@@ -35,10 +35,7 @@ def build_keepalived_config(virtual_ip: str = VIRTUAL_IP, router: int = 77) -> s
     the VRRP router ID `router`.
     """
     text = SHIPPED_CONFIG_PATH.read_text()
-    for shipped, replacement in (
-        ("10.0.0.10", virtual_ip),
-        ("virtual_router_id 77", f"virtual_router_id {router}"),
-    ):
+    for shipped, replacement in (("10.0.0.10", virtual_ip), ("virtual_router_id 77", f"virtual_router_id {router}")):
         assert shipped in text, shipped
         text = text.replace(shipped, replacement)
     return text

@@ -75,30 +75,19 @@ class NodeBenchmark(WorkerBenchmark):
     timekeeper process, which writes CDRs and history.
     """
 
-    server_phone_and_callee_ips = (
-        "127.0.0.1",
-        "127.0.0.1",
-        "127.0.0.2",
-    )  # a gateway is recognized by its IP address
+    server_phone_and_callee_ips = ("127.0.0.1", "127.0.0.1", "127.0.0.2")  # a gateway is recognized by its IP address
 
-    def create_worker_event_loop(
-        self, directory: Path, operation: str
-    ) -> event_loop.WorkerEventLoop:
+    def create_worker_event_loop(self, directory: Path, operation: str) -> event_loop.WorkerEventLoop:
         """Create a fully configured worker and return its event loop. Also create the timekeeper
         components that write CDRs and call history. `operation` names the benchmarked type of call.
         """
-        self.kind, self.relay = (
-            CALL_SCENARIOS_BY_BENCHMARK_NAME[operation],
-            worker_benchmark.open_socket("127.0.0.1"),
-        )
+        self.kind, self.relay = (CALL_SCENARIOS_BY_BENCHMARK_NAME[operation], worker_benchmark.open_socket("127.0.0.1"))
         self.lookups = IpcMailbox.open(1 << 16)
         self.cdr_file = directory / "cdr.jsonl"
         config = load_config(self._write_config(directory, has_media=operation == "media"))
         prepare_runtime_dir(config.node.runtime_dir)
         log_levels = SharedLogLevels("warning")
-        log = Log(
-            LoggerSettings("counted", 0, False), log_levels, lambda line: bool(os.write(2, line))
-        )
+        log = Log(LoggerSettings("counted", 0, False), log_levels, lambda line: bool(os.write(2, line)))
         tables = open_shared_tables(config, log)
         # otherwise the fake clocks would look like a step of the real clock
         if tables.dialogs is not None:
@@ -145,19 +134,12 @@ class NodeBenchmark(WorkerBenchmark):
                 if self.kind.dialled_prefix == SUBSCRIBER_NUMBER_PREFIX
                 else self.callee_hostport
             )
-            sections = settings.build_provider_benchmark_toml(
-                carrier, DIALOG_CAPACITY, _AUTH_SETTINGS
-            )
+            sections = settings.build_provider_benchmark_toml(carrier, DIALOG_CAPACITY, _AUTH_SETTINGS)
         elif self.kind.server_config_name == "trunk":
-            policy, sections = (
-                settings.trunk_policy(),
-                settings.trunk_settings(self.callee_hostport, DIALOG_CAPACITY),
-            )
+            policy, sections = (settings.trunk_policy(), settings.trunk_settings(self.callee_hostport, DIALOG_CAPACITY))
         else:
             policy, sections = (
-                settings.build_gateway_lookup_policy(
-                    self.kind.server_config_name, "127.0.0.1", self.callee_hostport
-                ),
+                settings.build_gateway_lookup_policy(self.kind.server_config_name, "127.0.0.1", self.callee_hostport),
                 "",
             )
         if has_media:
@@ -187,23 +169,16 @@ class NodeBenchmark(WorkerBenchmark):
         if self.kind.dialled_prefix != SUBSCRIBER_NUMBER_PREFIX:
             return
         users = [f"{SUBSCRIBER_NUMBER_PREFIX}{i}" for i in range(self.batch_size)]
-        challenges = self.exchange_datagrams(
-            [self._register(u, 1) for u in users], self.callee_socket
-        )[1]
+        challenges = self.exchange_datagrams([self._register(u, 1) for u in users], self.callee_socket)[1]
         authenticated = []
         for challenge in challenges:
             user = re.findall(r"c17f3-([^@]+)", challenge)[0]
-            line = credentials(
-                parse(challenge.encode()), "REGISTER", "sip:example.com", user, PASSWORD
-            )
+            line = credentials(parse(challenge.encode()), "REGISTER", "sip:example.com", user, PASSWORD)
             authenticated.append(self._register(user, 2, line + "\r\n"))
         self.exchange_datagrams(authenticated, self.callee_socket)
 
     def _register(self, user: str, cseq: int, authorization: str = "") -> str:
-        contact = (
-            "Contact: "
-            f"<sip:{user}@{self.callee_hostport}>;expires={worker_benchmark.REGISTER_EXPIRES_S}\r\n"
-        )
+        contact = f"Contact: <sip:{user}@{self.callee_hostport}>;expires={worker_benchmark.REGISTER_EXPIRES_S}\r\n"
         return self.build_request(
             *("REGISTER", "sip:example.com", user, f"<sip:{user}@example.com>"),
             cseq=cseq,
@@ -226,10 +201,7 @@ class NodeBenchmark(WorkerBenchmark):
             to = worker_benchmark.header_value(challenge, "To")
             ack = self.build_request("ACK", uri, call, to, user=user)
             line = credentials(parse(challenge.encode()), "INVITE", uri, user, PASSWORD)
-            retries += [
-                ack.replace("z9hG4bKA", "z9hG4bKI"),
-                self._build_invite(call, 2, line + "\r\n"),
-            ]
+            retries += [ack.replace("z9hG4bKA", "z9hG4bKI"), self._build_invite(call, 2, line + "\r\n")]
         return self.exchange_datagrams(retries, self.phone_socket)[1]
 
     def _request_uri_and_caller(self, call: str) -> tuple[str, str]:
@@ -249,9 +221,7 @@ class NodeBenchmark(WorkerBenchmark):
             "Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, PRACK, REFER, NOTIFY, UPDATE\r\n"
             "Supported: replaces\r\n"
         )
-        return self.build_request(
-            "INVITE", uri, call, f"<{uri}>", cseq=cseq, user=user, headers=headers, body=SDP
-        )
+        return self.build_request("INVITE", uri, call, f"<{uri}>", cseq=cseq, user=user, headers=headers, body=SDP)
 
     def run_profiled_loop_iteration(self) -> None:
         """Run the worker's event loop and count its instructions, until no database query or
@@ -261,15 +231,11 @@ class NodeBenchmark(WorkerBenchmark):
         while self._respond_to_queries() or self._respond_to_http_lookups():
             super().run_profiled_loop_iteration()
         while self._respond_to_rtpengine():
-            self.valgrind_counter.send_request_to_valgrind(
-                ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-            )
+            self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
             for read_responses in self.worker_event_loop.read_handler_by_fd.values():
                 read_responses()
             self.worker_event_loop.run_iteration()
-            self.valgrind_counter.send_request_to_valgrind(
-                ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-            )
+            self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
 
     def _respond_to_queries(self) -> bool:
         """Answer the worker's database queries; return True if there were any."""
@@ -321,9 +287,7 @@ class NodeBenchmark(WorkerBenchmark):
             return
         cdrs_before = self._count_cdrs()
         self._write_history_and_cdrs()
-        if (
-            not self.worker_event_loop.ipc_inbox.is_empty
-        ):  # the worker is asked to delete the media sessions first
+        if not self.worker_event_loop.ipc_inbox.is_empty:  # the worker is asked to delete the media sessions first
             self.run_profiled_loop_iteration()
             self.advance_clocks(worker_benchmark.TRANSACTION_EXPIRY_WAIT_S)
             self._write_history_and_cdrs()
@@ -332,14 +296,10 @@ class NodeBenchmark(WorkerBenchmark):
 
     def _write_history_and_cdrs(self) -> None:
         wall_ms = event_loop.time.time_ns() // 1_000_000  # type: ignore[attr-defined]
-        self.valgrind_counter.send_request_to_valgrind(
-            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-        )
+        self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
         self.history.tick(self.now, wall_ms)
         self.dialogs.tick(self.now, wall_ms)
-        self.valgrind_counter.send_request_to_valgrind(
-            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-        )
+        self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
 
     def close(self) -> None:
         """Close all sockets."""

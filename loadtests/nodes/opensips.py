@@ -41,17 +41,5 @@ class OpenSips(Server):
         config = self.directory / "opensips.cfg"
         config.write_text(text)
         directory = str(self.directory)
-        options = (
-            "-F",
-            "-f",
-            config,
-            "-m",
-            512,
-            "-M",
-            32,
-            "-w",
-            directory,
-            "-P",
-            f"{directory}/pid",
-        )
+        options = ("-F", "-f", config, "-m", 512, "-M", 32, "-w", directory, "-P", f"{directory}/pid")
         return [str(self.executable_path), *map(str, options)]

@@ -19,9 +19,7 @@ ClusterStatus = dict[str, Any]
 class ClusterNode(Sipherd):
     """A sipherd node that replicates its registrations."""
 
-    def __init__(
-        self, directory: Path, node_number: int, capacity: int, settings: str = ""
-    ) -> None:
+    def __init__(self, directory: Path, node_number: int, capacity: int, settings: str = "") -> None:
         self.node_number = node_number
         directory.mkdir()
         super().__init__(directory, capacity=capacity, settings=settings)
@@ -50,9 +48,7 @@ class ClusterNode(Sipherd):
         peer_ids = [number for number in key_pair_by_node if number != self.node_number]
         peers = ", ".join(f'{n} = "tcp://127.0.0.{n}:{port}"' for n in peer_ids)
         peer_keys = ", ".join(f'{n} = "{key_pair_by_node[n][0]}"' for n in peer_ids)
-        text = self._build_config_toml(location_capacity).replace(
-            "id = 1\n", f"id = {self.node_number}\n", 1
-        )
+        text = self._build_config_toml(location_capacity).replace("id = 1\n", f"id = {self.node_number}\n", 1)
         self.config_path.write_text(
             f"{text}[cluster]\nid = 1\nseed = {json.dumps(self.node_number == 1)}\n"
             f'bind = "tcp://127.0.0.{self.node_number}:{port}"\npeers = {{ {peers} }}\n'
@@ -68,9 +64,7 @@ class ClusterNode(Sipherd):
 
     def registered_user_count(self) -> int:
         """Return the number of registered users on this node."""
-        response = send_command(
-            self.runtime_dir, "get_statistics", {"statistics": ["registered_users"]}
-        )
+        response = send_command(self.runtime_dir, "get_statistics", {"statistics": ["registered_users"]})
         return int(response["result"]["usrloc:registered_users"])
 
 

@@ -23,9 +23,7 @@ _ng_cookie_counter = count(1)
 class Rtpengine:
     """Context manager that starts and stops an rtpengine media relay."""
 
-    def __init__(
-        self, directory: Path, host: str = HOST, networks: dict[str, str] | None = None
-    ) -> None:
+    def __init__(self, directory: Path, host: str = HOST, networks: dict[str, str] | None = None) -> None:
         self.host, self.port = host, find_free_port()
         interface_specs = (f"{name}/{address}" for name, address in (networks or {}).items())
         self.interfaces = list(interface_specs) or [host]
@@ -69,9 +67,7 @@ class Rtpengine:
         self.process.send_signal(signal.SIGSTOP)
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
 
-    def ng_command(
-        self, command: str, timeout: float = 5.0, **options: Any
-    ) -> dict[bytes, Any] | None:
+    def ng_command(self, command: str, timeout: float = 5.0, **options: Any) -> dict[bytes, Any] | None:
         """Send a command in rtpengine's ng control protocol. Return the response, or None if none
         arrives.
         """

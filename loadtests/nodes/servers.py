@@ -72,9 +72,7 @@ class Server:
 
     name = "server"
 
-    def __init__(
-        self, directory: Path, port: int | None = None, listens_on_ipv6: bool = False
-    ) -> None:
+    def __init__(self, directory: Path, port: int | None = None, listens_on_ipv6: bool = False) -> None:
         self.directory = directory
         self.source_root = PROJECT_ROOT  # sipherd's source directory
         self.host = "127.0.0.1"
@@ -207,12 +205,9 @@ class Sipherd(Server):
         self.config_path.write_text(self._build_config_toml(capacity) + settings)
 
     def _build_config_toml(self, capacity: int) -> str:
-        listen = [f"{self.host}:{self.port}"] + (
-            [f"[::1]:{self.port}"] if self.listens_on_ipv6 else []
-        )
+        listen = [f"{self.host}:{self.port}"] + ([f"[::1]:{self.port}"] if self.listens_on_ipv6 else [])
         streams = "".join(
-            f"{name} = {json.dumps(addresses)}\n"
-            for name, addresses in self.stream_listen_addresses.items()
+            f"{name} = {json.dumps(addresses)}\n" for name, addresses in self.stream_listen_addresses.items()
         )
         return (
             f'[node]\nid = 1\ndomains = ["{DOMAIN}"]\nsecret = "load-and-end-to-end-tests-0001"\n'
@@ -231,10 +226,7 @@ class Sipherd(Server):
         running_count = self.log.count(_ALL_PROCESSES_UP_LOG_TEXT)
         elapsed_s = super().start(timeout_s)
         deadline = time.monotonic() + _ALL_PROCESSES_UP_TIMEOUT_S
-        while (
-            self.log.count(_ALL_PROCESSES_UP_LOG_TEXT) == running_count
-            and time.monotonic() < deadline
-        ):
+        while self.log.count(_ALL_PROCESSES_UP_LOG_TEXT) == running_count and time.monotonic() < deadline:
             time.sleep(0.005)
         return elapsed_s
 
@@ -291,11 +283,7 @@ class Sipherd(Server):
 
     def worker_pids(self) -> list[int]:
         """Return the PIDs of the UDP workers, found by their process titles."""
-        return [
-            pid
-            for pid in processes.child_pids(self.pid)
-            if "worker" in processes.process_title(pid)
-        ]
+        return [pid for pid in processes.child_pids(self.pid) if "worker" in processes.process_title(pid)]
 
 
 class Kamailio(Server):

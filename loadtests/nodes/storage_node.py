@@ -34,7 +34,5 @@ class StorageNode(PreloadedServer):
         return next((int(row["PID"]) for row in rows if row["Type"] == "storage"), 0)
 
     def is_registered(self, user: str) -> bool:
-        response = send_command(
-            self.runtime_dir, "ul_show_contact", {"table_name": "location", "aor": user}
-        )
+        response = send_command(self.runtime_dir, "ul_show_contact", {"table_name": "location", "aor": user})
         return "result" in response

@@ -21,11 +21,7 @@ from typing import Any, Final
 from loadtests.machine.certificates import generate_certificate
 from loadtests.nodes import worker_benchmark
 from loadtests.nodes.node_benchmark import CALL_SCENARIOS_BY_BENCHMARK_NAME, NodeBenchmark
-from loadtests.nodes.worker_benchmark import (
-    TRANSACTION_EXPIRY_WAIT_S,
-    ValgrindInstructionCounter,
-    WorkerBenchmark,
-)
+from loadtests.nodes.worker_benchmark import TRANSACTION_EXPIRY_WAIT_S, ValgrindInstructionCounter, WorkerBenchmark
 from loadtests.phones.tcp_tls_phones import (
     BENCHMARK_OPERATION_BY_NAME,
     TcpTlsPhone,
@@ -100,9 +96,7 @@ class TcpTlsBenchmark(WorkerBenchmark):
         self.tcp_tls_event_loop.set_accepting(True)
         self.tcp_tls_event_loop.poller.register(self.mailbox.eventfd, select.EPOLLIN)
 
-    def _create_tcp_tls_event_loop(
-        self, directory: Path, flows: FlowTable
-    ) -> event_loop.ConnectionEventLoop:
+    def _create_tcp_tls_event_loop(self, directory: Path, flows: FlowTable) -> event_loop.ConnectionEventLoop:
         counters, certificates = self.worker_event_loop.worker.counters, None
         if self.transport == TLS:
             generate_certificate(directory)
@@ -148,17 +142,13 @@ class TcpTlsBenchmark(WorkerBenchmark):
         """Run one iteration of the event loops of the TCP/TLS process and of the worker, and count
         their instructions.
         """
-        self.valgrind_counter.send_request_to_valgrind(
-            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-        )
+        self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
         events = self.tcp_tls_event_loop.wait_for_events(0.0)
         self.tcp_tls_event_loop.run_iteration(events, self.now)
         self.worker_event_loop.max_next_sleep_s = 0.0
         self.worker_event_loop.wait_for_events()
         self.worker_event_loop.run_iteration()
-        self.valgrind_counter.send_request_to_valgrind(
-            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-        )
+        self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
 
     def connect_new_phone(self) -> TcpTlsPhone:
         """Return a new connected phone."""
@@ -199,10 +189,7 @@ def run_batches(benchmark: TcpTlsBenchmark, mode: str, batch_count: int) -> None
     """Run a few warm-up batches of an operation, and then `batch_count` batches whose instructions
     Valgrind counts. `mode` names the operation, such as "refresh" or "call".
     """
-    phones = [
-        benchmark.connect_new_phone()
-        for _ in range(benchmark.batch_size * (2 if mode == "call" else 1))
-    ]
+    phones = [benchmark.connect_new_phone() for _ in range(benchmark.batch_size * (2 if mode == "call" else 1))]
     register_all_phones(phones)
     for index in range(batch_count + _WARMUP_BATCHES):
         if index == _WARMUP_BATCHES:
@@ -213,12 +200,8 @@ def run_batches(benchmark: TcpTlsBenchmark, mode: str, batch_count: int) -> None
         for _ in range(3):  # same as in `WorkerBenchmark.run_call_batch`
             benchmark.advance_clocks(TRANSACTION_EXPIRY_WAIT_S if mode == "call" else 0.6)
             benchmark.run_event_loops_once()
-    benchmark.valgrind_counter.send_request_to_valgrind(
-        ValgrindInstructionCounter.DUMP_STATS_REQUEST
-    )
-    benchmark.valgrind_counter.send_request_to_valgrind(
-        ValgrindInstructionCounter.STOP_INSTRUMENTATION_REQUEST
-    )
+    benchmark.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.DUMP_STATS_REQUEST)
+    benchmark.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.STOP_INSTRUMENTATION_REQUEST)
     for phone in phones:
         phone.sock.close()
 
@@ -234,13 +217,9 @@ def _count_instructions(operation: str, batch_size: int, batch_count: int) -> No
         if transport not in ("tcp", "tls"):
             operation, _, batch_suffix = operation.partition("@")
             parts = batch_size // int(batch_suffix or batch_size)
-            kind = (
-                NodeBenchmark if operation in CALL_SCENARIOS_BY_BENCHMARK_NAME else WorkerBenchmark
-            )
+            kind = NodeBenchmark if operation in CALL_SCENARIOS_BY_BENCHMARK_NAME else WorkerBenchmark
             benchmark = kind(Path(name), operation, batch_size // parts)
-            worker_benchmark.run_batches(
-                benchmark, operation, batch_count * parts, _WARMUP_BATCHES * parts
-            )
+            worker_benchmark.run_batches(benchmark, operation, batch_count * parts, _WARMUP_BATCHES * parts)
             return
         benchmark = TcpTlsBenchmark(Path(name), {"tcp": TCP, "tls": TLS}[transport], batch_size)
         run_batches(benchmark, mode, batch_count)

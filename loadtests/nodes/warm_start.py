@@ -184,11 +184,7 @@ class ForkServerClient:
         self._request_pipe, self._response_pipe = self._process.stdin, self._process.stdout
 
     def start(
-        self,
-        argv: Sequence[str],
-        log: Path,
-        environment: Mapping[str, str] | None = None,
-        fault_target: str = "",
+        self, argv: Sequence[str], log: Path, environment: Mapping[str, str] | None = None, fault_target: str = ""
     ) -> ForkServerProcess:
         """Start Python with the arguments `argv` and its output going to `log`.
 
@@ -196,12 +192,7 @@ class ForkServerClient:
         system call faults apply: "itself" for the program, or "children" for the processes that it
         starts.
         """
-        request = {
-            "words": [*argv],
-            "log": str(log),
-            "environment": environment,
-            "who": fault_target,
-        }
+        request = {"words": [*argv], "log": str(log), "environment": environment, "who": fault_target}
         return ForkServerProcess(self, self.send_request(request))
 
     def preload_module(self, module: str) -> None:
@@ -316,9 +307,7 @@ class FastStartingSipherd(Sipherd):
     imported its modules.
     """
 
-    def __init__(
-        self, fork_server: ForkServerClient, directory: Path, settings: str, port: int
-    ) -> None:
+    def __init__(self, fork_server: ForkServerClient, directory: Path, settings: str, port: int) -> None:
         super().__init__(directory, port=port, capacity=1_000, settings=settings)
         self._fork_server = fork_server
         self.forked_process: ForkServerProcess | None = None
@@ -346,9 +335,7 @@ class FastStartingSipherd(Sipherd):
     def has_ended(self, timeout_s: float = 0.0) -> bool:
         """Return True if the server has exited or exits within `timeout_s`."""
         with suppress(subprocess.TimeoutExpired):
-            return (
-                self.forked_process is not None and self.forked_process.wait(timeout_s) is not None
-            )
+            return self.forked_process is not None and self.forked_process.wait(timeout_s) is not None
         return False
 
     def wait_until_running(self, timeout_s: float) -> bool:
@@ -380,10 +367,7 @@ class FastStartingSipherd(Sipherd):
         self.signal(signal.SIGKILL)
         self.has_ended(10)
         deadline = time.monotonic() + 5
-        while (
-            any(processes.is_process_alive(member) for member in members)
-            and time.monotonic() < deadline
-        ):
+        while any(processes.is_process_alive(member) for member in members) and time.monotonic() < deadline:
             time.sleep(0.002)
 
 

@@ -51,13 +51,7 @@ _TOPOLOGY_HIDING_ACTIONS: Final = {  # call type -> what the policy does before 
     "hidden": lambda request: request.hide(call_id=True),
     "between": lambda request: request.stand_between(),
 }
-_NON_CALL_OPERATIONS: Final = (
-    "options",
-    "register",
-    "restarted",
-    "digest",
-    *REGISTER_TEMPLATE_BY_VENDOR,
-)
+_NON_CALL_OPERATIONS: Final = ("options", "register", "restarted", "digest", *REGISTER_TEMPLATE_BY_VENDOR)
 
 
 class ValgrindInstructionCounter:
@@ -65,18 +59,16 @@ class ValgrindInstructionCounter:
     client requests. These do nothing if Valgrind is not running.
     """
 
-    (
-        TOGGLE_COLLECT_REQUEST,
-        DUMP_STATS_REQUEST,
-        START_INSTRUMENTATION_REQUEST,
-        STOP_INSTRUMENTATION_REQUEST,
-    ) = 2, 3, 4, 5
+    (TOGGLE_COLLECT_REQUEST, DUMP_STATS_REQUEST, START_INSTRUMENTATION_REQUEST, STOP_INSTRUMENTATION_REQUEST) = (
+        2,
+        3,
+        4,
+        5,
+    )
     _CLIENT_REQUEST_MACHINE_CODE = "4889f831d248c1c70348c1c70d48c1c73d48c1c7334887db4889d0c3"
 
     def __init__(self) -> None:
-        self._executable_memory = mmap.mmap(
-            -1, 4_096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC
-        )
+        self._executable_memory = mmap.mmap(-1, 4_096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC)
         self._executable_memory.write(bytes.fromhex(self._CLIENT_REQUEST_MACHINE_CODE))
         address = ctypes.addressof(ctypes.c_char.from_buffer(self._executable_memory))
         self._client_request_function = ctypes.CFUNCTYPE(ctypes.c_long, ctypes.c_void_p)(address)
@@ -88,12 +80,9 @@ class ValgrindInstructionCounter:
             self.STOP_INSTRUMENTATION_REQUEST,
         )
         # Built in advance, because everything after the call that starts counting is counted.
-        self._arguments_by_valgrind_request = {
-            request: self._build_request_arguments(request) for request in requests
-        }
+        self._arguments_by_valgrind_request = {request: self._build_request_arguments(request) for request in requests}
         self._argument_pointer_by_request = {
-            request: ctypes.addressof(arguments)
-            for request, arguments in self._arguments_by_valgrind_request.items()
+            request: ctypes.addressof(arguments) for request, arguments in self._arguments_by_valgrind_request.items()
         }
 
     def _build_request_arguments(self, request: int) -> ctypes.Array[ctypes.c_long]:
@@ -116,43 +105,24 @@ class _StubDnsResolver:
 class WorkerBenchmark:
     """Benchmark setup with a worker, a phone that registers and calls, and a callee."""
 
-    server_phone_and_callee_ips = (
-        "127.0.0.1",
-        "127.0.0.1",
-        "127.0.0.1",
-    )  # of the server, the phone and the callee
+    server_phone_and_callee_ips = ("127.0.0.1", "127.0.0.1", "127.0.0.1")  # of the server, the phone and the callee
 
     def __init__(self, directory: Path, operation: str, batch_size: int) -> None:
-        self.valgrind_counter, self.batch_size, self.now = (
-            ValgrindInstructionCounter(),
-            batch_size,
-            1_000.0,
-        )
-        self.server_socket, self.phone_socket, self.callee_socket = map(
-            open_socket, self.server_phone_and_callee_ips
-        )
-        names = [
-            sock.getsockname()
-            for sock in (self.server_socket, self.phone_socket, self.callee_socket)
-        ]
-        self.server_hostport, self.caller_hostport, self.callee_hostport = (
-            f"{host}:{port}" for host, port in names
-        )
+        self.valgrind_counter, self.batch_size, self.now = (ValgrindInstructionCounter(), batch_size, 1_000.0)
+        self.server_socket, self.phone_socket, self.callee_socket = map(open_socket, self.server_phone_and_callee_ips)
+        names = [sock.getsockname() for sock in (self.server_socket, self.phone_socket, self.callee_socket)]
+        self.server_hostport, self.caller_hostport, self.callee_hostport = (f"{host}:{port}" for host, port in names)
         self.worker_event_loop = self.create_worker_event_loop(directory, operation)
         self.advance_clocks(0.001)
 
-    def create_worker_event_loop(
-        self, directory: Path, operation: str
-    ) -> event_loop.WorkerEventLoop:
+    def create_worker_event_loop(self, directory: Path, operation: str) -> event_loop.WorkerEventLoop:
         """Create a worker with the default policy and the features that `operation` needs."""
         is_tracked = operation in ("tracked", *_TOPOLOGY_HIDING_ACTIONS)
         dialogs = DialogSettings(enabled=True, capacity=2_000) if is_tracked else None
         policy = load_policy(DEFAULT_SCRIPT)
         if operation in _TOPOLOGY_HIDING_ACTIONS:
             policy = RoutingScript(
-                _wrap_policy_with_topology_hiding(
-                    _TOPOLOGY_HIDING_ACTIONS[operation], policy.on_request
-                )
+                _wrap_policy_with_topology_hiding(_TOPOLOGY_HIDING_ACTIONS[operation], policy.on_request)
             )
         worker = FakeWorker(
             *(directory, policy, (self.server_hostport,)),
@@ -171,14 +141,7 @@ class WorkerBenchmark:
         sockets = [DatagramSocket(self.server_socket.fileno(), 0)]
         readers = ChangeLogNotifier(ring, [])
         loop = event_loop.WorkerEventLoop(
-            worker.core,
-            sockets,
-            dispatch,
-            inbox,
-            wake_fd,
-            readers,
-            _StubDnsResolver(),
-            loop_io.Poller(select.epoll()),
+            worker.core, sockets, dispatch, inbox, wake_fd, readers, _StubDnsResolver(), loop_io.Poller(select.epoll())
         )
         loop.sockets_being_read = loop.sockets
         return loop
@@ -196,35 +159,23 @@ class WorkerBenchmark:
         clock = {name: itertools.repeat(value).__next__ for name, value in clock_values.items()}
         event_loop.time = loop_io.time = type("Clock", (), clock)  # type: ignore[attr-defined]
         if seconds > 1:
-            self.valgrind_counter.send_request_to_valgrind(
-                ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-            )
+            self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
             self.worker_event_loop.run_timers(self.now)
-            self.valgrind_counter.send_request_to_valgrind(
-                ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-            )
+            self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
             self.worker_event_loop.last_iteration_at = self.now
 
-    def exchange_datagrams(
-        self, datagrams: list[str], sender: socket.socket
-    ) -> tuple[list[str], list[str]]:
+    def exchange_datagrams(self, datagrams: list[str], sender: socket.socket) -> tuple[list[str], list[str]]:
         """Send datagrams, run one loop iteration, and return what caller and callee received."""
         for text in datagrams:
             sender.sendto(text.encode(), self.server_socket.getsockname())
         self.run_profiled_loop_iteration()
-        return _read_pending_datagrams(self.phone_socket), _read_pending_datagrams(
-            self.callee_socket
-        )
+        return _read_pending_datagrams(self.phone_socket), _read_pending_datagrams(self.callee_socket)
 
     def run_profiled_loop_iteration(self) -> None:
         """Run one iteration of the worker's event loop, and count its instructions."""
-        self.valgrind_counter.send_request_to_valgrind(
-            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-        )
+        self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
         self.worker_event_loop.run_iteration()
-        self.valgrind_counter.send_request_to_valgrind(
-            ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
-        )
+        self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
 
     def close(self) -> None:
         """Close all sockets."""
@@ -261,10 +212,7 @@ class WorkerBenchmark:
     def send_options_batch(self, batch_number: int) -> list[str]:
         """Send a batch of OPTIONS keepalives and return the responses."""
         uri, to = f"sip:{self.server_hostport}", "<sip:ping@example.com>"
-        requests = [
-            self.build_request("OPTIONS", uri, f"{batch_number}.{i}", to)
-            for i in range(self.batch_size)
-        ]
+        requests = [self.build_request("OPTIONS", uri, f"{batch_number}.{i}", to) for i in range(self.batch_size)]
         return self.exchange_datagrams(requests, self.phone_socket)[0]
 
     def send_register_batch(
@@ -283,12 +231,7 @@ class WorkerBenchmark:
         """
         requests = [
             self.build_request(
-                *(
-                    "REGISTER",
-                    "sip:example.com",
-                    f"{call_id_prefix}{i}",
-                    f'"User {i}" <sip:u{i}@example.com>',
-                ),
+                *("REGISTER", "sip:example.com", f"{call_id_prefix}{i}", f'"User {i}" <sip:u{i}@example.com>'),
                 cseq=cseq,
                 user=f"u{i}",
                 headers="Contact: "
@@ -329,17 +272,10 @@ class WorkerBenchmark:
 
     def send_invites(self, batch_number: int) -> list[str]:
         """Send a batch of INVITEs and return what the callee receives."""
-        headers = (
-            f"Contact: <sip:caller@{self.caller_hostport}>\r\nContent-Type: application/sdp\r\n"
-        )
+        headers = f"Contact: <sip:caller@{self.caller_hostport}>\r\nContent-Type: application/sdp\r\n"
         invites = [
             self.build_request(
-                *(
-                    "INVITE",
-                    f"sip:u{i}@example.com",
-                    f"{batch_number}.{i}",
-                    f"<sip:u{i}@example.com>",
-                ),
+                *("INVITE", f"sip:u{i}@example.com", f"{batch_number}.{i}", f"<sip:u{i}@example.com>"),
                 headers=headers,
                 body=SDP,
             )
@@ -356,14 +292,10 @@ class WorkerBenchmark:
             for status, body in (("180 Ringing", ""), ("200 OK", SDP))
         ]
         answers = [
-            message
-            for message in self.exchange_datagrams(responses, self.callee_socket)[0]
-            if " 200 OK" in message
+            message for message in self.exchange_datagrams(responses, self.callee_socket)[0] if " 200 OK" in message
         ]
         for method in ("ACK", "BYE"):
-            in_dialog_requests = [
-                self._build_in_dialog_request(message, method) for message in answers
-            ]
+            in_dialog_requests = [self._build_in_dialog_request(message, method) for message in answers]
             received = self.exchange_datagrams(in_dialog_requests, self.phone_socket)[1]
         bye_oks = [_build_response(message, "200 OK") for message in received]
         bye_responses = self.exchange_datagrams(bye_oks, self.callee_socket)[0]
@@ -425,14 +357,10 @@ def _build_response(request: str, status: str, to_tag_param: str = "", body: str
     lines = [line for line in request.split("\r\n") if HEADERS_TO_ECHO_PATTERN.match(line)]
     copied_lines = [line + (to_tag_param if line.startswith("To:") else "") for line in lines]
     copied_lines += ["Content-Type: application/sdp"] if body else []
-    return "\r\n".join(
-        [f"SIP/2.0 {status}", *copied_lines, f"Content-Length: {len(body)}", "", body]
-    )
+    return "\r\n".join([f"SIP/2.0 {status}", *copied_lines, f"Content-Length: {len(body)}", "", body])
 
 
-def run_batches(
-    benchmark: WorkerBenchmark, operation: str, batch_count: int, warmup_batch_count: int = 2
-) -> None:
+def run_batches(benchmark: WorkerBenchmark, operation: str, batch_count: int, warmup_batch_count: int = 2) -> None:
     """Run `warmup_batch_count` batches of `operation`, and then `batch_count` batches whose
     instructions Valgrind counts.
     """
@@ -444,16 +372,11 @@ def run_batches(
     if calls:
         benchmark.set_up_before_first_call()
     responses = [] if calls else register(1)
-    challenges = {
-        int(re.findall(r"sip:u(\d+)@", text)[0]): parse(text.encode()) for text in responses
-    }
+    challenges = {int(re.findall(r"sip:u(\d+)@", text)[0]): parse(text.encode()) for text in responses}
 
     def authorization(batch_number: int) -> Callable[[int], str]:
         return lambda i: (
-            policy_kit.credentials(
-                challenges[i], "REGISTER", uri, f"u{i}", "secret", batch_number + 1
-            )
-            + "\r\n"
+            policy_kit.credentials(challenges[i], "REGISTER", uri, f"u{i}", "secret", batch_number + 1) + "\r\n"
         )
 
     for batch_number in range(batch_count + warmup_batch_count):
@@ -469,17 +392,10 @@ def run_batches(
             completed = register(batch_number + 2, authorization=authorization(batch_number))
         else:  # a phone uses a new Call-ID after a power cycle
             completed = benchmark.send_register_batch(
-                batch_number + 2,
-                call_id_prefix=f"{batch_number}" if operation == "restarted" else "r",
+                batch_number + 2, call_id_prefix=f"{batch_number}" if operation == "restarted" else "r"
             )
         success_count = sum(text.startswith("SIP/2.0 200") for text in completed)
         if success_count != benchmark.batch_size:
-            raise SystemExit(
-                f"{operation}: {success_count} of {benchmark.batch_size} ended correctly"
-            )
-    benchmark.valgrind_counter.send_request_to_valgrind(
-        ValgrindInstructionCounter.DUMP_STATS_REQUEST
-    )
-    benchmark.valgrind_counter.send_request_to_valgrind(
-        ValgrindInstructionCounter.STOP_INSTRUMENTATION_REQUEST
-    )
+            raise SystemExit(f"{operation}: {success_count} of {benchmark.batch_size} ended correctly")
+    benchmark.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.DUMP_STATS_REQUEST)
+    benchmark.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.STOP_INSTRUMENTATION_REQUEST)

@@ -52,9 +52,7 @@ class TrafficCounters:
     failures: list[str] = field(default_factory=list)
 
 
-def respond_in_dialog(
-    phone_socket: SharedPhoneSocket, packet: ReceivedSipMessage, is_call_active: bool
-) -> None:
+def respond_in_dialog(phone_socket: SharedPhoneSocket, packet: ReceivedSipMessage, is_call_active: bool) -> None:
     """Respond to a request with 200 if its call is up, otherwise with 481."""
     if not packet.status and packet.method != "ACK":
         status, body = (
@@ -80,16 +78,8 @@ class Registrant:
         credentials: Credentials | None = None,
         domain: str = DOMAIN,
     ) -> None:
-        self.should_retry_on_timeout, self.credentials = (
-            should_retry_on_timeout,
-            credentials or Credentials(user, ""),
-        )
-        self.user, self.phone_socket, self.counters, self.domain = (
-            user,
-            phone_socket,
-            counters,
-            domain,
-        )
+        self.should_retry_on_timeout, self.credentials = (should_retry_on_timeout, credentials or Credentials(user, ""))
+        self.user, self.phone_socket, self.counters, self.domain = (user, phone_socket, counters, domain)
         self.has_binding: bool | None = False  # None: unknown, the last REGISTER failed
         self.restart()
 
@@ -134,10 +124,7 @@ class Registrant:
             self.counters.unregistration_count += 1
 
     async def send_register(
-        self,
-        expires: int,
-        timeout_s: float = TRANSACTION_TIMEOUT_S,
-        destination: tuple[str, int] | None = None,
+        self, expires: int, timeout_s: float = TRANSACTION_TIMEOUT_S, destination: tuple[str, int] | None = None
     ) -> ReceivedSipMessage | None:
         """Send a REGISTER, again with credentials if challenged; return the final response."""
         address, uri = f"<sip:{self.user}@{self.domain}>", f"sip:{self.domain}"
@@ -147,9 +134,7 @@ class Registrant:
             extra += self.credentials.authorization_header("REGISTER", uri, f"{self.cseq}")
             call = (self.call_id, self.cseq, f"{address};tag={self.user}", address)
             transaction = UacTransaction(
-                self.phone_socket,
-                build_request(self.phone_socket, "REGISTER", uri, *call, extra),
-                destination,
+                self.phone_socket, build_request(self.phone_socket, "REGISTER", uri, *call, extra), destination
             )
             response = await transaction.send_and_await_final(timeout_s)
             self.counters.retransmissions += transaction.retransmissions
@@ -178,9 +163,7 @@ class Callee:
 
     accepted_bye_statuses: tuple[int, ...] = (200,)  # acceptable statuses for the callee's BYE
 
-    def __init__(
-        self, phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random
-    ) -> None:
+    def __init__(self, phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random) -> None:
         self.phone_socket, self.counters, self.rng = phone_socket, counters, rng
         self.calls: dict[str, IncomingCall] = {}
         self.tasks: set[asyncio.Task[None]] = set()
@@ -195,9 +178,7 @@ class Callee:
             self.on_invite(message, call)
             return
         has_ended = call is not None and call.ended_event.is_set()
-        respond_in_dialog(
-            self.phone_socket, message, not (message.method == "OPTIONS" and has_ended)
-        )
+        respond_in_dialog(self.phone_socket, message, not (message.method == "OPTIONS" and has_ended))
         if call is None or message.status:
             return
         if message.method == "ACK":
@@ -229,16 +210,12 @@ class Callee:
         The response is 486 if the test caller's Call-ID starts with "busy-", and otherwise 200.
         """
         await asyncio.sleep(self.rng.uniform(0.02, 0.6))
-        await self.send_final_response(
-            call, "486 Busy Here" if call.scenario_name == "busy" else "200 OK"
-        )
+        await self.send_final_response(call, "486 Busy Here" if call.scenario_name == "busy" else "200 OK")
 
     async def send_final_response(self, call: IncomingCall, status: str = "200 OK") -> None:
         """Send a final response and retransmit it until the ACK arrives (timers G and H)."""
         body = SAMPLE_AUDIO_SDP if status.startswith("2") else ""
-        call.last_response = final = build_response(
-            self.phone_socket, call.invite, status, call.id, body
-        )
+        call.last_response = final = build_response(self.phone_socket, call.invite, status, call.id, body)
         timers = RetransmissionTimers(time.monotonic())
         self.phone_socket.send(final)
         while not timers.has_timed_out(now := time.monotonic()):
@@ -259,28 +236,17 @@ class Callee:
 
     async def hang_up(self, call: IncomingCall) -> None:
         """Send the callee's BYE along the route set. It may cross the caller's BYE."""
-        text = Dialog.for_callee(call.invite, call.id).build_in_dialog_request(
-            self.phone_socket, "BYE"
-        )
+        text = Dialog.for_callee(call.invite, call.id).build_in_dialog_request(self.phone_socket, "BYE")
         response = await UacTransaction(self.phone_socket, text).send_and_await_final()
-        if not call.ended_event.is_set() and (
-            response is None or response.status not in self.accepted_bye_statuses
-        ):
-            self.counters.failures.append(
-                f"callee {call.id}: BYE: {response and response.start_line}"
-            )
+        if not call.ended_event.is_set() and (response is None or response.status not in self.accepted_bye_statuses):
+            self.counters.failures.append(f"callee {call.id}: BYE: {response and response.start_line}")
 
 
 class OutgoingCall:
     """An outgoing call to a registered callee, from INVITE to the end."""
 
     # expected final status per call kind
-    expected_status_by_call_kind: ClassVar = {
-        "answer": 200,
-        "busy": 486,
-        "cancel": 487,
-        "away": 480,
-    }
+    expected_status_by_call_kind: ClassVar = {"answer": 200, "busy": 486, "cancel": 487, "away": 480}
 
     def __init__(
         self,
@@ -316,14 +282,10 @@ class OutgoingCall:
         """Create the client transaction for the initial INVITE or a re-INVITE."""
         extra = f"Contact: <sip:{self.credentials.user}@{self.phone_socket.address}>\r\n"
         if "tag=" not in self.dialog.to_header:
-            extra += self.credentials.authorization_header(
-                "INVITE", self.dialog.target, self.call_id
-            )
+            extra += self.credentials.authorization_header("INVITE", self.dialog.target, self.call_id)
         return UacTransaction(
             self.phone_socket,
-            self.dialog.build_in_dialog_request(
-                self.phone_socket, "INVITE", 0, extra, SAMPLE_AUDIO_SDP
-            ),
+            self.dialog.build_in_dialog_request(self.phone_socket, "INVITE", 0, extra, SAMPLE_AUDIO_SDP),
         )
 
     def on_sip_message(self, message: ReceivedSipMessage) -> None:
@@ -344,9 +306,7 @@ class OutgoingCall:
             await self.place_call()
         finally:
             self.is_in_setup = False
-            self.counters.retransmissions += (
-                self.transaction.retransmissions + self.other_requests_retransmit_count
-            )
+            self.counters.retransmissions += self.transaction.retransmissions + self.other_requests_retransmit_count
             self.counters.calls_with_retransmission += self.has_retransmitted
 
     @property
@@ -368,11 +328,7 @@ class OutgoingCall:
     ) -> ReceivedSipMessage | None:
         """Return the next response with status >= `min_status`, authenticating if challenged."""
         response = await self.transaction.next_response(min_status, timeout_s)
-        if (
-            response is not None
-            and self.dialog.cseq == 1
-            and self.credentials.store_challenge(response)
-        ):
+        if response is not None and self.dialog.cseq == 1 and self.credentials.store_challenge(response):
             self.send_ack_for_failure(response)
             self.other_requests_retransmit_count += self.transaction.retransmissions
             self.dialog.cseq += 1
@@ -442,10 +398,7 @@ class OutgoingCall:
             transaction = self.create_invite_transaction()
         elif method == "CANCEL":
             transaction = UacTransaction(
-                self.phone_socket,
-                build_cancel_or_failure_ack(
-                    self.phone_socket, method, self.transaction.request_text
-                ),
+                self.phone_socket, build_cancel_or_failure_ack(self.phone_socket, method, self.transaction.request_text)
             )
         else:
             transaction = UacTransaction(

@@ -29,18 +29,10 @@ class Credentials:
         is_proxy = response.status == 407
         self.header_name = "Proxy-Authorization" if is_proxy else "Authorization"
         supported = []
-        for value in response.header_values(
-            "proxy-authenticate" if is_proxy else "www-authenticate"
-        ):
+        for value in response.header_values("proxy-authenticate" if is_proxy else "www-authenticate"):
             scheme, _, rest = value.partition(" ")
-            params = {
-                key.lower(): quoted or unquoted
-                for key, quoted, unquoted in _DIGEST_PARAM_PATTERN.findall(rest)
-            }
-            if (
-                scheme.lower() == "digest"
-                and params.get("algorithm", "MD5") in _HASH_FUNCTION_BY_ALGORITHM
-            ):
+            params = {key.lower(): quoted or unquoted for key, quoted, unquoted in _DIGEST_PARAM_PATTERN.findall(rest)}
+            if scheme.lower() == "digest" and params.get("algorithm", "MD5") in _HASH_FUNCTION_BY_ALGORITHM:
                 supported.append(params)
         if supported:
             self.challenge, self.nonce_count = supported[challenge_index % len(supported)], 0
@@ -58,9 +50,7 @@ class Credentials:
             return _HASH_FUNCTION_BY_ALGORITHM[algorithm](":".join(parts).encode()).hexdigest()
 
         ha1, ha2 = digest(self.user, realm, self.password), digest(method, uri)
-        text = (
-            f'{self.header_name}: Digest username="{self.user}", realm="{realm}", nonce="{nonce}", '
-        )
+        text = f'{self.header_name}: Digest username="{self.user}", realm="{realm}", nonce="{nonce}", '
         text += f'uri="{uri}", algorithm={algorithm}, '
         if "auth" in self.challenge.get("qop", "").replace(" ", "").split(","):
             count = f"{self.nonce_count:08x}"

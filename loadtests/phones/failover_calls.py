@@ -58,9 +58,7 @@ class _CseqChecker:
         self.seen_requests.add((packet.method, packet.branch))
         call, cseq = packet.get("call-id"), int(packet.get("cseq").split()[0])
         if cseq < self.last_cseqs.get(call, 0):
-            counters.failures.append(
-                f"{call}: {packet.method} {cseq} after {self.last_cseqs[call]}"
-            )
+            counters.failures.append(f"{call}: {packet.method} {cseq} after {self.last_cseqs[call]}")
             return False
         self.last_cseqs[call] = cseq
         return True
@@ -83,11 +81,7 @@ class FailoverCallee(Callee):
     def on_sip_message(self, message: ReceivedSipMessage) -> None:
         if message.tag("to") and message.method != "ACK":  # in-dialog request
             is_hanging = message.get("call-id").startswith("hanging")
-            if (
-                message.method == "BYE"
-                and is_hanging
-                and not self.failover_events.virtual_ip_moved.is_set()
-            ):
+            if message.method == "BYE" and is_hanging and not self.failover_events.virtual_ip_moved.is_set():
                 return
             if not self.cseq_checker.check_order(message, self.counters):
                 return
@@ -117,9 +111,7 @@ class FailoverCall(OutgoingCall):
 
     expected_status_by_call_kind: ClassVar = {"cancelled": 487}
 
-    def __init__(
-        self, phone_socket: SharedPhoneSocket, user: str, kind: str, phone: FailoverCallee
-    ) -> None:
+    def __init__(self, phone_socket: SharedPhoneSocket, user: str, kind: str, phone: FailoverCallee) -> None:
         super().__init__(phone_socket, user, kind, phone.counters, phone.rng)
         self.failover_events, self.phone = phone.failover_events, phone
         self.cseq_checker = _CseqChecker()
@@ -127,11 +119,7 @@ class FailoverCall(OutgoingCall):
         self.is_up = False
 
     def on_sip_message(self, message: ReceivedSipMessage) -> None:
-        if (
-            message.status
-            or message.method == "ACK"
-            or self.cseq_checker.check_order(message, self.counters)
-        ):
+        if message.status or message.method == "ACK" or self.cseq_checker.check_order(message, self.counters):
             super().on_sip_message(message)
 
     async def place_call(self) -> None:
@@ -164,11 +152,7 @@ class FailoverCall(OutgoingCall):
             if self.scenario_name in CALL_KINDS_ENDING_AT_FAILOVER
             else self.failover_events.hang_up_allowed
         ).wait()
-        await asyncio.sleep(
-            self.rng.uniform(
-                0.0, 0.1 if self.scenario_name in CALL_KINDS_ENDING_AT_FAILOVER else 0.5
-            )
-        )
+        await asyncio.sleep(self.rng.uniform(0.0, 0.1 if self.scenario_name in CALL_KINDS_ENDING_AT_FAILOVER else 0.5))
         if self.scenario_name == "reinvite" and await self.send_request("INVITE") != 200:
             return
         if self.scenario_name in ("callee", "forever", "operator"):

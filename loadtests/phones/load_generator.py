@@ -13,10 +13,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Server, parse_last_json_line
 
 _PHONES_DIR = Path(__file__).parent
-_C_HEADER_FILES = (
-    _PHONES_DIR / "sip_load.h",
-    _PHONES_DIR.parents[1] / "proxy" / "sip" / "hashes.h",
-)
+_C_HEADER_FILES = (_PHONES_DIR / "sip_load.h", _PHONES_DIR.parents[1] / "proxy" / "sip" / "hashes.h")
 
 
 def compile_load_generator(name: str = "generator") -> Path:
@@ -31,10 +28,7 @@ def compile_load_generator(name: str = "generator") -> Path:
     binary = directory / f"{name}-{source_hash}"
     if not binary.exists():
         temporary = binary.with_suffix(f".{os.getpid()}")  # other processes may be building it too
-        subprocess.run(
-            ["cc", "-O2", "-Wall", "-Wextra", "-Werror", "-o", str(temporary), str(source)],
-            check=True,
-        )
+        subprocess.run(["cc", "-O2", "-Wall", "-Wextra", "-Werror", "-o", str(temporary), str(source)], check=True)
         temporary.rename(binary)
     return binary
 

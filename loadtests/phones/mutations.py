@@ -9,10 +9,7 @@ from collections.abc import Callable
 from loadtests.nodes.servers import DOMAIN
 
 _MESSAGE_NUMBER_PLACEHOLDER = b"%NUMBER%"  # eight bytes, replaced by a number of eight digits
-SDP = (
-    b"v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
-    b"m=audio 9 RTP/AVP 0\r\n"
-)
+SDP = b"v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\nm=audio 9 RTP/AVP 0\r\n"
 _FUZZ_TOKENS = [
     b"\0",
     b"\r",
@@ -130,10 +127,7 @@ def build_template_corpus(local: str, server: str) -> list[bytes]:
     """
     mark = _MESSAGE_NUMBER_PLACEHOLDER.decode()
     contact = f"Contact: <sip:mutant@{local}>\r\n"
-    many_contacts = (
-        f"Contact: <sip:a@{local}>;q=0.5, <sip:b@{local};x=%41>;expires=60;q=1.0\r\n"
-        "Expires: 600\r\n"
-    )
+    many_contacts = f"Contact: <sip:a@{local}>;q=0.5, <sip:b@{local};x=%41>;expires=60;q=1.0\r\nExpires: 600\r\n"
     routes = f"Route: <sip:{server};lr>\r\nRecord-Route: <sip:{server};lr>\r\n"
     via = f"Via: SIP/2.0/UDP {server};branch=z9hG4bKm{mark}\r\n"
     in_dialog = build_request_template("BYE", "callee", local, routes, uri=f"sip:callee@{local}")
@@ -143,9 +137,7 @@ def build_template_corpus(local: str, server: str) -> list[bytes]:
         build_request_template("REGISTER", "mutant", local, "Contact: *\r\nExpires: 0\r\n"),
         build_request_template("INVITE", "callee", local, contact, SDP),
         build_request_template("INVITE", "nobody", local, contact, SDP),
-        build_request_template(
-            "OPTIONS", "x", local, "Accept: application/sdp\r\nSupported: path\r\n"
-        ),
+        build_request_template("OPTIONS", "x", local, "Accept: application/sdp\r\nSupported: path\r\n"),
         build_request_template("MESSAGE", "callee", local, body=b"hello"),
         build_request_template("ACK", "callee", local, routes),
         build_request_template("CANCEL", "callee", local),
@@ -197,9 +189,7 @@ class SipMessageFuzzer:
         mutated: bytes | bytearray = message
         if rng.random() < 0.08:
             cut = rng.randrange(len(message))
-            mutated = (
-                message[:cut] + message_to_splice_in[rng.randrange(len(message_to_splice_in)) :]
-            )
+            mutated = message[:cut] + message_to_splice_in[rng.randrange(len(message_to_splice_in)) :]
         for _ in range(rng.choice((1, 1, 1, 2, 2, 3, 4))):
             if mutated:
                 mutated = rng.choice(self.mutations)(bytearray(mutated))
@@ -266,9 +256,7 @@ class SipMessageFuzzer:
 
     def _use_compact_header_name(self, data: bytearray) -> bytes:
         name = self.rng.choice(list(_COMPACT_HEADER_NAMES))
-        return bytes(data).replace(
-            b"\r\n" + name + b":", b"\r\n" + _COMPACT_HEADER_NAMES[name] + b":"
-        )
+        return bytes(data).replace(b"\r\n" + name + b":", b"\r\n" + _COMPACT_HEADER_NAMES[name] + b":")
 
     def _add_space_before_colon(self, data: bytearray) -> bytes:
         space = self.rng.choice((b" :", b"\t:", b"\0:", b"\x0b:", b" \r\n :"))
@@ -290,9 +278,7 @@ class SipMessageFuzzer:
         return data
 
 
-HOST_PATTERN = re.compile(
-    rb"(?i)sips?:([^\s;>,?\"]*)|/udp\s+([^\s;,]+)|(?:maddr|received)=([^\s;>,]*)"
-)
+HOST_PATTERN = re.compile(rb"(?i)sips?:([^\s;>,?\"]*)|/udp\s+([^\s;,]+)|(?:maddr|received)=([^\s;>,]*)")
 
 
 def contains_only_local_hosts(data: bytes) -> bool:

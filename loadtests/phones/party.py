@@ -34,14 +34,10 @@ class SharedUdpTransport:
 
     transport = "UDP"
 
-    def __init__(
-        self, server: tuple[str, int] = ("", 0), host: str = "127.0.0.1", port: int = 0
-    ) -> None:
+    def __init__(self, server: tuple[str, int] = ("", 0), host: str = "127.0.0.1", port: int = 0) -> None:
         self.host, self.port = host, port or find_free_port()
         self.address = f"{host}:{self.port}"
-        self.send_function_for_last_source: SendFunction = lambda data: self.sock.sendto(
-            data, server
-        )
+        self.send_function_for_last_source: SendFunction = lambda data: self.sock.sendto(data, server)
         self.party_by_user: dict[str, AutoReplyUserAgent] = {}
         # messages being retransmitted
         self.pending_retransmissions: dict[tuple[str, ...], tuple[str, SendFunction]] = {}
@@ -78,10 +74,7 @@ class SharedUdpTransport:
         while not self.ended:
             with suppress(TimeoutError, ConnectionRefusedError):
                 data, source = self.sock.recvfrom(65_535)
-                self.dispatch(
-                    data,
-                    lambda response, destination=source: self.sock.sendto(response, destination),
-                )
+                self.dispatch(data, lambda response, destination=source: self.sock.sendto(response, destination))
             if time.monotonic() > retransmit_at:
                 retransmit_at = time.monotonic() + T1
                 for text, send_function in list(self.pending_retransmissions.values()):
@@ -124,9 +117,7 @@ class SharedStreamTransport(SharedUdpTransport):
         with suppress(OSError):
             while True:
                 connection, _ = self.sock.accept()
-                threading.Thread(
-                    target=self.serve_connection, args=[connection], daemon=True
-                ).start()
+                threading.Thread(target=self.serve_connection, args=[connection], daemon=True).start()
 
     def serve_connection(self, connection: socket.socket) -> None:
         """Read and dispatch the messages of one connection."""
@@ -194,8 +185,7 @@ class AutoReplyUserAgent:
         )
         self.domain, self.address = domain, shared_transport.address
         self.from_address, self.contact = (
-            f"<sip:{user}@{host}>" if user else f"<sip:{host}>"
-            for host in (domain, shared_transport.address)
+            f"<sip:{user}@{host}>" if user else f"<sip:{host}>" for host in (domain, shared_transport.address)
         )
         # requests and final responses, without retransmissions
         self.received_messages: list[ReceivedSipMessage] = []
@@ -218,9 +208,7 @@ class AutoReplyUserAgent:
     def on_message(self, message: ReceivedSipMessage) -> None:
         """Respond to a request, or record a response."""
         name = self.transaction_key(message)
-        if (
-            message.status or message.method == "ACK"
-        ):  # a provisional response also stops retransmission
+        if message.status or message.method == "ACK":  # a provisional response also stops retransmission
             self.shared_transport.pending_retransmissions.pop(name, None)
         if 0 < message.status < 200 or self._challenge_if_needed(message, name):
             return
@@ -239,9 +227,7 @@ class AutoReplyUserAgent:
             body = self.sdp
         elif message.method == "REGISTER":
             contact = f"{message.get('Contact')};expires={message.get('Expires')}"
-        text = wire.build_response(
-            self, message, self.auto_reply_status, f"t{self.user}", body, contact
-        )
+        text = wire.build_response(self, message, self.auto_reply_status, f"t{self.user}", body, contact)
         if body and is_new:
             self.shared_transport.send_reliably(name, text)
         else:
@@ -249,9 +235,7 @@ class AutoReplyUserAgent:
         if is_new:
             self.after_response_callback(message)
 
-    def _challenge_if_needed(
-        self, request: ReceivedSipMessage, transaction_key: tuple[str, ...]
-    ) -> bool:
+    def _challenge_if_needed(self, request: ReceivedSipMessage, transaction_key: tuple[str, ...]) -> bool:
         """Send a digest challenge for an unauthenticated request.
 
         Return True if the message has been dealt with: it was challenged, or is the ACK for a
@@ -270,12 +254,8 @@ class AutoReplyUserAgent:
         status, field = "407 Who?", "Proxy-Authenticate"
         if request.method == "REGISTER":
             status, field = "401 Who?", "WWW-Authenticate"
-        challenge = (
-            f'{field}: Digest realm="{REALM}", nonce="{len(self.challenged_transactions)}"\r\n'
-        )
-        self.shared_transport.send(
-            wire.build_response(self, request, status, "asking", extra_header_lines=challenge)
-        )
+        challenge = f'{field}: Digest realm="{REALM}", nonce="{len(self.challenged_transactions)}"\r\n'
+        self.shared_transport.send(wire.build_response(self, request, status, "asking", extra_header_lines=challenge))
         return True
 
     def _record_message(self, message: ReceivedSipMessage) -> bool:
@@ -292,18 +272,14 @@ class AutoReplyUserAgent:
     ) -> list[ReceivedSipMessage]:
         """Wait until `find_messages` returns some messages, and return them."""
         with self.message_arrival_condition:
-            assert self.message_arrival_condition.wait_for(
-                find_messages, self.message_wait_timeout_s
-            ), (
+            assert self.message_arrival_condition.wait_for(find_messages, self.message_wait_timeout_s), (
                 self.user,
                 *args,
                 self.received_messages,
             )
             return find_messages()
 
-    def send_request(
-        self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = ""
-    ) -> str:
+    def send_request(self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = "") -> str:
         """Send a request with retransmissions and return its text, to pass to
         `wait_for_final_response`.
 
@@ -337,37 +313,27 @@ class AutoReplyUserAgent:
         """
         cseq = ReceivedSipMessage(request_text.encode()).get("CSeq")
         return self._wait_for_messages(
-            lambda: [
-                packet
-                for packet in self.received_messages
-                if packet.status and packet.get("CSeq") == cseq
-            ],
+            lambda: [packet for packet in self.received_messages if packet.status and packet.get("CSeq") == cseq],
             request_text,
         )[0]
 
     def received_requests(self, method: str, containing_text: str = "") -> list[ReceivedSipMessage]:
         """Return the received requests of a method that contain `containing_text`."""
-        packets = [
-            item for item in self.received_messages if not item.status and item.method == method
-        ]
+        packets = [item for item in self.received_messages if not item.status and item.method == method]
         return [item for item in packets if containing_text in item.data.decode()]
 
     def expect(self, method: str, text: str = "", after: int = 0) -> ReceivedSipMessage:
         """Wait until more than `after` requests with this method and containing `text` have been
         received, and return the latest.
         """
-        return self._wait_for_messages(
-            lambda: self.received_requests(method, text)[after:], method, text
-        )[-1]
+        return self._wait_for_messages(lambda: self.received_requests(method, text)[after:], method, text)[-1]
 
     # -- whole calls ------------------------------------------------------------------------------
 
     def register(self) -> None:
         """Register with the server, retrying after 503 with Retry-After (RFC 3261 §20.33)."""
         uri = f"sip:{self.domain}"
-        while (
-            response := self.wait_for_final_response(self.send_request("REGISTER", uri=uri))
-        ).status == 503:
+        while (response := self.wait_for_final_response(self.send_request("REGISTER", uri=uri))).status == 503:
             time.sleep(float(response.get("Retry-After")))
         assert response.status == 200, (self.user, response)
 
@@ -392,29 +358,16 @@ class AutoReplyUserAgent:
         callee.expect("ACK")
         return call, callee.wait_for_incoming_dialog()
 
-    def refer(
-        self,
-        call: Dialog,
-        transfer_target: str,
-        extra: str = "",
-        replaced_dialog: Dialog | None = None,
-    ) -> None:
+    def refer(self, call: Dialog, transfer_target: str, extra: str = "", replaced_dialog: Dialog | None = None) -> None:
         """Send a REFER that transfers the remote party of `call`, and expect 202.
 
         `transfer_target` is `user@domain`, and `extra` holds additional header lines. For an
         attended transfer, `replaced_dialog` is the consultation call, which goes into Replaces.
         """
         if replaced_dialog is not None:
-            tags = (
-                item.partition("tag=")[2]
-                for item in (replaced_dialog.to_header, replaced_dialog.from_header)
-            )
-            transfer_target += "?Replaces={}%3Bto-tag%3D{}%3Bfrom-tag%3D{}".format(
-                replaced_dialog.call_id, *tags
-            )
-        refer = self.send_request(
-            "REFER", call, extra=f"Refer-To: <sip:{transfer_target}>\r\n{extra}"
-        )
+            tags = (item.partition("tag=")[2] for item in (replaced_dialog.to_header, replaced_dialog.from_header))
+            transfer_target += "?Replaces={}%3Bto-tag%3D{}%3Bfrom-tag%3D{}".format(replaced_dialog.call_id, *tags)
+        refer = self.send_request("REFER", call, extra=f"Refer-To: <sip:{transfer_target}>\r\n{extra}")
         assert self.wait_for_final_response(refer).status == 202
 
     def send_in_dialog(self, call: Dialog, method: str = "INFO") -> None:

@@ -24,9 +24,7 @@ class Phone:
 
     transport = "UDP"
 
-    def __init__(
-        self, user: str, server: tuple[str, int], local: str = "127.0.0.1", port: int = 0
-    ) -> None:
+    def __init__(self, user: str, server: tuple[str, int], local: str = "127.0.0.1", port: int = 0) -> None:
         self.user = user
         self.server = server
         family = socket.AF_INET6 if ":" in local else socket.AF_INET
@@ -61,11 +59,7 @@ class Phone:
             return None
 
     def expect(
-        self,
-        status: int = 0,
-        method: str = "",
-        timeout: float = WAIT_TIMEOUT_S,
-        skip: tuple[int, ...] = (100,),
+        self, status: int = 0, method: str = "", timeout: float = WAIT_TIMEOUT_S, skip: tuple[int, ...] = (100,)
     ) -> ReceivedSipMessage:
         """Return the next message and assert that it has this status and method.
 
@@ -97,23 +91,16 @@ class Phone:
 
     def receive_final_response(self, method: str = "") -> ReceivedSipMessage:
         """Return the next final response of any status, skipping other messages."""
-        packet = self.receive_matching(
-            lambda packet: packet.status >= 200 and method in ("", packet.method)
-        )
+        packet = self.receive_matching(lambda packet: packet.status >= 200 and method in ("", packet.method))
         assert packet is not None, f"{self.user} expected a final response"
         return packet
 
-    def send_request_with_digest_auth(
-        self, method: str, to_user: str, credentials: Credentials
-    ) -> ReceivedSipMessage:
+    def send_request_with_digest_auth(self, method: str, to_user: str, credentials: Credentials) -> ReceivedSipMessage:
         """Send a request, authenticate if challenged, and return the final response. The request is
         addressed to `to_user`, or to the domain if `to_user` is "".
         """
         uri = f"sip:{to_user}@{DOMAIN}" if to_user else f"sip:{DOMAIN}"
-        to, call_id = (
-            f"<{uri}>" if to_user else "",
-            f"ask-{next(_unique_id_counter)}@{self.address}",
-        )
+        to, call_id = (f"<{uri}>" if to_user else "", f"ask-{next(_unique_id_counter)}@{self.address}")
         contact = f"Contact: {self.contact}\r\n"
         while True:
             headers = contact + credentials.authorization_header(method, uri, "once")
@@ -136,9 +123,7 @@ class Phone:
         """
         deadline = time.monotonic() + seconds
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
-            assert ReceivedSipMessage(data).status in skip, (
-                f"{self.user} expected nothing, got:\n{data!r}"
-            )
+            assert ReceivedSipMessage(data).status in skip, f"{self.user} expected nothing, got:\n{data!r}"
 
     # --- messages ---
 
@@ -164,9 +149,7 @@ class Phone:
         call_id = call_id or f"e2e-{serial}-{self.user}@{self.address}"
         names = (f"<{self.aor}>;tag=f{serial}", to_uri or f"<{self.aor}>")
         rows = (headers, body, self.via())
-        return wire.build_request(
-            self, method, uri or f"sip:{DOMAIN}", call_id, self.cseq, *names, *rows
-        )
+        return wire.build_request(self, method, uri or f"sip:{DOMAIN}", call_id, self.cseq, *names, *rows)
 
     def register(
         self, expires: int = 3600, contact: str = "", call_id: str = "", status: int = 200
@@ -177,9 +160,7 @@ class Phone:
         self.send(self.build_request("REGISTER", headers=headers, call_id=call_id))
         return self.expect(status, "REGISTER")
 
-    def try_register(
-        self, user: str, cseq: int = 1, timeout: float = WAIT_TIMEOUT_S, **options: Any
-    ) -> int:
+    def try_register(self, user: str, cseq: int = 1, timeout: float = WAIT_TIMEOUT_S, **options: Any) -> int:
         """Register `user` at this phone's port and return the status, or 0 on timeout."""
         self.send(wire.build_register(user, self.port, cseq, **options))
         name = (f"call-{user}", f"{cseq} REGISTER")
@@ -205,10 +186,7 @@ class Phone:
     ) -> None:
         """Send a response to a request."""
         tag, status_text = tag or f"t{self.user}", f"{status} {reason}"
-        self.send(
-            wire.build_response(self, request, status_text, tag, body, self.contact, headers),
-            destination,
-        )
+        self.send(wire.build_response(self, request, status_text, tag, body, self.contact, headers), destination)
 
     def acknowledge(self, invite: str) -> ReceivedSipMessage:
         """Expect the 200 to an INVITE, send the ACK, and return the 200."""
@@ -224,14 +202,10 @@ class Phone:
         """Send a CANCEL for an INVITE."""
         self.send(wire.build_cancel_or_failure_ack(self, "CANCEL", invite))
 
-    def build_in_dialog_request(
-        self, method: str, invite: str, answer: ReceivedSipMessage, cseq: int
-    ) -> str:
+    def build_in_dialog_request(self, method: str, invite: str, answer: ReceivedSipMessage, cseq: int) -> str:
         """Build the caller's in-dialog request, using the route set from `answer`."""
         assert answer.contact_uri, f"no Contact in {answer.data!r}"
-        return Dialog.for_caller(invite, answer).build_in_dialog_request(
-            self, method, cseq, via=self.via()
-        )
+        return Dialog.for_caller(invite, answer).build_in_dialog_request(self, method, cseq, via=self.via())
 
 
 # --- whole calls ---

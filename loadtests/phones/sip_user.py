@@ -43,9 +43,7 @@ def phone_event_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def run_on_phone_event_loop(
-    method: Callable[..., Coroutine[Any, Any, None]],
-) -> Callable[..., None]:
+def run_on_phone_event_loop(method: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Wrap an async method so that Locust can call it; it runs on the phones' event loop."""
 
     @functools.wraps(method)
@@ -90,16 +88,10 @@ class _LocustCallee(Callee):
         if call.is_ringing:
             await self.send_final_response(call, "486 Busy Here" if is_busy else "200 OK")
         if self.counters.failures:
-            with self.user.time_and_report_to_locust(
-                "ACK", "of the callee's final response", self.counters
-            ):
+            with self.user.time_and_report_to_locust("ACK", "of the callee's final response", self.counters):
                 pass
         elif call.last_response.startswith("SIP/2.0 2"):
-            talk_s = (
-                self.rng.uniform(0.5, 3)
-                if self.rng.random() < _CALLEE_HANGUP_RATIO
-                else _MAX_CALL_DURATION_S
-            )
+            talk_s = self.rng.uniform(0.5, 3) if self.rng.random() < _CALLEE_HANGUP_RATIO else _MAX_CALL_DURATION_S
             if not await wait_for_event(call.ended_event, talk_s):
                 with self.user.time_and_report_to_locust("BYE", "call", self.counters):
                     await self.hang_up(call)
@@ -146,9 +138,7 @@ class SipUser(User):
         self.close_socket_later()
 
     @contextlib.contextmanager
-    def time_and_report_to_locust(
-        self, method: str, name: str, counters: TrafficCounters
-    ) -> Iterator[Stopwatch]:
+    def time_and_report_to_locust(self, method: str, name: str, counters: TrafficCounters) -> Iterator[Stopwatch]:
         """Time the enclosed SIP operation and report it to Locust under `method` and `name`.
 
         It is reported as failed if `counters` holds a failure afterwards. Those failures are then
@@ -173,9 +163,7 @@ class SipUser(User):
     async def open_socket(self) -> SharedPhoneSocket:
         """Open a socket on a new port, connected to the server."""
         phone_socket = SharedPhoneSocket(None)  # a connected socket needs no destination
-        await phone_event_loop().create_datagram_endpoint(
-            lambda: phone_socket, remote_addr=self.server
-        )
+        await phone_event_loop().create_datagram_endpoint(lambda: phone_socket, remote_addr=self.server)
         assert phone_socket.transport is not None
         phone_socket.address = hostport(*phone_socket.transport.get_extra_info("sockname")[:2])
         _LocustCallee(phone_socket, self)
@@ -209,9 +197,7 @@ class SipUser(User):
             return
         if with_reinvite and not await wait_for_event(call.remote_hang_up_event, talk_s / 2):
             await self.send_request(call, "INVITE", "re-INVITE")
-        if not await wait_for_event(
-            call.remote_hang_up_event, talk_s / 2 if with_reinvite else talk_s
-        ):
+        if not await wait_for_event(call.remote_hang_up_event, talk_s / 2 if with_reinvite else talk_s):
             await self.send_request(call, "BYE", "call")
 
     async def call_then_cancel(self, user: str, timeout_s: float) -> None:
@@ -232,19 +218,10 @@ class SipUser(User):
     def create_call(self, user: str) -> OutgoingCall:
         """Create a call to `user` without sending the INVITE yet."""
         call = OutgoingCall(
-            self.phone_socket,
-            user,
-            "call",
-            TrafficCounters(),
-            random.Random(),
-            self.credentials[1],
-            self.domain,
+            self.phone_socket, user, "call", TrafficCounters(), random.Random(), self.credentials[1], self.domain
         )
         phone_event_loop().call_later(
-            _MAX_CALL_DURATION_S + TRANSACTION_TIMEOUT_S,
-            self.phone_socket.handlers_by_call_id.pop,
-            call.call_id,
-            None,
+            _MAX_CALL_DURATION_S + TRANSACTION_TIMEOUT_S, self.phone_socket.handlers_by_call_id.pop, call.call_id, None
         )
         return call
 
@@ -271,9 +248,7 @@ class SipUser(User):
         response is tolerated if the other party ended the call at the same moment.
         """
         with self.time_and_report_to_locust(method, statistic_name, call.counters):
-            status = await call.send_request(
-                method, *(_BYE_GLARE_STATUSES if method != "CANCEL" else (481,))
-            )
+            status = await call.send_request(method, *(_BYE_GLARE_STATUSES if method != "CANCEL" else (481,)))
             if status != 200 and method != "CANCEL" and not call.remote_hang_up_event.is_set():
                 call.record_failure(f"{status}")
 

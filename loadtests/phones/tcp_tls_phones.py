@@ -54,9 +54,7 @@ class TcpTlsPhone:
     def expect_message(self, prefix: bytes) -> str:
         """Return the next message, which must start with `prefix`; skip provisional responses."""
         while True:
-            while (end := self.buffer.find(END_OF_HEADERS) + len(END_OF_HEADERS)) < len(
-                END_OF_HEADERS
-            ):
+            while (end := self.buffer.find(END_OF_HEADERS) + len(END_OF_HEADERS)) < len(END_OF_HEADERS):
                 data = self.sock.recv(65_536)
                 if not data:
                     raise ConnectionResetError(f"{self.user} was disconnected")
@@ -67,9 +65,7 @@ class TcpTlsPhone:
             if not message.startswith(b"SIP/2.0 1"):
                 raise AssertionError(f"{self.user} expected {prefix!r}, got {message!r}")
 
-    def send_request(
-        self, method: str, uri: str, to: str, call: str, extra_headers: str = ""
-    ) -> None:
+    def send_request(self, method: str, uri: str, to: str, call: str, extra_headers: str = "") -> None:
         self.cseq += method != "ACK"
         via = f"SIP/2.0/{self.transport} {self.address};branch=z9hG4bK{call}.{self.cseq}{method}"
         names = f"<sip:{self.user}@{DOMAIN}>;tag={self.user}", to
@@ -78,9 +74,7 @@ class TcpTlsPhone:
         self.sock.sendall(text.encode())
 
     def send_response(self, request: str, status: str) -> None:
-        copied_headers = "\n".join(
-            re.findall(r"(?m)^(?:Via|From|Call-ID|CSeq|Record-Route): .*\r$", request)
-        )
+        copied_headers = "\n".join(re.findall(r"(?m)^(?:Via|From|Call-ID|CSeq|Record-Route): .*\r$", request))
         to = re.findall(r"(?m)^To: (.*)\r$", request)[0]
         tag = "" if ";tag=" in to else f";tag={self.user}"
         self.sock.sendall(
@@ -93,9 +87,7 @@ def register_all_phones(phones: list[TcpTlsPhone]) -> int:
     """Register all phones and return their number."""
     for phone in phones:
         from_header = f"<sip:{phone.user}@{DOMAIN}>"
-        phone.send_request(
-            "REGISTER", f"sip:{DOMAIN}", from_header, phone.user, "Expires: 3600\r\n"
-        )
+        phone.send_request("REGISTER", f"sip:{DOMAIN}", from_header, phone.user, "Expires: 3600\r\n")
     for phone in phones:
         phone.expect_message(b"SIP/2.0 200")
     return len(phones)
@@ -174,9 +166,7 @@ def _measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     register_all_phones(stream_phones)
     pss_before = processes.pss_bytes(server.pid)
     rounds = []
-    for _ in range(
-        _IDLE_PHONE_COUNT
-    ):  # one at a time, because a server closes a connection that stays silent
+    for _ in range(_IDLE_PHONE_COUNT):  # one at a time, because a server closes a connection that stays silent
         rounds.append(TcpTlsPhone(port, context))
         register_all_phones(rounds[-1:])
     pss_growth = processes.pss_bytes(server.pid) - pss_before
@@ -206,7 +196,4 @@ def run_tcp_tls_benchmark(server: Server, mode: str, seconds: float) -> dict[str
     elapsed_s = time.monotonic() - started_at
     for phone in phones:
         phone.sock.close()
-    return {
-        "server_cpu_us": 1e6 * cpu_s / operation_count,
-        "per_second": operation_count / elapsed_s,
-    }
+    return {"server_cpu_us": 1e6 * cpu_s / operation_count, "per_second": operation_count / elapsed_s}

@@ -41,9 +41,7 @@ class TrafficProfile:
 class BackgroundTraffic:
     """The phones that register and call for the duration of a run."""
 
-    def __init__(
-        self, server: Sipherd, traffic_profile: TrafficProfile, rng: random.Random
-    ) -> None:
+    def __init__(self, server: Sipherd, traffic_profile: TrafficProfile, rng: random.Random) -> None:
         self.server, self.traffic_profile, self.rng = server, traffic_profile, rng
         self.counters = TrafficCounters()
         self.phone_sockets: list[SharedPhoneSocket] = []
@@ -60,24 +58,15 @@ class BackgroundTraffic:
     async def open_sockets_and_register_callees(self) -> None:
         """Open the sockets and register the callees."""
         address = (self.server.host, self.server.port)
-        self.phone_sockets = [
-            await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_PHONE_ROLE)
-        ]
-        self.callee_sockets = [
-            await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_PHONE_ROLE)
-        ]
-        self.callees = [
-            Callee(phone_socket, self.counters, self.rng) for phone_socket in self.callee_sockets
-        ]
+        self.phone_sockets = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_PHONE_ROLE)]
+        self.callee_sockets = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_PHONE_ROLE)]
+        self.callees = [Callee(phone_socket, self.counters, self.rng) for phone_socket in self.callee_sockets]
         callees = [
-            Registrant(f"callee{i}", phone_socket, self.counters)
-            for i, phone_socket in enumerate(self.callee_sockets)
+            Registrant(f"callee{i}", phone_socket, self.counters) for i, phone_socket in enumerate(self.callee_sockets)
         ]
         await asyncio.gather(*(phone.register(3600) for phone in callees))
         if self.counters.failures:
-            raise RuntimeError(
-                f"registration fails even without faults: {self.counters.failures[:3]}"
-            )
+            raise RuntimeError(f"registration fails even without faults: {self.counters.failures[:3]}")
         self.phones = callees + [
             Registrant(
                 f"phone{i}",
@@ -94,18 +83,8 @@ class BackgroundTraffic:
             self.spawn(self._keep_registering(phone))
         self.spawn(self._keep_calling())
         if rate := self.traffic_profile.load_generator_ops_per_s:
-            refreshes = (
-                "refresh",
-                "-u",
-                self.traffic_profile.load_generator_user_count,
-                "-r",
-                rate,
-            )
-            self.spawn(
-                self.run_load_generator_until_stopped(
-                    [refreshes, ("call", "-u", 100, "-r", rate / 20)]
-                )
-            )
+            refreshes = ("refresh", "-u", self.traffic_profile.load_generator_user_count, "-r", rate)
+            self.spawn(self.run_load_generator_until_stopped([refreshes, ("call", "-u", 100, "-r", rate / 20)]))
 
     async def finish(self, timeout_s: float = 150.0) -> None:
         """Stop starting new operations, wait for those in progress, and close the sockets."""
@@ -144,9 +123,7 @@ class BackgroundTraffic:
             await asyncio.sleep(self.rng.expovariate(1.0) * interval_s)
             kind = self.rng.choices(("answer", "busy", "cancel"), (8, 1, 1))[0]
             user = f"callee{self.rng.randrange(SOCKETS_PER_PHONE_ROLE)}"
-            call = OutgoingCall(
-                self.rng.choice(self.phone_sockets), user, kind, self.counters, self.rng
-            )
+            call = OutgoingCall(self.rng.choice(self.phone_sockets), user, kind, self.counters, self.rng)
             self.spawn(self._run_call(call))
 
     async def _run_call(self, call: OutgoingCall) -> None:
@@ -156,9 +133,7 @@ class BackgroundTraffic:
         finally:
             self.calls_in_progress.discard(call)
             self.ended_call_ids.append(call.call_id)
-            asyncio.get_running_loop().call_later(
-                _CALL_STATE_RETENTION_S, self._drop_call_state, call
-            )
+            asyncio.get_running_loop().call_later(_CALL_STATE_RETENTION_S, self._drop_call_state, call)
 
     def _drop_call_state(self, call: OutgoingCall) -> None:
         """Drop a call's state once no more retransmissions can arrive."""
@@ -166,9 +141,7 @@ class BackgroundTraffic:
         for callee in self.callees:
             callee.calls.pop(call.call_id, None)
 
-    async def run_load_generator_until_stopped(
-        self, load_profiles: Sequence[tuple[object, ...]]
-    ) -> None:
+    async def run_load_generator_until_stopped(self, load_profiles: Sequence[tuple[object, ...]]) -> None:
         """Run the C load generator repeatedly until the traffic is stopped. Each item of
         `load_profiles` is a generator mode with its options, and the runs cycle through them.
         """
@@ -177,23 +150,15 @@ class BackgroundTraffic:
                 return
             arguments = (str(mode), *options, "-d", self.traffic_profile.load_generator_phase_s)
             try:
-                result = await asyncio.to_thread(
-                    run_load_generator, self.server, *arguments, strict=False
-                )
+                result = await asyncio.to_thread(run_load_generator, self.server, *arguments, strict=False)
             except RuntimeError as error:  # the generator could not even register its phones
                 self.failed_generator_starts += 1
                 if not self.traffic_profile.allows_register_503_or_timeout:
                     self.counters.failures.append(f"background run {number}: {error}")
                 continue
             self.generator_results.append(result)
-            rejected = (
-                result["statuses"].get("503", 0)
-                if self.traffic_profile.allows_register_503_or_timeout
-                else 0
-            )
-            timeouts = (
-                0 if self.traffic_profile.allows_register_503_or_timeout else result["gave_up"]
-            )
+            rejected = result["statuses"].get("503", 0) if self.traffic_profile.allows_register_503_or_timeout else 0
+            timeouts = 0 if self.traffic_profile.allows_register_503_or_timeout else result["gave_up"]
             if timeouts or result["refused"] > rejected:
                 self.counters.failures.append(f"background run {number}: {result}")
 
@@ -229,9 +194,7 @@ def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
     }
 
 
-def compare_bindings(
-    traffic: BackgroundTraffic, stored_contacts_by_user: dict[str, set[str]]
-) -> dict[str, Any]:
+def compare_bindings(traffic: BackgroundTraffic, stored_contacts_by_user: dict[str, set[str]]) -> dict[str, Any]:
     """Compare the registrations that the server confirmed to the phones with the contacts that it
     has stored; return the missing, surplus and duplicate ones.
     """
@@ -239,20 +202,13 @@ def compare_bindings(
     return {
         "confirmed": sum(phone.has_binding is True for phone in traffic.phones),
         "missing": [
-            u
-            for u, p in expected.items()
-            if p.has_binding and p.contact not in stored_contacts_by_user.get(u, ())
+            u for u, p in expected.items() if p.has_binding and p.contact not in stored_contacts_by_user.get(u, ())
         ],
-        "surplus": [
-            u for u, p in expected.items() if not p.has_binding and stored_contacts_by_user.get(u)
-        ],
+        "surplus": [u for u, p in expected.items() if not p.has_binding and stored_contacts_by_user.get(u)],
         "doubled": [u for u, contacts in stored_contacts_by_user.items() if len(contacts) > 1],
     }
 
 
 def read_contacts_by_user(server: Sipherd) -> dict[str, set[str]]:
     """Return each user's contacts, from `ul_dump`."""
-    return {
-        aor.partition("@")[0]: {contact["Contact"] for contact in rows}
-        for aor, rows in server.bindings().items()
-    }
+    return {aor.partition("@")[0]: {contact["Contact"] for contact in rows} for aor, rows in server.bindings().items()}

@@ -18,10 +18,7 @@ T1, T2, TRANSACTION_TIMEOUT_S = 0.5, 4.0, 32.0
 RINGING_TIMEOUT_S = 180.0  # how long an INVITE may ring after a provisional response
 # receive buffer; many phones share a socket and the machine may be busy
 RECEIVE_BUFFER_BYTES = 4 << 20
-SAMPLE_AUDIO_SDP = (
-    "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
-    "m=audio 9 RTP/AVP 0\r\n"
-)
+SAMPLE_AUDIO_SDP = "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\nm=audio 9 RTP/AVP 0\r\n"
 _unique_id_counter = itertools.count(1)
 
 
@@ -34,9 +31,7 @@ class ReceivedSipMessage:
         self.start_line, *lines = head.split("\r\n")
         fields = (line.partition(":") for line in lines)
         self.headers = [(name.strip().lower(), value.strip()) for name, _, value in fields]
-        self.status = (
-            int(self.start_line.split()[1]) if self.start_line.startswith("SIP/2.0 ") else 0
-        )
+        self.status = int(self.start_line.split()[1]) if self.start_line.startswith("SIP/2.0 ") else 0
         cseq = self.get("cseq").split()
         self.method = cseq[1] if self.status and len(cseq) > 1 else self.start_line.split(" ")[0]
 
@@ -74,9 +69,7 @@ class ReceivedSipMessage:
     @property
     def route(self) -> list[str]:
         """The Record-Route values in message order, which is the callee's route set."""
-        return [
-            part.strip() for row in self.header_values("record-route") for part in row.split(",")
-        ]
+        return [part.strip() for row in self.header_values("record-route") for part in row.split(",")]
 
 
 def _header_parameter(value: str, name: str) -> str:
@@ -103,14 +96,10 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
         self.sent_count = 0
 
     @classmethod
-    async def open(
-        cls, server: tuple[str, int], host: str = "127.0.0.1", port: int = 0
-    ) -> SharedPhoneSocket:
+    async def open(cls, server: tuple[str, int], host: str = "127.0.0.1", port: int = 0) -> SharedPhoneSocket:
         phone_socket = cls(server)
         port = port or find_free_port()
-        await asyncio.get_running_loop().create_datagram_endpoint(
-            lambda: phone_socket, local_addr=(host, port)
-        )
+        await asyncio.get_running_loop().create_datagram_endpoint(lambda: phone_socket, local_addr=(host, port))
         phone_socket.address = f"{host}:{port}"
         return phone_socket
 
@@ -121,12 +110,8 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str | object, int]) -> None:
         packet = ReceivedSipMessage(data)
-        transaction = (
-            self.transactions.get((packet.branch, packet.method)) if packet.status else None
-        )
-        (transaction or self.handlers_by_call_id.get(packet.get("call-id"), self.default_handler))(
-            packet
-        )
+        transaction = self.transactions.get((packet.branch, packet.method)) if packet.status else None
+        (transaction or self.handlers_by_call_id.get(packet.get("call-id"), self.default_handler))(packet)
 
     def send(self, text: str, destination: tuple[str, int] | None = None) -> None:
         self.sent_count += 1
@@ -167,11 +152,7 @@ class RetransmissionTimers:
 
     def next_event_time(self) -> float:
         """Return the time of the next retransmission or of the timeout."""
-        return (
-            self.deadline
-            if self.next_retransmit_at is None
-            else min(self.next_retransmit_at, self.deadline)
-        )
+        return self.deadline if self.next_retransmit_at is None else min(self.next_retransmit_at, self.deadline)
 
     def on_provisional_response(self, now: float) -> None:
         """Adjust the timers after a provisional response. An INVITE is no longer retransmitted, and
@@ -184,11 +165,7 @@ class RetransmissionTimers:
 
     def advance_if_retransmit_due(self, now: float) -> bool:
         """Return True and advance the timer if a retransmission is due."""
-        if (
-            self.has_timed_out(now)
-            or self.next_retransmit_at is None
-            or now < self.next_retransmit_at
-        ):
+        if self.has_timed_out(now) or self.next_retransmit_at is None or now < self.next_retransmit_at:
             return False
         doubled = self.interval_s * 2
         self.interval_s = doubled if self.is_invite else min(doubled, T2)
@@ -205,16 +182,9 @@ class UacTransaction:
     """A client transaction that retransmits on timer A or E and queues the responses."""
 
     def __init__(
-        self,
-        phone_socket: SharedPhoneSocket,
-        request_text: str,
-        destination: tuple[str, int] | None = None,
+        self, phone_socket: SharedPhoneSocket, request_text: str, destination: tuple[str, int] | None = None
     ) -> None:
-        self.phone_socket, self.request_text, self.destination = (
-            phone_socket,
-            request_text,
-            destination,
-        )
+        self.phone_socket, self.request_text, self.destination = (phone_socket, request_text, destination)
         request = ReceivedSipMessage(request_text.encode())
         self.branch_and_method = request.branch, request.method
         self.responses: asyncio.Queue[ReceivedSipMessage] = asyncio.Queue()
@@ -229,9 +199,7 @@ class UacTransaction:
         self, min_status: int = 200, timeout_s: float = TRANSACTION_TIMEOUT_S
     ) -> ReceivedSipMessage | None:
         """Return the next response with status >= `min_status`, or None on timeout."""
-        timers = RetransmissionTimers(
-            time.monotonic(), self.branch_and_method[1] == "INVITE", timeout_s
-        )
+        timers = RetransmissionTimers(time.monotonic(), self.branch_and_method[1] == "INVITE", timeout_s)
         deadline = timers.deadline
         while not timers.has_timed_out(now := time.monotonic()):
             try:
@@ -251,9 +219,7 @@ class UacTransaction:
         self.phone_socket.transactions.pop(self.branch_and_method, None)
         return None
 
-    async def send_and_await_final(
-        self, timeout_s: float = TRANSACTION_TIMEOUT_S
-    ) -> ReceivedSipMessage | None:
+    async def send_and_await_final(self, timeout_s: float = TRANSACTION_TIMEOUT_S) -> ReceivedSipMessage | None:
         """Send the request and return its final response, or None on timeout."""
         self.send()
         return await self.next_response(200, timeout_s)
@@ -280,9 +246,7 @@ def build_request(
     """Build a request as text. `from_`, `to` and `via` are header values; by default the Via has a
     new branch. `extra` holds additional header lines ending in CRLF.
     """
-    via = (
-        via or f"SIP/2.0/UDP {phone_socket.address};branch=z9hG4bKs{next(_unique_id_counter)};rport"
-    )
+    via = via or f"SIP/2.0/UDP {phone_socket.address};branch=z9hG4bKs{next(_unique_id_counter)};rport"
     kind = "Content-Type: application/sdp\r\n" if body else ""
     return (
         f"{method} {uri} SIP/2.0\r\nVia: {via}\r\nMax-Forwards: 70\r\nFrom: {from_}\r\nTo: {to}\r\n"
@@ -292,12 +256,7 @@ def build_request(
 
 
 def build_register(
-    user: str,
-    port: int,
-    cseq: int = 1,
-    expires: int = 3600,
-    agent: str = "x",
-    domain: str = DOMAIN,
+    user: str, port: int, cseq: int = 1, expires: int = 3600, agent: str = "x", domain: str = DOMAIN
 ) -> bytes:
     """Build a REGISTER that binds `user` to 127.0.0.1:`port`. The Call-ID is derived from `user`,
     and `agent` is the User-Agent value.
@@ -318,27 +277,13 @@ def build_register_for_transport(
 ) -> str:
     """Build a REGISTER over the given transport; `contact_params` adds Contact URI parameters."""
     aor, call = f"<sip:{user}@{DOMAIN}>", f"{transport}-{user}"
-    contact = (
-        f"Contact: <sip:{user}@{local_address.address};transport={transport}{contact_params}>\r\n"
-    )
+    contact = f"Contact: <sip:{user}@{local_address.address};transport={transport}{contact_params}>\r\n"
     contact += "Expires: 3600\r\n"
     via = f"SIP/2.0/{transport} {local_address.address};branch=z9hG4bK{call}-{cseq};rport"
-    return build_request(
-        local_address,
-        "REGISTER",
-        f"sip:{DOMAIN}",
-        call,
-        cseq,
-        f"{aor};tag=s",
-        aor,
-        contact,
-        via=via,
-    )
+    return build_request(local_address, "REGISTER", f"sip:{DOMAIN}", call, cseq, f"{aor};tag=s", aor, contact, via=via)
 
 
-def build_cancel_or_failure_ack(
-    phone_socket: HasLocalAddress, method: str, invite: str, to: str = ""
-) -> str:
+def build_cancel_or_failure_ack(phone_socket: HasLocalAddress, method: str, invite: str, to: str = "") -> str:
     """Build the CANCEL for an INVITE, or the ACK for its failure response (RFC 3261 §9.1,
     §17.1.1.3). For an ACK, `to` is the response's To header, with its tag.
     """
@@ -347,9 +292,7 @@ def build_cancel_or_failure_ack(
     route = "".join(f"Route: {value}\r\n" for value in request.header_values("route"))
     cseq = int(request.get("cseq").split()[0])
     via = request.get("via")
-    return build_request(
-        phone_socket, method, request.uri, request.get("call-id"), cseq, *names, route, via=via
-    )
+    return build_request(phone_socket, method, request.uri, request.get("call-id"), cseq, *names, route, via=via)
 
 
 def build_response(
@@ -397,9 +340,7 @@ class Dialog:
         """Create the caller's dialog from the INVITE as sent and its 2xx."""
         request = ReceivedSipMessage(invite.encode())
         cseq = int(request.get("cseq").split()[0])
-        dialog = cls(
-            request.get("call-id"), request.get("from"), request.get("to"), request.uri, "", cseq
-        )
+        dialog = cls(request.get("call-id"), request.get("from"), request.get("to"), request.uri, "", cseq)
         dialog.update_from_2xx(answer)
         return dialog
 
@@ -409,9 +350,7 @@ class Dialog:
         §12.1.1).
         """
         local_header, routes = f"{invite.get('to')};tag={tag}", _format_route_headers(invite.route)
-        return cls(
-            invite.get("call-id"), local_header, invite.get("from"), invite.contact_uri, routes
-        )
+        return cls(invite.get("call-id"), local_header, invite.get("from"), invite.contact_uri, routes)
 
     def update_from_2xx(self, response: ReceivedSipMessage) -> None:
         """Complete the dialog from the 2xx `response` (RFC 3261 §12.1.2). A later 2xx only updates
@@ -423,22 +362,14 @@ class Dialog:
             self.route_headers = _format_route_headers(response.route[::-1])
 
     def build_in_dialog_request(
-        self,
-        phone_socket: HasLocalAddress,
-        method: str,
-        cseq: int = 0,
-        extra: str = "",
-        body: str = "",
-        via: str = "",
+        self, phone_socket: HasLocalAddress, method: str, cseq: int = 0, extra: str = "", body: str = "", via: str = ""
     ) -> str:
         """Build an in-dialog request along the route set. If `cseq` is 0, the dialog's current CSeq
         is used. `extra` holds additional header lines ending in CRLF.
         """
         rows = (self.route_headers + extra, body, via)
         names = (self.from_header, self.to_header)
-        return build_request(
-            phone_socket, method, self.target, self.call_id, cseq or self.cseq, *names, *rows
-        )
+        return build_request(phone_socket, method, self.target, self.call_id, cseq or self.cseq, *names, *rows)
 
 
 def _format_route_headers(route: list[str]) -> str:

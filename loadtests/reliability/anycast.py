@@ -27,13 +27,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.namespaces import (
-    PHONES_IP,
-    PHONES_NAMESPACE,
-    VIRTUAL_IP,
-    NamespaceNetwork,
-    node_static_address,
-)
+from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP, NamespaceNetwork, node_static_address
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.agents import Registrant, TrafficCounters
 from loadtests.phones.failover_calls import (
@@ -47,15 +41,7 @@ from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.reliability import failover
 from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
-_CALL_SCENARIO_NAMES: Final = (
-    "caller",
-    "callee",
-    "reinvite",
-    "answered",
-    "cancelled",
-    "repeated",
-    "unheard",
-)
+_CALL_SCENARIO_NAMES: Final = ("caller", "callee", "reinvite", "answered", "cancelled", "repeated", "unheard")
 REPLICATION_WAIT_S: Final = 0.5  # time for registrations to reach all nodes
 _IP_ROUTING_TABLE_ID_BASE: Final = 100  # routing table base; node N uses this plus N
 _SOCKET_COUNT: Final = 4
@@ -102,18 +88,9 @@ class AnycastNetwork(NamespaceNetwork):
             self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/32", "dev", "lo")
             table = str(_IP_ROUTING_TABLE_ID_BASE + node)
             self.run_ip_command(
-                PHONES_NAMESPACE,
-                "route",
-                "add",
-                VIRTUAL_IP,
-                "via",
-                node_static_address(node),
-                "table",
-                table,
+                PHONES_NAMESPACE, "route", "add", VIRTUAL_IP, "via", node_static_address(node), "table", table
             )
-            self.run_ip_command(
-                PHONES_NAMESPACE, "rule", "add", "fwmark", str(node), "table", table
-            )
+            self.run_ip_command(PHONES_NAMESPACE, "rule", "add", "fwmark", str(node), "table", table)
 
 
 class AnycastNode(failover.FailoverNode):
@@ -127,9 +104,7 @@ class AnycastNode(failover.FailoverNode):
         settings = NODE_CONFIG_TEMPLATE.format(
             id=number,
             own=node_static_address(number),
-            peers=", ".join(
-                f'{item} = "tcp://{node_static_address(item)}:6300"' for item in peer_ids
-            ),
+            peers=", ".join(f'{item} = "tcp://{node_static_address(item)}:6300"' for item in peer_ids),
             virtual=VIRTUAL_IP,
             domain=DOMAIN,
             capacity=max(64, 4 * calls),
@@ -214,10 +189,7 @@ class _AnycastRun:
         """Register the phones and make the test calls, timed so that most are established or
         ringing when a node fails.
         """
-        sockets = [
-            await PhoneSocketBehindRouter.open_via_router(self.router)
-            for _ in range(2 * _SOCKET_COUNT)
-        ]
+        sockets = [await PhoneSocketBehindRouter.open_via_router(self.router) for _ in range(2 * _SOCKET_COUNT)]
         phones = [
             FailoverCallee(phone_socket, self.traffic_counters, self.rng, self.failover_events)
             for phone_socket in sockets[:_SOCKET_COUNT]
@@ -235,10 +207,7 @@ class _AnycastRun:
             kind = _CALL_SCENARIO_NAMES[number // _SOCKET_COUNT % len(_CALL_SCENARIO_NAMES)]
             self.calls.append(
                 FailoverCall(
-                    sockets[_SOCKET_COUNT + socket_index],
-                    users[socket_index].user,
-                    kind,
-                    phones[socket_index],
+                    sockets[_SOCKET_COUNT + socket_index], users[socket_index].user, kind, phones[socket_index]
                 )
             )
             tasks.append(asyncio.ensure_future(self.calls[-1].run()))
@@ -249,9 +218,7 @@ class _AnycastRun:
         if self.args.lose:
             killed_node = self.nodes.pop()
             await asyncio.to_thread(killed_node.kill_all_processes)
-            self.router.reachable_nodes.remove(
-                killed_node.node_number
-            )  # the router withdraws the route
+            self.router.reachable_nodes.remove(killed_node.node_number)  # the router withdraws the route
         self.failover_events.virtual_ip_moved.set()
         self.failover_events.hang_up_allowed.set()
         callee_tasks = {task for phone in phones for task in phone.tasks}
@@ -294,8 +261,7 @@ class _AnycastRun:
             (call.call_id, count[call.call_id], outcomes.get(call.call_id))
             for call in self.calls
             if count[call.call_id] != 1
-            or outcomes[call.call_id]
-            != CDR_REASON_BY_CALL_KIND.get(call.scenario_name, CDR_REASON_CALLER_BYE)
+            or outcomes[call.call_id] != CDR_REASON_BY_CALL_KIND.get(call.scenario_name, CDR_REASON_CALLER_BYE)
         ]
 
 
@@ -327,9 +293,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
             for node in nodes:
                 node.kill_all_processes()
     failures = run.traffic_counters.failures
-    ended_count = (
-        run.traffic_counters.answered_call_count + run.traffic_counters.cancelled_call_count
-    )
+    ended_count = run.traffic_counters.answered_call_count + run.traffic_counters.cancelled_call_count
     report = {
         "seed": args.seed,
         "nodes": args.nodes,
@@ -341,9 +305,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         "internal_errors": errors,
         "failures": failures[:20],
     }
-    has_leftovers = any(
-        counts["active"] or counts["early"] or counts["profile"] for counts in leftovers.values()
-    )
+    has_leftovers = any(counts["active"] or counts["early"] or counts["profile"] for counts in leftovers.values())
     others_delayed = args.slow and report["repeated"]["for others"]
     return report, not (
         wrong_cdrs or has_leftovers or errors or failures or others_delayed
@@ -351,13 +313,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
 
 
 if __name__ == "__main__":
-    parser = build_option_parser(
-        __doc__,
-        calls=60,
-        nodes=2,
-        rate=(40.0, "new calls per second"),
-        seed=int(time.time()),
-    )
+    parser = build_option_parser(__doc__, calls=60, nodes=2, rate=(40.0, "new calls per second"), seed=int(time.time()))
     what = parser.add_mutually_exclusive_group()
     what.add_argument("--lose", action="store_true", help="kill one node")
     what.add_argument("--slow", action="store_true", help="freeze one node repeatedly")

@@ -110,9 +110,7 @@ class AnycastPhone(Phone):
         self.cancelled_invite = ""  # this phone's cancelled INVITE, whose 487 it has ACKed
 
     def send(self, data: str | bytes, destination: tuple[str, int] | None = None) -> None:
-        self.sock.setsockopt(
-            socket.SOL_SOCKET, socket.SO_MARK, self.anycast_router.pick_next_node()
-        )
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.anycast_router.pick_next_node())
         super().send(data, destination)
 
     def receive_raw(self, timeout: float = 2.0) -> bytes | None:
@@ -165,9 +163,7 @@ class AnycastPhone(Phone):
             challenge = self.expect(407, "INVITE")
             self.send_ack_for_failure(text, challenge)
             assert self.invite_credentials.store_challenge(challenge)
-        headers += self.invite_credentials.authorization_header(
-            "INVITE", f"sip:{user}@{DOMAIN}", "once"
-        )
+        headers += self.invite_credentials.authorization_header("INVITE", f"sip:{user}@{DOMAIN}", "once")
         text = self.build_invite(user, headers)
         self.send(text)
         return text
@@ -176,24 +172,15 @@ class AnycastPhone(Phone):
 class CallScenarioRunner:
     """One execution of each call scenario of the anycast test, with its own set of phones."""
 
-    def __init__(
-        self, router: SimulatedAnycastRouter, servers: AnycastServers, number: int
-    ) -> None:
+    def __init__(self, router: SimulatedAnycastRouter, servers: AnycastServers, number: int) -> None:
         self.nodes, self.received_pushes = servers.nodes, servers.received_pushes
         self.callee_username = f"bob{number}"
         self.caller_phone = AnycastPhone(f"alice{number}", router)
-        self.callee_phone, self.second_callee_phone = (
-            AnycastPhone(self.callee_username, router) for _ in range(2)
-        )
+        self.callee_phone, self.second_callee_phone = (AnycastPhone(self.callee_username, router) for _ in range(2))
         self.mobile_app_before_push, self.mobile_app_after_push = (
             AnycastPhone(f"app{number}", router) for _ in range(2)
         )
-        self.phones = [
-            self.caller_phone,
-            self.callee_phone,
-            self.second_callee_phone,
-            self.mobile_app_after_push,
-        ]
+        self.phones = [self.caller_phone, self.callee_phone, self.second_callee_phone, self.mobile_app_after_push]
         # expected CDR reason and code, by Call-ID
         self.expected_cdrs: dict[str, tuple[str, int]] = {}
 
@@ -215,18 +202,13 @@ class CallScenarioRunner:
         for node in self.nodes:
             assert wait_until(lambda node=node: count_bindings(node, user) == phones, 20.0), user
 
-    def _call_and_receive_invites(
-        self, *phones: Phone, headers: str = ""
-    ) -> tuple[str, list[ReceivedSipMessage]]:
+    def _call_and_receive_invites(self, *phones: Phone, headers: str = "") -> tuple[str, list[ReceivedSipMessage]]:
         """Call the test callee and expect the INVITE at each of `phones`. Return the INVITE as
         sent, and the list of INVITEs received.
         """
         text = self.caller_phone.call(self.callee_username, headers)
         packets = [phone.expect(method="INVITE") for phone in phones]
-        self.expected_cdrs[ReceivedSipMessage(text.encode()).get("call-id")] = (
-            "Downstream BYE",
-            200,
-        )
+        self.expected_cdrs[ReceivedSipMessage(text.encode()).get("call-id")] = ("Downstream BYE", 200)
         return text, packets
 
     def _expect_cancel(self, phone: Phone, invite: ReceivedSipMessage) -> None:
@@ -240,10 +222,7 @@ class CallScenarioRunner:
         text, (first_invite, second_invite) = self._call_and_receive_invites(
             self.callee_phone, self.second_callee_phone
         )
-        for phone, packet in (
-            (self.callee_phone, first_invite),
-            (self.second_callee_phone, second_invite),
-        ):
+        for phone, packet in ((self.callee_phone, first_invite), (self.second_callee_phone, second_invite)):
             phone.respond(packet, 180, "Ringing", tag=phone.address.replace(":", "-"))
             self.caller_phone.expect(180, "INVITE")
         tag = self.second_callee_phone.address.replace(":", "-")
@@ -252,18 +231,11 @@ class CallScenarioRunner:
         self._expect_cancel(self.callee_phone, first_invite)
         dialog = Dialog.for_caller(text, answer)
         callee_dialog = Dialog.for_callee(second_invite, tag)
-        self.caller_phone.send(
-            dialog.build_in_dialog_request(self.caller_phone, "ACK", via=self.caller_phone.via())
-        )
+        self.caller_phone.send(dialog.build_in_dialog_request(self.caller_phone, "ACK", via=self.caller_phone.via()))
         self.second_callee_phone.expect(method="ACK")
         self._send_reinvites(self.caller_phone, dialog, self.second_callee_phone)
         self._send_reinvites(self.second_callee_phone, callee_dialog, self.caller_phone)
-        hang_up(
-            self.caller_phone,
-            self.caller_phone,
-            self.second_callee_phone,
-            (text, second_invite, answer),
-        )
+        hang_up(self.caller_phone, self.caller_phone, self.second_callee_phone, (text, second_invite, answer))
 
     def _send_reinvites(self, sender: Phone, dialog: Dialog, receiver: Phone) -> None:
         """Send three re-INVITEs: one accepted, one rejected and one cancelled."""
@@ -291,9 +263,7 @@ class CallScenarioRunner:
 
     def _check_cancel(self) -> None:
         """Cancel a call as soon as it rings."""
-        text, (packet, second_invite) = self._call_and_receive_invites(
-            self.callee_phone, self.second_callee_phone
-        )
+        text, (packet, second_invite) = self._call_and_receive_invites(self.callee_phone, self.second_callee_phone)
         self.expected_cdrs[packet.get("call-id")] = ("Cancelled", 487)
         self.callee_phone.respond(packet, 180, "Ringing")
         self.caller_phone.expect(180, "INVITE")
@@ -302,9 +272,7 @@ class CallScenarioRunner:
         self._expect_cancel(self.callee_phone, packet)
         self.second_callee_phone.respond(second_invite, 180, "Ringing")  # too late
         self._expect_cancel(self.second_callee_phone, second_invite)
-        self.caller_phone.send_ack_for_failure(
-            text, self.caller_phone.expect(487, "INVITE", skip=(100, 180))
-        )
+        self.caller_phone.send_ack_for_failure(text, self.caller_phone.expect(487, "INVITE", skip=(100, 180)))
 
     def _check_prack(self) -> None:
         """Make a call with a reliable provisional response and PRACK."""
@@ -314,17 +282,13 @@ class CallScenarioRunner:
         self.second_callee_phone.respond(other_packet, 180, "Ringing")
         self.caller_phone.expect(180, "INVITE")
         reliable_headers = "Require: 100rel\r\nRSeq: 7\r\n"
-        self.callee_phone.respond(
-            packet, 183, "Session Progress", body=SAMPLE_AUDIO_SDP, headers=reliable_headers
-        )
+        self.callee_phone.respond(packet, 183, "Session Progress", body=SAMPLE_AUDIO_SDP, headers=reliable_headers)
         progress = self.caller_phone.expect(183, "INVITE")
         early_dialog = Dialog.for_caller(text, progress)
         rack = f"RAck: 7 {early_dialog.cseq} INVITE\r\n"
         via = self.caller_phone.via()
         self.caller_phone.send(
-            early_dialog.build_in_dialog_request(
-                self.caller_phone, "PRACK", early_dialog.cseq + 1, rack, via=via
-            )
+            early_dialog.build_in_dialog_request(self.caller_phone, "PRACK", early_dialog.cseq + 1, rack, via=via)
         )
         self.callee_phone.respond(self.callee_phone.expect(method="PRACK"), 200, "OK")
         self.caller_phone.expect(200, "PRACK")
@@ -332,9 +296,7 @@ class CallScenarioRunner:
         answer = self.caller_phone.expect(200, "INVITE")
         self._expect_cancel(self.second_callee_phone, other_packet)
         self.caller_phone.send(
-            early_dialog.build_in_dialog_request(
-                self.caller_phone, "ACK", via=self.caller_phone.via()
-            )
+            early_dialog.build_in_dialog_request(self.caller_phone, "ACK", via=self.caller_phone.via())
         )
         self.callee_phone.expect(method="ACK")
         self.expected_cdrs[packet.get("call-id")] = ("Upstream BYE", 200)
@@ -358,9 +320,7 @@ class CallScenarioRunner:
         self.mobile_app_after_push.respond(packet, 200, "OK", body=SAMPLE_AUDIO_SDP)
         answer = self.caller_phone.acknowledge(text)
         self.mobile_app_after_push.expect(method="ACK")
-        hang_up(
-            self.caller_phone, self.caller_phone, self.mobile_app_after_push, (text, packet, answer)
-        )
+        hang_up(self.caller_phone, self.caller_phone, self.mobile_app_after_push, (text, packet, answer))
 
     def _cancel_while_policy_runs(self) -> None:
         """Cancel a call while the routing policy is still running for its INVITE. The CANCEL goes
@@ -372,10 +332,7 @@ class CallScenarioRunner:
         )
         call = ReceivedSipMessage(text.encode()).get("call-id")
         alice.send(text)
-        alice.anycast_router.skipped_node, started_at = (
-            alice.anycast_router.last_picked_node,
-            time.monotonic(),
-        )
+        alice.anycast_router.skipped_node, started_at = (alice.anycast_router.last_picked_node, time.monotonic())
         alice.cancel(text)
         if packet := self.callee_phone.receive_matching(
             lambda message: message.get("call-id") == call, _MIN_CANCEL_DELAY_S
@@ -462,9 +419,7 @@ def find_late_retransmissions(finished_scenarios: list[CallScenarioRunner]) -> l
     return [f"retransmitted to {phones[sock].user}: {sock.recv(65_535)!r}" for sock in readable]
 
 
-def find_wrong_cdrs(
-    nodes: list[anycast.AnycastNode], expected_cdrs: dict[str, tuple[str, int]]
-) -> list[object]:
+def find_wrong_cdrs(nodes: list[anycast.AnycastNode], expected_cdrs: dict[str, tuple[str, int]]) -> list[object]:
     """Compare the CDRs of all nodes with `expected_cdrs`. Return an empty list if they match, and
     otherwise the actual and the expected CDRs.
     """
@@ -481,9 +436,7 @@ def find_wrong_cdrs(
 class AnycastServers:
     """The servers of a run: the nodes, a push service and, if installed, a media relay."""
 
-    def __init__(
-        self, anycast_network: anycast.AnycastNetwork, directory: Path, stack: ExitStack
-    ) -> None:
+    def __init__(self, anycast_network: anycast.AnycastNetwork, directory: Path, stack: ExitStack) -> None:
         self.anycast_network = anycast_network
         with anycast_network.enter_namespace(PHONES_NAMESPACE):
             service = stack.enter_context(FakePushService(PHONES_IP))
@@ -494,9 +447,7 @@ class AnycastServers:
         relays = [self.rtpengine.address] if self.rtpengine else []
         self.settings_toml = SETTINGS.format(push=service.url, engines=json.dumps(relays))
         self.policy_source = POLICY.replace("MEDIA", "request.anchor_media()" if relays else "pass")
-        self.nodes = [
-            self._create_node(directory / str(number), number) for number in anycast_network.nodes
-        ]
+        self.nodes = [self._create_node(directory / str(number), number) for number in anycast_network.nodes]
 
     def _create_node(self, directory: Path, node_number: int) -> anycast.AnycastNode:
         """Create a node with its own empty database."""
@@ -527,12 +478,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         finally:
             for node in nodes:
                 node.kill_all_processes()
-    report = {
-        "seed": args.seed,
-        "failures": failures,
-        "wrong": wrong_cdrs,
-        "internal_errors": errors,
-    }
+    report = {"seed": args.seed, "failures": failures, "wrong": wrong_cdrs, "internal_errors": errors}
     return report, not (failures or wrong_cdrs or errors)
 
 
@@ -554,7 +500,5 @@ def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[
 
 
 if __name__ == "__main__":
-    parser = build_option_parser(
-        __doc__, nodes=2, rounds=2, seed=(0, "seed for picking nodes; 0: round robin")
-    )
+    parser = build_option_parser(__doc__, nodes=2, rounds=2, seed=(0, "seed for picking nodes; 0: round robin"))
     sys.exit(run_load_test_and_print_report(run_load_test, parser.parse_args()))

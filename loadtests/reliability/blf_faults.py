@@ -32,11 +32,7 @@ from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, wait_until
 from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.reliability.failover import FailoverNode
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.speed import blf
 
 REPLICATION_WAIT_S: Final = 0.3  # long enough to replicate, too short for a retransmission
@@ -60,9 +56,7 @@ class _BlfStaleTimeTracker(blf.BlfTracker):
         """
         now = time.monotonic()
         ongoing_s = [now - since for _, since in self.phones_with_stale_blf.values()]
-        return max(
-            [ms / 1_000 for ms in self.latencies_ms[first_sample_index:]] + ongoing_s, default=0.0
-        )
+        return max([ms / 1_000 for ms in self.latencies_ms[first_sample_index:]] + ongoing_s, default=0.0)
 
 
 class _BlfFaultRun(blf.BlfBenchmark):
@@ -72,10 +66,7 @@ class _BlfFaultRun(blf.BlfBenchmark):
     blf_tracker_class = _BlfStaleTimeTracker
 
     def __init__(
-        self,
-        namespace_network: NamespaceNetwork,
-        nodes: list[FailoverNode],
-        args: argparse.Namespace,
+        self, namespace_network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace
     ) -> None:
         super().__init__(nodes[0], args, VIRTUAL_IP, PHONES_IP)
         self.namespace_network, self.nodes = namespace_network, nodes
@@ -89,8 +80,7 @@ class _BlfFaultRun(blf.BlfBenchmark):
         calls = asyncio.ensure_future(self.make_calls(lambda _: not self.is_finished))
         processes = await asyncio.to_thread(self.nodes[0].ctl, "ps")
         faults: list[tuple[str, Callable[[], None]]] = [
-            (row["Type"], partial(os.kill, row["PID"], signal.SIGKILL))
-            for row in processes["Processes"][1:]
+            (row["Type"], partial(os.kill, row["PID"], signal.SIGKILL)) for row in processes["Processes"][1:]
         ]
         faults += [
             ("supervisor", self.kill_and_restart_first_node),
@@ -120,9 +110,7 @@ class _BlfFaultRun(blf.BlfBenchmark):
             self.nodes[0].kill_all_processes()
         await asyncio.to_thread(inject)
         await asyncio.sleep(self.args.pause)
-        self.longest_stale_blf_s_by_fault[fault_name] = round(
-            self.blf_tracker.longest_stale_time_s(first_sample), 2
-        )
+        self.longest_stale_blf_s_by_fault[fault_name] = round(self.blf_tracker.longest_stale_time_s(first_sample), 2)
 
     def kill_and_restart_first_node(self) -> None:
         """Kill the first node's supervisor and its children, then restart the node."""
@@ -137,27 +125,19 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         nodes = []
         for number in (1, 2):
             (directory / str(number)).mkdir()
-            node = FailoverNode(
-                network, directory / str(number), number, args.phones * args.watchers, 60
-            )
-            (node.directory / "policy.py").write_text(
-                (PROJECT_ROOT / "conf/routing.py").read_text()
-            )
+            node = FailoverNode(network, directory / str(number), number, args.phones * args.watchers, 60)
+            (node.directory / "policy.py").write_text((PROJECT_ROOT / "conf/routing.py").read_text())
             nodes.append(node)
         network.move_virtual_ip(1)
         with nodes[0], nodes[1]:
             for node in nodes:
                 if not wait_until(node.is_synced, 20.0, 0.1):
-                    raise ServerFailed(
-                        f"node {node.node_number} is not synced:\n{node.log[-4000:]}"
-                    )
+                    raise ServerFailed(f"node {node.node_number} is not synced:\n{node.log[-4000:]}")
             with network.enter_namespace(PHONES_NAMESPACE):
                 run = _BlfFaultRun(network, nodes, args)
                 asyncio.run(run.run_phases())
             internal_errors = sum(node.log.count("internal error") for node in nodes)
-    non_idle_count = sum(
-        state != blf.DIALOG_STATE_OF_IDLE_PHONE for state in run.blf_tracker.state_by_watcher
-    )
+    non_idle_count = sum(state != blf.DIALOG_STATE_OF_IDLE_PHONE for state in run.blf_tracker.state_by_watcher)
     failures = run.traffic_counters.failures
     report = {
         "calls": run.traffic_counters.answered_call_count,
@@ -170,11 +150,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
     }
     too_slow = max(run.longest_stale_blf_s_by_fault.values()) > args.bar
     return report, not (
-        too_slow
-        or non_idle_count
-        or run.blf_tracker.phones_with_stale_blf
-        or internal_errors
-        or failures
+        too_slow or non_idle_count or run.blf_tracker.phones_with_stale_blf or internal_errors or failures
     )
 
 

@@ -32,13 +32,7 @@ from typing import Any, ClassVar
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
-from loadtests.phones.wire import (
-    SAMPLE_AUDIO_SDP,
-    T1,
-    ReceivedSipMessage,
-    SharedPhoneSocket,
-    build_response,
-)
+from loadtests.phones.wire import SAMPLE_AUDIO_SDP, T1, ReceivedSipMessage, SharedPhoneSocket, build_response
 from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 POLICY = """
@@ -98,11 +92,7 @@ _ENDING_BY_CALL_KIND = {
     "cancel": _ExpectedCallEnding(487, "Cancelled", 487, 1),
     "silent": _ExpectedCallEnding(408, "Failed", 408, 1),
 }
-_FAILURE_STATUS_BY_CALL_KIND = {
-    "busy": "486 Busy Here",
-    "decline": "603 Decline",
-    "gone": "480 Gone",
-}
+_FAILURE_STATUS_BY_CALL_KIND = {"busy": "486 Busy Here", "decline": "603 Decline", "gone": "480 Gone"}
 
 
 class ScriptedCallee(Callee):
@@ -124,10 +114,7 @@ class ScriptedCallee(Callee):
     def on_sip_message(self, message: ReceivedSipMessage) -> None:
         call = self.calls.get(message.get("call-id"))
         is_dead = (
-            call
-            and call.scenario_name == "crash"
-            and call.ack_received_event.is_set()
-            and message.method != "ACK"
+            call and call.scenario_name == "crash" and call.ack_received_event.is_set() and message.method != "ACK"
         )
         if not is_dead and not message.get("call-id").startswith("silent"):
             super().on_sip_message(message)
@@ -135,17 +122,13 @@ class ScriptedCallee(Callee):
     async def answer_or_reject(self, call: IncomingCall) -> None:
         await asyncio.sleep(self.rng.uniform(0.02, 0.4))
         if call.scenario_name == "noack":
-            call.last_response = build_response(
-                self.phone_socket, call.invite, "200 OK", call.id, SAMPLE_AUDIO_SDP
-            )
+            call.last_response = build_response(self.phone_socket, call.invite, "200 OK", call.id, SAMPLE_AUDIO_SDP)
             for _ in range(int(_NO_ACK_TIMEOUT_S / T1)):
                 self.phone_socket.send(call.last_response)
                 await asyncio.sleep(T1)
             await self.hang_up(call)
             return
-        await self.send_final_response(
-            call, _FAILURE_STATUS_BY_CALL_KIND.get(call.scenario_name, "200 OK")
-        )
+        await self.send_final_response(call, _FAILURE_STATUS_BY_CALL_KIND.get(call.scenario_name, "200 OK"))
         if call.scenario_name == "callee":
             await self.hang_up_event.wait()
             await asyncio.sleep(self.rng.uniform(0.0, self.max_hang_up_delay_s))
@@ -159,14 +142,9 @@ class ScriptedOutgoingCall(OutgoingCall):
         scenario_name: ending.final_status for scenario_name, ending in _ENDING_BY_CALL_KIND.items()
     }
 
-    def __init__(
-        self, phone_socket: SharedPhoneSocket, user: str, scenario_name: str, callee: ScriptedCallee
-    ) -> None:
+    def __init__(self, phone_socket: SharedPhoneSocket, user: str, scenario_name: str, callee: ScriptedCallee) -> None:
         super().__init__(phone_socket, user, scenario_name, callee.counters, callee.rng)
-        self.hang_up_event, self.max_hang_up_delay_s = (
-            callee.hang_up_event,
-            callee.max_hang_up_delay_s,
-        )
+        self.hang_up_event, self.max_hang_up_delay_s = (callee.hang_up_event, callee.max_hang_up_delay_s)
 
     async def await_final_response(self, timeout_s: float = 100.0) -> None:
         await super().await_final_response(timeout_s)
@@ -178,9 +156,7 @@ class ScriptedOutgoingCall(OutgoingCall):
         if self.scenario_name != "noack":
             self.acknowledge(final_response)
         try:
-            await asyncio.wait_for(
-                self.remote_hang_up_event.wait(), 60.0 if self.scenario_name == "noack" else 400.0
-            )
+            await asyncio.wait_for(self.remote_hang_up_event.wait(), 60.0 if self.scenario_name == "noack" else 400.0)
             self.counters.answered_call_count += 1
         except TimeoutError:
             self.record_failure("neither party hung up")
@@ -206,18 +182,11 @@ class _CallTerminationLoadTest:
         sockets = [await SharedPhoneSocket.open(address) for _ in range(16)]
         release = asyncio.Event()
         callees = [
-            ScriptedCallee(
-                await SharedPhoneSocket.open(address),
-                self.counters,
-                self.rng,
-                release,
-                self.args.spread,
-            )
+            ScriptedCallee(await SharedPhoneSocket.open(address), self.counters, self.rng, release, self.args.spread)
             for _ in range(16)
         ]
         users = [
-            Registrant(f"callee{i}", registrant.phone_socket, self.counters)
-            for i, registrant in enumerate(callees)
+            Registrant(f"callee{i}", registrant.phone_socket, self.counters) for i, registrant in enumerate(callees)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         kinds = self.args.endings.split(",")
@@ -227,9 +196,7 @@ class _CallTerminationLoadTest:
         for number in range(self.args.calls):
             kind = self.rng.choices(kinds, weights)[0]
             socket_index = number % 16
-            call = ScriptedOutgoingCall(
-                sockets[socket_index], users[socket_index].user, kind, callees[socket_index]
-            )
+            call = ScriptedOutgoingCall(sockets[socket_index], users[socket_index].user, kind, callees[socket_index])
             self.calls.append(call)
             tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(1 / self.args.rate)
@@ -250,12 +217,8 @@ class _CallTerminationLoadTest:
         This is called at the peak of the test, while all calls are up.
         """
         self.peak_dialog_counts = {
-            "dialogs": self.sipherd_process.statistics(
-                "dialog:active_dialogs", "dialog:early_dialogs"
-            ),
-            "profile": self.sipherd_process.ctl("profile_get_size", profile="all")["Profile"][
-                "count"
-            ],
+            "dialogs": self.sipherd_process.statistics("dialog:active_dialogs", "dialog:early_dialogs"),
+            "profile": self.sipherd_process.ctl("profile_get_size", profile="all")["Profile"]["count"],
         }
 
     async def _kill_workers_in_turn(self) -> None:
@@ -274,9 +237,7 @@ def read_cdrs(directory: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-def _audit_dialogs_and_cdrs(
-    run: _CallTerminationLoadTest, directory: Path, timeout_s: float = 60.0
-) -> dict[str, Any]:
+def _audit_dialogs_and_cdrs(run: _CallTerminationLoadTest, directory: Path, timeout_s: float = 60.0) -> dict[str, Any]:
     """After the test, report the dialogs and call counts left on the server, and the calls that do
     not have exactly one correct CDR.
     """
@@ -339,9 +300,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         "failures": run.counters.failures[:20],
         "failure_count": len(run.counters.failures),
     }
-    is_clean = not (
-        audit["left"] or any(audit["gauges"].values()) or audit["profile"] or audit["values"]
-    )
+    is_clean = not (audit["left"] or any(audit["gauges"].values()) or audit["profile"] or audit["values"])
     passed = (
         is_clean
         and not streams
@@ -367,13 +326,9 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
         seed=int(time.time()),
     )
     parser.add_argument("--media", action="store_true", help="relay the media through rtpengine")
-    parser.add_argument(
-        "--endings", default=",".join(_ENDING_BY_CALL_KIND), help="the kinds of call to make"
-    )
+    parser.add_argument("--endings", default=",".join(_ENDING_BY_CALL_KIND), help="the kinds of call to make")
     args = parser.parse_args(argv)
-    if (
-        args.kills
-    ):  # a silent call whose worker is killed after the 100 lasts until Setup Timeout (5 minutes)
+    if args.kills:  # a silent call whose worker is killed after the 100 lasts until Setup Timeout (5 minutes)
         args.endings = ",".join(kind for kind in args.endings.split(",") if kind != "silent")
     return args
 

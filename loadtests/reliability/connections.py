@@ -46,11 +46,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.tcp_tls_phones import insecure_tls_context
 from loadtests.phones.wire import build_register, build_register_for_transport
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from workers.settings.streams import FDS_RESERVED_BESIDES_CONNECTIONS
 
 SETTINGS = """
@@ -97,19 +93,14 @@ class _TlsPhone:
         assert self.writer is not None
         self.cseq += 1
         started_at = time.perf_counter()
-        self.writer.write(
-            build_register_for_transport(self, f"s{self.phone_index}", "TLS", self.cseq).encode()
-        )
+        self.writer.write(build_register_for_transport(self, f"s{self.phone_index}", "TLS", self.cseq).encode())
         response = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), WAIT_TIMEOUT_S)
         if not response.startswith(b"SIP/2.0 200"):
             raise AssertionError(response.decode(errors="replace"))
         return time.perf_counter() - started_at
 
     async def register_with_retries(
-        self,
-        context: ssl.SSLContext,
-        retry_interval_s: float,
-        concurrency_limit: asyncio.Semaphore | None = None,
+        self, context: ssl.SSLContext, retry_interval_s: float, concurrency_limit: asyncio.Semaphore | None = None
     ) -> None:
         """Connect and register, retrying until it succeeds."""
         while True:
@@ -162,9 +153,7 @@ async def _wait_for_count(server: Sipherd, read_count: Callable[[], int], min_co
         await asyncio.sleep(0.02)
 
 
-async def _run_reload_test(
-    server: Sipherd, port: int, args: argparse.Namespace
-) -> LoadTestJsonReport:
+async def _run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) -> LoadTestJsonReport:
     phones = [_TlsPhone(number, port) for number in range(args.phones)]
     await _connect_and_register(phones)
     idle_memory = _stream_process_memory_bytes(server)
@@ -191,9 +180,7 @@ async def _run_reload_test(
     await _wait_for_count(server, partial(read_counter, "upgrades"), 1)
     await asyncio.sleep(1)
     closed_count = sum(not phone.is_connected for phone in phones)
-    response_times = await asyncio.gather(
-        *(phone.register() for phone in phones[:: args.phones // 100])
-    )
+    response_times = await asyncio.gather(*(phone.register() for phone in phones[:: args.phones // 100]))
     return {
         "connections": args.phones,
         "reloads": number,
@@ -217,41 +204,28 @@ def _run_connection_storm_phones(port: int, first_phone_number: int, count: int)
         context = insecure_tls_context()
         semaphore = asyncio.Semaphore(_CONCURRENT_HANDSHAKES_PER_PROCESS)
         await asyncio.gather(
-            *(
-                phone.register_with_retries(context, next(retry_delays), semaphore)
-                for phone in _connection_storm_phones
-            )
+            *(phone.register_with_retries(context, next(retry_delays), semaphore) for phone in _connection_storm_phones)
         )
 
-    _connection_storm_phones.extend(
-        _TlsPhone(first_phone_number + number, port) for number in range(count)
-    )
+    _connection_storm_phones.extend(_TlsPhone(first_phone_number + number, port) for number in range(count))
     asyncio.run(connect_one())
     return sum(phone.connection_reset_count for phone in _connection_storm_phones)
 
 
-async def _run_connection_storm_test(
-    server: Sipherd, port: int, args: argparse.Namespace
-) -> LoadTestJsonReport:
+async def _run_connection_storm_test(server: Sipherd, port: int, args: argparse.Namespace) -> LoadTestJsonReport:
     probe_phones = [_TlsPhone(args.phones + number, port) for number in range(500)]
     started_at = time.monotonic()
     await _connect_and_register(probe_phones)
     rate = len(probe_phones) / (time.monotonic() - started_at)
     phones_per_process = args.phones // _CONNECTION_STORM_PROCESS_COUNT
     loop = asyncio.get_running_loop()
-    with ProcessPoolExecutor(
-        _CONNECTION_STORM_PROCESS_COUNT, multiprocessing.get_context("spawn")
-    ) as pool:
+    with ProcessPoolExecutor(_CONNECTION_STORM_PROCESS_COUNT, multiprocessing.get_context("spawn")) as pool:
         started_at = time.monotonic()
         resets = sum(
             await asyncio.gather(
                 *(
                     loop.run_in_executor(
-                        pool,
-                        _run_connection_storm_phones,
-                        port,
-                        phones_per_process * number,
-                        phones_per_process,
+                        pool, _run_connection_storm_phones, port, phones_per_process * number, phones_per_process
                     )
                     for number in range(_CONNECTION_STORM_PROCESS_COUNT)
                 )
@@ -267,9 +241,7 @@ async def _run_connection_storm_test(
     }
 
 
-async def _run_slow_client_test(
-    server: Sipherd, port: int, args: argparse.Namespace
-) -> LoadTestJsonReport:
+async def _run_slow_client_test(server: Sipherd, port: int, args: argparse.Namespace) -> LoadTestJsonReport:
     phones = [_TlsPhone(args.phones + number, port) for number in range(200)]
     await _connect_and_register(phones)
     quiet_latencies = sorted([await phone.register() for phone in phones])
@@ -289,32 +261,22 @@ async def _run_slow_client_test(
         "median_ms": round(1_000 * busy_latencies[len(busy_latencies) // 2], 2),
         "p99_ms": round(1_000 * busy_latencies[len(busy_latencies) * 99 // 100], 2),
         "newcomer_s": round(time.monotonic() - started_at, 1),
-        "ok": busy_latencies[len(busy_latencies) // 2]
-        < 2 * quiet_latencies[len(quiet_latencies) // 2] + 0.002,
+        "ok": busy_latencies[len(busy_latencies) // 2] < 2 * quiet_latencies[len(quiet_latencies) // 2] + 0.002,
     }
 
 
-async def _run_unresponsive_trunk_test(
-    server: Sipherd, port: int, _args: argparse.Namespace
-) -> LoadTestJsonReport:
+async def _run_unresponsive_trunk_test(server: Sipherd, port: int, _args: argparse.Namespace) -> LoadTestJsonReport:
     phones = [_TlsPhone(number, port) for number in range(_CONCURRENT_HANDSHAKES)]
     await _connect_and_register(phones)
     baseline = await _measure_register_latency(server, phones)
     with contextlib.ExitStack() as stack:
-        trunks = [
-            stack.enter_context(blackhole_listener()) for _ in range(_UNRESPONSIVE_TRUNK_COUNT)
-        ]
-        members = "".join(
-            f't{port} = {{ uri = "sip:127.0.0.1:{port};transport=tcp" }}\n' for port in trunks
-        )
+        trunks = [stack.enter_context(blackhole_listener()) for _ in range(_UNRESPONSIVE_TRUNK_COUNT)]
+        members = "".join(f't{port} = {{ uri = "sip:127.0.0.1:{port};transport=tcp" }}\n' for port in trunks)
         server.config_path.write_text(
-            f"{server.config_path.read_text()}[gateways.silent]\nprobe = 1\n"
-            f"[gateways.silent.members]\n{members}"
+            f"{server.config_path.read_text()}[gateways.silent]\nprobe = 1\n[gateways.silent.members]\n{members}"
         )
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
-        await _wait_for_count(
-            server, lambda: server.log.count("gateway is down"), _UNRESPONSIVE_TRUNK_COUNT
-        )
+        await _wait_for_count(server, lambda: server.log.count("gateway is down"), _UNRESPONSIVE_TRUNK_COUNT)
         loaded = await _measure_register_latency(server, phones)
     is_fast = all(
         loaded_s < 2 * baseline_s + _P99_LATENCY_TOLERANCE_S
@@ -324,9 +286,7 @@ async def _run_unresponsive_trunk_test(
     return {
         "trunks": _UNRESPONSIVE_TRUNK_COUNT,
         "before": {word: round(1_000 * item, 2) for word, item in zip(keys, baseline, strict=True)},
-        "meanwhile": {
-            word: round(1_000 * item, 2) for word, item in zip(keys, loaded, strict=True)
-        },
+        "meanwhile": {word: round(1_000 * item, 2) for word, item in zip(keys, loaded, strict=True)},
         "ok": is_fast,
     }
 
@@ -344,9 +304,7 @@ def blackhole_listener() -> Iterator[int]:
         yield port
 
 
-async def _measure_register_latency(
-    server: Sipherd, phones: list[_TlsPhone]
-) -> tuple[float, float, float, float]:
+async def _measure_register_latency(server: Sipherd, phones: list[_TlsPhone]) -> tuple[float, float, float, float]:
     """Return the median and 99th percentile of the REGISTER latency over TLS and over UDP."""
     latencies: list[list[float]] = [[], []]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -363,12 +321,7 @@ async def _measure_register_latency(
             await asyncio.sleep(0.001)
     tls, udp = map(sorted, latencies)
     p99_index = _LATENCY_SAMPLE_COUNT * 99 // 100
-    return (
-        tls[_LATENCY_SAMPLE_COUNT // 2],
-        tls[p99_index],
-        udp[_LATENCY_SAMPLE_COUNT // 2],
-        udp[p99_index],
-    )
+    return (tls[_LATENCY_SAMPLE_COUNT // 2], tls[p99_index], udp[_LATENCY_SAMPLE_COUNT // 2], udp[p99_index])
 
 
 _TEST_BY_NAME = {
@@ -391,15 +344,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     limits = "connections = 100_000\n"
     if args.run == "storm":  # more connections than one process has descriptors for
         max_connections = hard_limit - FDS_RESERVED_BESIDES_CONNECTIONS
-        limits = (
-            f"connections = {max_connections}\nprocesses = {1 + args.phones // max_connections}\n"
-        )
-    server = Sipherd(
-        directory,
-        stream_listen_addresses=listen,
-        settings=SETTINGS + limits,
-        capacity=3 * args.phones,
-    )
+        limits = f"connections = {max_connections}\nprocesses = {1 + args.phones // max_connections}\n"
+    server = Sipherd(directory, stream_listen_addresses=listen, settings=SETTINGS + limits, capacity=3 * args.phones)
     server.start()
     try:
         report = asyncio.run(_TEST_BY_NAME[args.run](server, port, args))
@@ -410,10 +356,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 
 if __name__ == "__main__":
     parser = build_option_parser(
-        __doc__,
-        phones=10_000,
-        times=(1_000, "reloads"),
-        minutes=(30.0, "stop reloading after this many minutes"),
+        __doc__, phones=10_000, times=(1_000, "reloads"), minutes=(30.0, "stop reloading after this many minutes")
     )
     parser.add_argument("run", choices=_TEST_BY_NAME)
     sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

@@ -99,9 +99,7 @@ def main() -> int:
             victim = _kill_during_register_burst(index, rng, server, node, phone, confirmed_cseqs)
             output = server.execute_sql("SELECT username, cseq FROM location", "durability").split()
             stored_cseqs = dict(zip(output[::2], map(int, output[1::2]), strict=True))
-            missing = [
-                user for user, cseq in confirmed_cseqs.items() if stored_cseqs.get(user, 0) < cseq
-            ]
+            missing = [user for user, cseq in confirmed_cseqs.items() if stored_cseqs.get(user, 0) < cseq]
             if missing:
                 print(f"kill {index} ({victim}): confirmed but lost: {sorted(missing)[:5]}")
                 return 1
@@ -109,15 +107,8 @@ def main() -> int:
                 node.start()
             phone.discard_received()
             with Phone("other", destination) as other_phone:
-                wait_for(
-                    lambda to=other_phone, username=f"after{index}": (
-                        to.try_register(username) == 200
-                    ),
-                    60,
-                )
-        print(
-            f"{arguments.deaths} kills, {len(confirmed_cseqs)} confirmed registrations, none lost"
-        )
+                wait_for(lambda to=other_phone, username=f"after{index}": to.try_register(username) == 200, 60)
+        print(f"{arguments.deaths} kills, {len(confirmed_cseqs)} confirmed registrations, none lost")
     finally:
         if node is not None:
             node.cleanup()

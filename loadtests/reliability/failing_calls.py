@@ -102,36 +102,24 @@ class SyscallFaultScenario:
 
     name: str
     target_pid_range_getter: Callable[[SyscallFaultTestBench], PidRange]
-    action_under_test: Callable[
-        [SyscallFaultTestBench], bool
-    ]  # returns True if the action succeeded completely
+    action_under_test: Callable[[SyscallFaultTestBench], bool]  # returns True if the action succeeded completely
     uses_database: bool = False
 
-    def run_with_fault(
-        self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
-    ) -> FaultInjectionResult:
+    def run_with_fault(self, bench: SyscallFaultTestBench, syscall: str, occurrence: int) -> FaultInjectionResult:
         """Run the scenario with one failing system call and check that the server recovers."""
         bench.ensure_running(self.uses_database)
-        self._perform_action_with_fault(
-            bench, syscall, occurrence, outcome := FaultInjectionResult()
-        )
+        self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultInjectionResult())
         bench.check_recovery(outcome)
         return outcome
 
     def count_system_calls(self, bench: SyscallFaultTestBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
         bench.ensure_running(self.uses_database)
-        self._perform_action_with_fault(
-            bench, "", _NEVER_REACHED_SYSCALL_OCCURRENCE, FaultInjectionResult()
-        )
+        self._perform_action_with_fault(bench, "", _NEVER_REACHED_SYSCALL_OCCURRENCE, FaultInjectionResult())
         return bench.fault_injector.syscall_counts
 
     def _perform_action_with_fault(
-        self,
-        bench: SyscallFaultTestBench,
-        syscall: str,
-        occurrence: int,
-        outcome: FaultInjectionResult,
+        self, bench: SyscallFaultTestBench, syscall: str, occurrence: int, outcome: FaultInjectionResult
     ) -> None:
         bench.mark_scenario_start_in_log()
         bench.fault_injector.inject(syscall, occurrence)
@@ -170,10 +158,7 @@ def _kill_and_replace_worker(bench: SyscallFaultTestBench) -> bool:
     victim = bench.kill_worker()
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
-        if (
-            bench.are_process_titles_as_expected(set(bench.child_pids_by_title()))
-            and victim not in bench.worker_pids()
-        ):
+        if bench.are_process_titles_as_expected(set(bench.child_pids_by_title())) and victim not in bench.worker_pids():
             return bench.phone_pair.send_options() == 200
         time.sleep(0.005)
     return False
@@ -242,16 +227,13 @@ class FaultDuringStartupScenario(SyscallFaultScenario):
     processes_to_inject_into: str = "itself"
     is_restart_after_kill: bool = False
 
-    def run_with_fault(
-        self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
-    ) -> FaultInjectionResult:
+    def run_with_fault(self, bench: SyscallFaultTestBench, syscall: str, occurrence: int) -> FaultInjectionResult:
         """Start a server while invocation number `occurrence` of `syscall` fails, and check that it
         recovers. If that start fails, a second start without the fault must succeed.
         """
         outcome = FaultInjectionResult()
         server = bench.new_server(
-            self.uses_database,
-            bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
+            self.uses_database, bench.killed_server_runtime_dir() if self.is_restart_after_kill else None
         )
         bench.fault_injector.inject(syscall, occurrence)
         server.start_without_waiting(self.processes_to_inject_into)
@@ -273,9 +255,7 @@ class FaultDuringStartupScenario(SyscallFaultScenario):
         bench.kill_server_and_delete_directory()
         return outcome
 
-    def _check_failed_start(
-        self, bench: SyscallFaultTestBench, outcome: FaultInjectionResult
-    ) -> None:
+    def _check_failed_start(self, bench: SyscallFaultTestBench, outcome: FaultInjectionResult) -> None:
         server = bench.current_server
         if not server.has_ended(5.0):
             outcome.problems.append("the server neither started nor exited")
@@ -289,8 +269,7 @@ class FaultDuringStartupScenario(SyscallFaultScenario):
     def count_system_calls(self, bench: SyscallFaultTestBench) -> dict[str, int]:
         """Return the count of each system call made until the server is up."""
         server = bench.new_server(
-            self.uses_database,
-            bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
+            self.uses_database, bench.killed_server_runtime_dir() if self.is_restart_after_kill else None
         )
         bench.fault_injector.inject("", _NEVER_REACHED_SYSCALL_OCCURRENCE)
         server.start_without_waiting(self.processes_to_inject_into)
@@ -305,14 +284,10 @@ class FaultDuringShutdownScenario(SyscallFaultScenario):
     have all its data.
     """
 
-    def run_with_fault(
-        self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
-    ) -> FaultInjectionResult:
+    def run_with_fault(self, bench: SyscallFaultTestBench, syscall: str, occurrence: int) -> FaultInjectionResult:
         """Make one system call fail during shutdown, restart the server and check its data."""
         server = bench.ensure_running(self.uses_database)
-        self._perform_action_with_fault(
-            bench, syscall, occurrence, outcome := FaultInjectionResult()
-        )
+        self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultInjectionResult())
         problems = outcome.problems
         if outcome.was_operation_rejected:
             problems.append(f"the server exited with status {server.exit_status}")
@@ -347,20 +322,12 @@ def _pid_range_matching_no_process(bench: SyscallFaultTestBench) -> PidRange:
 
 
 SCENARIOS: Final = (
+    FaultDuringStartupScenario("start of the supervisor", _pid_range_matching_no_process, stop_server),
     FaultDuringStartupScenario(
-        "start of the supervisor", _pid_range_matching_no_process, stop_server
+        "start of the children", _pid_range_matching_no_process, stop_server, processes_to_inject_into="children"
     ),
     FaultDuringStartupScenario(
-        "start of the children",
-        _pid_range_matching_no_process,
-        stop_server,
-        processes_to_inject_into="children",
-    ),
-    FaultDuringStartupScenario(
-        "restart of the supervisor",
-        _pid_range_matching_no_process,
-        stop_server,
-        is_restart_after_kill=True,
+        "restart of the supervisor", _pid_range_matching_no_process, stop_server, is_restart_after_kill=True
     ),
     FaultDuringStartupScenario(
         "restart of the children",
@@ -372,22 +339,12 @@ SCENARIOS: Final = (
     SyscallFaultScenario("reload by the supervisor", _supervisor_pid_range, reload_server),
     SyscallFaultScenario("reload by its trial", _pid_range_of_future_processes, reload_server),
     SyscallFaultScenario("reload by the children", _child_pid_range, reload_server),
-    SyscallFaultScenario(
-        "replacement by the supervisor", _supervisor_pid_range, _kill_and_replace_worker
-    ),
-    SyscallFaultScenario(
-        "replacement by the new worker", _pid_range_of_future_processes, _kill_and_replace_worker
-    ),
-    SyscallFaultScenario(
-        "generation by the supervisor", _supervisor_pid_range, _add_and_remove_worker
-    ),
-    SyscallFaultScenario(
-        "generation by the new workers", _pid_range_of_future_processes, _add_and_remove_worker
-    ),
+    SyscallFaultScenario("replacement by the supervisor", _supervisor_pid_range, _kill_and_replace_worker),
+    SyscallFaultScenario("replacement by the new worker", _pid_range_of_future_processes, _kill_and_replace_worker),
+    SyscallFaultScenario("generation by the supervisor", _supervisor_pid_range, _add_and_remove_worker),
+    SyscallFaultScenario("generation by the new workers", _pid_range_of_future_processes, _add_and_remove_worker),
     SyscallFaultScenario("registering and calling", _worker_pid_range, _register_and_call),
-    SyscallFaultScenario(
-        "commit", _storage_process_pid_range, _register_with_db_commit, uses_database=True
-    ),
+    SyscallFaultScenario("commit", _storage_process_pid_range, _register_with_db_commit, uses_database=True),
     SyscallFaultScenario("commands", _control_process_pid_range, _run_control_commands),
     FaultDuringShutdownScenario("stop by the supervisor", _supervisor_pid_range, stop_server),
     FaultDuringShutdownScenario("stop by the children", _child_pid_range, stop_server),
@@ -413,9 +370,7 @@ class _FaultInjectionRun:
         self.crashes: Counter[str] = Counter()
         self.failures: list[dict[str, Any]] = []
 
-    def _inject_one_fault(
-        self, scenario: SyscallFaultScenario, syscall: str, occurrence: int
-    ) -> bool:
+    def _inject_one_fault(self, scenario: SyscallFaultScenario, syscall: str, occurrence: int) -> bool:
         """Run a scenario with one failing system call; return True if that system call was made."""
         outcome = scenario.run_with_fault(self.server_test_bench, syscall, occurrence)
         self.injected_fault_counts[scenario.name] += 1
@@ -430,11 +385,7 @@ class _FaultInjectionRun:
         return outcome.was_fault_injected
 
     def _fail_each_occurrence(
-        self,
-        scenario: SyscallFaultScenario,
-        syscall: str,
-        call_count: int,
-        args: argparse.Namespace,
+        self, scenario: SyscallFaultScenario, syscall: str, call_count: int, args: argparse.Namespace
     ) -> None:
         """Run a scenario repeatedly, making a different invocation of `syscall` fail each time.
 
@@ -447,14 +398,10 @@ class _FaultInjectionRun:
             if misses >= _MAX_CONSECUTIVE_UNTRIGGERED_FAULTS:
                 return
         higher_occurrences = range(args.upto + 1, call_count + 1)
-        for occurrence in self.rng.sample(
-            higher_occurrences, min(args.beyond, len(higher_occurrences))
-        ):
+        for occurrence in self.rng.sample(higher_occurrences, min(args.beyond, len(higher_occurrences))):
             self._inject_one_fault(scenario, syscall, occurrence)
 
-    def count_syscalls_per_scenario(
-        self, name_filters: list[str]
-    ) -> dict[tuple[SyscallFaultScenario, str], int]:
+    def count_syscalls_per_scenario(self, name_filters: list[str]) -> dict[tuple[SyscallFaultScenario, str], int]:
         """Count how often each scenario makes each system call, keyed by (scenario, system call).
 
         If `name_filters` is not empty, a pair is included only if its names contain one of those
@@ -464,14 +411,10 @@ class _FaultInjectionRun:
         for scenario in SCENARIOS:
             names = {syscall: f"{scenario.name} {syscall}" for syscall in ERRNO_BY_SYSCALL}
             selected = [
-                syscall
-                for syscall in ERRNO_BY_SYSCALL
-                if any(word in names[syscall] for word in name_filters or [""])
+                syscall for syscall in ERRNO_BY_SYSCALL if any(word in names[syscall] for word in name_filters or [""])
             ]
             counts = scenario.count_system_calls(self.server_test_bench) if selected else {}
-            call_counts.update(
-                {(scenario, syscall): counts[syscall] for syscall in selected if counts[syscall]}
-            )
+            call_counts.update({(scenario, syscall): counts[syscall] for syscall in selected if counts[syscall]})
         return call_counts
 
     def inject_random_faults(
@@ -486,9 +429,7 @@ class _FaultInjectionRun:
         pairs = sorted(call_counts, key=lambda pair: (pair[0].name, pair[1]))
         for _ in range(args.sample):
             scenario, syscall = self.rng.choice(pairs)
-            self._inject_one_fault(
-                scenario, syscall, self.rng.randint(1, min(call_counts[scenario, syscall], 2_000))
-            )
+            self._inject_one_fault(scenario, syscall, self.rng.randint(1, min(call_counts[scenario, syscall], 2_000)))
 
     def fail_each_syscall_in_turn(
         self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
@@ -518,9 +459,7 @@ def run_syscall_fault_scenarios(args: argparse.Namespace, directory: Path) -> di
     run = _FaultInjectionRun(bench, random.Random(args.seed))
     try:
         call_counts = run.count_syscalls_per_scenario(args.words)
-        (run.inject_random_faults if args.sample else run.fail_each_syscall_in_turn)(
-            call_counts, args
-        )
+        (run.inject_random_faults if args.sample else run.fail_each_syscall_in_turn)(call_counts, args)
     finally:
         bench.kill_server_and_delete_directory()
         fork_server.close()
@@ -545,12 +484,7 @@ def run_syscall_fault_scenarios(args: argparse.Namespace, directory: Path) -> di
 
 def main() -> int:
     parser = build_option_parser(__doc__, upto=200, beyond=30, sample=0, seed=int(time.time()))
-    parser.add_argument(
-        "words",
-        nargs="*",
-        metavar="WORD",
-        help="run only the scenarios and system calls that match",
-    )
+    parser.add_argument("words", nargs="*", metavar="WORD", help="run only the scenarios and system calls that match")
     parser.add_argument("--trace", action="store_true", help="print the Python stack at each fault")
     args = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="failing-calls-"))

@@ -25,13 +25,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from loadtests.machine.namespaces import (
-    PHONES_IP,
-    PHONES_NAMESPACE,
-    VIRTUAL_IP,
-    NamespaceNetwork,
-    node_static_address,
-)
+from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP, NamespaceNetwork, node_static_address
 from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from loadtests.phones.agents import Registrant, TrafficCounters
 from loadtests.phones.failover_calls import (
@@ -108,9 +102,7 @@ seed_fallback_interval = 1
 class FailoverNode(Sipherd):
     """A node of the failover pair, in its own network namespace."""
 
-    def __init__(
-        self, network: NamespaceNetwork, directory: Path, node_number: int, calls: int, life: int
-    ) -> None:
+    def __init__(self, network: NamespaceNetwork, directory: Path, node_number: int, calls: int, life: int) -> None:
         super().__init__(directory, port=5060)
         self.network, self.node_number = network, node_number
         peer_id = 3 - node_number
@@ -150,9 +142,7 @@ class FailoverNode(Sipherd):
             nodes = self.ctl("clusterer_list")["Clusters"][0]["Nodes"]
         except (ServerFailed, LookupError):
             return False
-        states = {
-            capability["state"] for cluster in clusters for capability in cluster["Capabilities"]
-        }
+        states = {capability["state"] for cluster in clusters for capability in cluster["Capabilities"]}
         return states == {"Ok"} and all(node["link_state"] == "Up" for node in nodes)
 
     def is_active(self) -> bool:
@@ -190,9 +180,7 @@ class _FailoverRun:
     virtual IP moves.
     """
 
-    def __init__(
-        self, network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace
-    ) -> None:
+    def __init__(self, network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace) -> None:
         self.network, self.nodes, self.args = network, nodes, args
         self.rng = random.Random(args.seed)
         self.counters = TrafficCounters()
@@ -208,8 +196,7 @@ class _FailoverRun:
             for phone_socket in [await SharedPhoneSocket.open(server, PHONES_IP) for _ in range(8)]
         ]
         users = [
-            Registrant(f"callee{i}", registrant.phone_socket, self.counters)
-            for i, registrant in enumerate(phones)
+            Registrant(f"callee{i}", registrant.phone_socket, self.counters) for i, registrant in enumerate(phones)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         weighted_kinds = [kind for kind, weight in CALL_KIND_WEIGHTS.items() for _ in range(weight)]
@@ -228,9 +215,7 @@ class _FailoverRun:
         ready = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
         await asyncio.wait(ready, timeout=TRANSACTION_TIMEOUT_S)
         await asyncio.sleep(self.args.pause)
-        self.report_fields["before"] = await asyncio.to_thread(
-            self._dialog_counts_by_node, self.nodes
-        )
+        self.report_fields["before"] = await asyncio.to_thread(self._dialog_counts_by_node, self.nodes)
         self.failover_events.node_about_to_fail.set()
         await asyncio.to_thread(self._end_calls_by_command)
         await asyncio.sleep(0.3)
@@ -241,16 +226,13 @@ class _FailoverRun:
         surviving_calls = [
             call
             for call in self.calls
-            if call.scenario_name != "cancelled"
-            and call.scenario_name not in CALL_KINDS_ENDING_AT_FAILOVER
+            if call.scenario_name != "cancelled" and call.scenario_name not in CALL_KINDS_ENDING_AT_FAILOVER
         ]
         for _ in range(400):
             if all(call.is_up for call in surviving_calls):
                 break
             await asyncio.sleep(0.05)
-        await self._compare_dialog_counts(
-            self.nodes if self.args.how == "return" else self.nodes[1:]
-        )
+        await self._compare_dialog_counts(self.nodes if self.args.how == "return" else self.nodes[1:])
         self.failover_events.hang_up_allowed.set()
         callee_tasks = {task for phone in phones for task in phone.tasks}
         await asyncio.wait([*tasks, *callee_tasks], timeout=self.args.lifetime + 90)
@@ -263,15 +245,10 @@ class _FailoverRun:
         """Wait until the nodes' dialog counts match the calls that are up, and record both."""
         for _ in range(20):
             await asyncio.sleep(0.25)
-            live_count = sum(
-                call.is_up and not call.remote_hang_up_event.is_set() for call in self.calls
-            )
+            live_count = sum(call.is_up and not call.remote_hang_up_event.is_set() for call in self.calls)
             actual_counts = await asyncio.to_thread(self._dialog_counts_by_node, nodes)
             self.report_fields |= {"live": live_count, "after": actual_counts}
-            if all(
-                counts["dialogs"] == counts["profile"] == live_count
-                for counts in actual_counts.values()
-            ):
+            if all(counts["dialogs"] == counts["profile"] == live_count for counts in actual_counts.values()):
                 return
 
     def _dialog_counts_by_node(self, nodes: list[FailoverNode]) -> dict[int, dict[str, Any]]:
@@ -328,15 +305,9 @@ def _check_call_endings(run: _FailoverRun) -> dict[str, Any]:
         (call.call_id, by_call[call.call_id], outcomes.get(call.call_id))
         for call in run.calls
         if by_call[call.call_id] != 1
-        or outcomes[call.call_id]
-        != CDR_REASON_BY_CALL_KIND.get(call.scenario_name, CDR_REASON_CALLER_BYE)
+        or outcomes[call.call_id] != CDR_REASON_BY_CALL_KIND.get(call.scenario_name, CDR_REASON_CALLER_BYE)
     ]
-    return {
-        "left": second.dialog_counts(),
-        "records": len(cdrs),
-        "wrong": wrong_cdrs[:20],
-        "bad": len(wrong_cdrs),
-    }
+    return {"left": second.dialog_counts(), "records": len(cdrs), "wrong": wrong_cdrs[:20], "bad": len(wrong_cdrs)}
 
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
@@ -354,9 +325,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         with first, second:
             for node in (first, second):
                 if not wait_until(node.is_synced, 20.0, 0.1):
-                    raise ServerFailed(
-                        f"node {node.node_number} is not synced:\n{node.log[-4000:]}"
-                    )
+                    raise ServerFailed(f"node {node.node_number} is not synced:\n{node.log[-4000:]}")
             run = _FailoverRun(network, [first, second], args)
             with network.enter_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls())

@@ -24,18 +24,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine.lossy_links import LossyNodeLinks
-from loadtests.machine.namespaces import (
-    EXIT_NOT_PERMITTED,
-    PHONES_IP,
-    PHONES_NAMESPACE,
-    NamespacesNotPermitted,
-)
-from loadtests.nodes.fault_nodes import (
-    FaultInjectionNode,
-    are_nodes_in_sync,
-    make_nodes,
-    wait_for_convergence,
-)
+from loadtests.machine.namespaces import EXIT_NOT_PERMITTED, PHONES_IP, PHONES_NAMESPACE, NamespacesNotPermitted
+from loadtests.nodes.fault_nodes import FaultInjectionNode, are_nodes_in_sync, make_nodes, wait_for_convergence
 from loadtests.nodes.fault_scenarios import SCENARIO_BY_NAME, ClusterFaultScenario
 from loadtests.phones.agents import Registrant, TrafficCounters
 from loadtests.phones.wire import SharedPhoneSocket
@@ -78,14 +68,10 @@ class PhoneWithRegisterLog(Registrant):
         self.timed_out_operations: list[RegisterOperation] = []
         self.register_outcome_log: list[str] = []
 
-    async def register_or_unregister_at_node(
-        self, should_register: bool, node_id: int, address: NodeAddress
-    ) -> bool:
+    async def register_or_unregister_at_node(self, should_register: bool, node_id: int, address: NodeAddress) -> bool:
         """Register or unregister at a node and return True if the response is 200."""
         operation = RegisterOperation(self.cseq + 1, should_register, node_id, time.time())
-        response = await self.send_register(
-            REGISTER_EXPIRES_S if should_register else 0, WAIT_TIMEOUT_S, address
-        )
+        response = await self.send_register(REGISTER_EXPIRES_S if should_register else 0, WAIT_TIMEOUT_S, address)
         status = response.status if response else 0
         self._record_outcome(operation, status)
         return status == 200
@@ -130,33 +116,22 @@ class _RegistrationLoad:
         self.node_addresses, self.phones_use_any_node = node_addresses, roaming
         self.rng = random.Random(seed)
         self.phones: list[PhoneWithRegisterLog] = []
-        self.accepted_register_count = self.rejected_register_count = (
-            self.timed_out_register_count
-        ) = 0
+        self.accepted_register_count = self.rejected_register_count = self.timed_out_register_count = 0
         self.stop_event = asyncio.Event()
 
-    async def create_and_register_phones(
-        self, idle_phone_count: int, active_phone_count: int
-    ) -> None:
+    async def create_and_register_phones(self, idle_phone_count: int, active_phone_count: int) -> None:
         """Create and register all phones. `idle_phone_count` of them send nothing afterwards, and
         `active_phone_count` of them keep registering and unregistering.
         """
-        sockets = [
-            await SharedPhoneSocket.open(next(iter(self.node_addresses.values())), PHONES_IP)
-            for _ in range(8)
-        ]
+        sockets = [await SharedPhoneSocket.open(next(iter(self.node_addresses.values())), PHONES_IP) for _ in range(8)]
         nodes = list(self.node_addresses)
         for number in range(idle_phone_count + active_phone_count):
             kind = "quiet" if number < idle_phone_count else "busy"
             home_node = nodes[number % len(nodes)]
-            self.phones.append(
-                PhoneWithRegisterLog(f"{kind}{number}", sockets[number % 8], home_node)
-            )
+            self.phones.append(PhoneWithRegisterLog(f"{kind}{number}", sockets[number % 8], home_node))
         for start in range(0, len(self.phones), REGISTER_BATCH_SIZE):
             batch = self.phones[start : start + REGISTER_BATCH_SIZE]
-            await asyncio.gather(
-                *(self._register_and_count(item, True, item.home_node) for item in batch)
-            )
+            await asyncio.gather(*(self._register_and_count(item, True, item.home_node) for item in batch))
 
     async def run(self) -> None:
         """Send bursts of REGISTERs from each active phone until the load is stopped."""
@@ -168,29 +143,19 @@ class _RegistrationLoad:
         while not self.stop_event.is_set():
             await asyncio.sleep(self.rng.uniform(0.1, 0.9))
             if (phase := time.monotonic() % REGISTER_BURST_PERIOD_S) > REGISTER_BURST_DURATION_S:
-                await asyncio.sleep(
-                    REGISTER_BURST_PERIOD_S - phase + self.rng.uniform(0, REGISTER_BURST_DURATION_S)
-                )
+                await asyncio.sleep(REGISTER_BURST_PERIOD_S - phase + self.rng.uniform(0, REGISTER_BURST_DURATION_S))
             if self.stop_event.is_set():
                 return
             node = phone.home_node
             if self.phones_use_any_node:
                 node = self.rng.choice(
-                    [
-                        node_address
-                        for node_address in self.node_addresses
-                        if node_address != avoided_node
-                    ]
+                    [node_address for node_address in self.node_addresses if node_address != avoided_node]
                 )
             succeeded = await self._register_and_count(phone, self.rng.random() < 0.6, node)
             avoided_node = 0 if succeeded else node
 
-    async def _register_and_count(
-        self, phone: PhoneWithRegisterLog, adds_binding: bool, node: int
-    ) -> bool:
-        succeeded = await phone.register_or_unregister_at_node(
-            adds_binding, node, self.node_addresses[node]
-        )
+    async def _register_and_count(self, phone: PhoneWithRegisterLog, adds_binding: bool, node: int) -> bool:
+        succeeded = await phone.register_or_unregister_at_node(adds_binding, node, self.node_addresses[node])
         self.accepted_register_count += succeeded
         if phone.timed_out_operations:
             self.timed_out_register_count += 1
@@ -227,11 +192,7 @@ class _ScenarioRun:
     """
 
     def __init__(
-        self,
-        scenario: ClusterFaultScenario,
-        lossy_links: LossyNodeLinks,
-        nodes: list[FaultInjectionNode],
-        seed: int,
+        self, scenario: ClusterFaultScenario, lossy_links: LossyNodeLinks, nodes: list[FaultInjectionNode], seed: int
     ) -> None:
         self.scenario, self.lossy_links, self.nodes = scenario, lossy_links, nodes
         addresses = {node.node_number: (node.host, SIP_PORT) for node in nodes}
@@ -262,13 +223,10 @@ class _ScenarioRun:
     def _check_bindings(self) -> ScenarioResult:
         """Compare the nodes' bindings with what was confirmed to the phones."""
         verdicts = [
-            self.registration_load.classify_phones_by_binding_state(node.contact_cseq_by_user())
-            for node in self.nodes
+            self.registration_load.classify_phones_by_binding_state(node.contact_cseq_by_user()) for node in self.nodes
         ]
         lost = {description for verdict in verdicts for description in verdict["lost"]}
-        resurrected = {
-            description for verdict in verdicts for description in verdict["resurrected"]
-        }
+        resurrected = {description for verdict in verdicts for description in verdict["resurrected"]}
         logs = "".join(node.log for node in self.nodes)
         return {
             "acknowledged": self.registration_load.accepted_register_count,
@@ -292,9 +250,7 @@ def wait_until_nodes_agree(nodes: list[FaultInjectionNode], since: float) -> flo
     return None
 
 
-def _run_fault_scenario(
-    scenario: ClusterFaultScenario, args: argparse.Namespace, directory: Path
-) -> ScenarioResult:
+def _run_fault_scenario(scenario: ClusterFaultScenario, args: argparse.Namespace, directory: Path) -> ScenarioResult:
     """Run one scenario on fresh nodes and return the results."""
     started_at = time.monotonic()
     with LossyNodeLinks(scenario.node_count, args.seed) as links:
@@ -306,9 +262,7 @@ def _run_fault_scenario(
             run = _ScenarioRun(scenario, links, nodes, args.seed)
             with links.enter_namespace(PHONES_NAMESPACE):
                 results = asyncio.run(run.run_scenario(args.seconds))
-            results["table_clean"] = all(
-                node.check_shared_table_integrity().returncode == 0 for node in nodes
-            )
+            results["table_clean"] = all(node.check_shared_table_integrity().returncode == 0 for node in nodes)
         finally:
             for node in nodes:
                 node.kill_all_processes()
@@ -335,12 +289,8 @@ def _passes_all_checks(result: ScenarioResult) -> bool:
 
 def parse_arguments() -> argparse.Namespace:
     """Parse the command line."""
-    parser = build_option_parser(
-        __doc__, seconds=(10.0, "how long a fault lasts"), seed=int(time.time())
-    )
-    parser.add_argument(
-        "scenarios", nargs="*", metavar="SCENARIO", help="scenarios to run; default: all"
-    )
+    parser = build_option_parser(__doc__, seconds=(10.0, "how long a fault lasts"), seed=int(time.time()))
+    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="scenarios to run; default: all")
     parser.add_argument("--keep", help="keep the logs, with this path prefix")
     parser.add_argument("--list", action="store_true", help="list the scenarios and exit")
     args = parser.parse_args()
@@ -360,9 +310,7 @@ def main() -> int:
     for name in args.scenarios or SCENARIO_BY_NAME:
         with tempfile.TemporaryDirectory(prefix="faults-") as directory:
             try:
-                results[name] = result = _run_fault_scenario(
-                    SCENARIO_BY_NAME[name], args, Path(directory)
-                )
+                results[name] = result = _run_fault_scenario(SCENARIO_BY_NAME[name], args, Path(directory))
             except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
                 return EXIT_NOT_PERMITTED

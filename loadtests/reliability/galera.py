@@ -111,10 +111,7 @@ class GaleraNode(MariaDb):
             return ""
 
     def _accepts_queries(self) -> bool:
-        return (
-            self.wsrep_status("ready") == "ON"
-            and self.wsrep_status("local_state_comment") == "Synced"
-        )
+        return self.wsrep_status("ready") == "ON" and self.wsrep_status("local_state_comment") == "Synced"
 
 
 class GaleraCluster:
@@ -144,10 +141,7 @@ class GaleraCluster:
         file = self.directory / "haproxy.cfg"
         file.write_text(
             _HAPROXY_CONFIG_TEMPLATE.format(
-                folder=self.directory,
-                port=self.haproxy_port,
-                servers=servers,
-                idle=self.haproxy_idle_timeout_ms,
+                folder=self.directory, port=self.haproxy_port, servers=servers, idle=self.haproxy_idle_timeout_ms
             )
         )
         with (self.directory / "haproxy.log").open("ab") as log:
@@ -169,9 +163,7 @@ class GaleraCluster:
     def restart_node(self, node_number: int) -> None:
         """Restart a node, which catches up from the others."""
         node = self.nodes[node_number]
-        node.set_cluster_peers(
-            [peer.replication_address for peer in self.nodes if peer is not node]
-        )
+        node.set_cluster_peers([peer.replication_address for peer in self.nodes if peer is not node])
         node.start()
 
     def url(self, database: str) -> str:
@@ -180,11 +172,7 @@ class GaleraCluster:
         """
         node = self.nodes[0]
         direct_url = node.url(database)
-        return (
-            direct_url.replace(f":{node.port}/", f":{self.haproxy_port}/")
-            + "?init_command="
-            + _WSREP_SYNC_WAIT_SQL
-        )
+        return direct_url.replace(f":{node.port}/", f":{self.haproxy_port}/") + "?init_command=" + _WSREP_SYNC_WAIT_SQL
 
     def count_conflicts(self) -> int:
         """Return the number of certification failures and aborted transactions on all nodes."""
@@ -252,13 +240,8 @@ class _ConcurrentlyRegisteringPhones:
                 phone.send(register.replace(b"Call-ID: call-", b"Call-ID: server%d-" % node_number))
         pending_count, any_confirmed = len(self.users) * len(self.phones), False
         started_at = time.monotonic()
-        while (
-            pending_count
-            and (remaining_s := started_at + REGISTER_RESPONSE_TIMEOUT_S - time.monotonic()) > 0
-        ):
-            for sock in select.select([phone.sock for phone in self.phones], [], [], remaining_s)[
-                0
-            ]:
+        while pending_count and (remaining_s := started_at + REGISTER_RESPONSE_TIMEOUT_S - time.monotonic()) > 0:
+            for sock in select.select([phone.sock for phone in self.phones], [], [], remaining_s)[0]:
                 match = _SIP_RESPONSE_PATTERN.match(sock.recv(65_535).decode())
                 if match is None:  # a NAT keepalive, sent because source port and Contact differ
                     continue
@@ -313,9 +296,7 @@ def running_sipherd_pair(directory: Path, url: str, mode: str) -> Iterator[list[
         for name in ("one", "two"):
             path = directory / f"{mode}-{name}"
             path.mkdir()
-            nodes.append(
-                StorageNode(path, f'urls = ["{url}"]\nmode = "{mode}"\nwait_seconds = 2.0')
-            )
+            nodes.append(StorageNode(path, f'urls = ["{url}"]\nmode = "{mode}"\nwait_seconds = 2.0'))
             nodes[-1].start()
         yield nodes
     finally:
@@ -349,9 +330,7 @@ def _count_failed_cross_node_lookups(nodes: list[StorageNode], tries: int) -> in
     return failed_count
 
 
-def _check_storage_mode(
-    directory: Path, cluster: GaleraCluster, mode: str, args: argparse.Namespace
-) -> list[str]:
+def _check_storage_mode(directory: Path, cluster: GaleraCluster, mode: str, args: argparse.Namespace) -> list[str]:
     """Test write conflicts, database node crashes and quorum loss, and return the failures. `mode`
     is sipherd's storage mode, such as "sql-only".
     """
@@ -380,9 +359,7 @@ def _check_storage_mode(
         if set(writers.status_counts) != {200}:
             failures.append(f"{mode}: conflicting REGISTERs got {dict(writers.status_counts)}")
         if mode == "sql-only" and (failed_lookups := _count_failed_cross_node_lookups(nodes, 50)):
-            failures.append(
-                f"{mode}: {failed_lookups} of 50 registrations were not seen by the other"
-            )
+            failures.append(f"{mode}: {failed_lookups} of 50 registrations were not seen by the other")
         for index in range(args.deaths):
             cluster.kill_node(index % 3)
             run_phase(f"crash of database {index % 3 + 1}", args.seconds, (index + 1) % 3)
@@ -414,9 +391,7 @@ def main() -> int:
         cluster.start()
         create_tables(cluster.url("sipherd"))
         failures = [
-            message
-            for mode in STORAGE_MODES
-            for message in _check_storage_mode(directory, cluster, mode, args)
+            message for mode in STORAGE_MODES for message in _check_storage_mode(directory, cluster, mode, args)
         ]
     finally:
         cluster.stop()

@@ -55,9 +55,7 @@ class PasswordGuesser(Phone):
             self.send_credentials()
         self.credentials.store_challenge(self.last_response, attempt)
         self.credentials.password = password
-        return self.send_credentials(
-            self.credentials.authorization_header("REGISTER", f"sip:{DOMAIN}", "c")
-        )
+        return self.send_credentials(self.credentials.authorization_header("REGISTER", f"sip:{DOMAIN}", "c"))
 
 
 def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object]:
@@ -70,16 +68,11 @@ def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object
         config = ("-c", str(server.config_path))
         server.run_command("db", "create", *config)
         for number in range(user_count // 2):
-            server.run_command(
-                "db", "add-user", f"user{number}@{DOMAIN}", *config, stdin_text=_CORRECT_PASSWORD
-            )
+            server.run_command("db", "add-user", f"user{number}@{DOMAIN}", *config, stdin_text=_CORRECT_PASSWORD)
         with server:
             address = (server.host, server.port)
             correct_statuses = [PasswordGuesser(address, "user0").guess(_CORRECT_PASSWORD, 0)]
-            guessers = [
-                PasswordGuesser(address, f"user{number % user_count}")
-                for number in range(phone_count)
-            ]
+            guessers = [PasswordGuesser(address, f"user{number % user_count}") for number in range(phone_count)]
             started_at = time.monotonic()
             statuses: dict[int, int] = {}
             for number in range(guess_count):

@@ -67,9 +67,7 @@ _PROCESS_RESTART_TIMEOUT_S = 5.0  # timeout for the replacement process to exist
 _FIRST_HEARTBEAT_TIMEOUT_S = 20.0  # timeout for its first heartbeat
 # fraction killed before their first heartbeat; the rest make progress
 _FRACTION_KILLED_BEFORE_HEARTBEAT = 0.2
-_PROCESS_TABLE_ROW_STRUCT = struct.Struct(
-    "<I4xQQ104x"
-)  # row of processes.table: pid, started_at, heartbeat
+_PROCESS_TABLE_ROW_STRUCT = struct.Struct("<I4xQQ104x")  # row of processes.table: pid, started_at, heartbeat
 
 
 class ProcessKiller:
@@ -98,9 +96,7 @@ class ProcessKiller:
         called with the role for each kill.
         """
         self._kills_left = total_kills
-        self.poll_interval_s = (
-            POLL_INTERVAL_S if len(process_roles) == 1 else _POLL_INTERVAL_FOR_SEVERAL_ROLES_S
-        )
+        self.poll_interval_s = POLL_INTERVAL_S if len(process_roles) == 1 else _POLL_INTERVAL_FOR_SEVERAL_ROLES_S
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in process_roles))
 
     async def _keep_killing(self, role: str, on_kill: Callable[[str], object]) -> None:
@@ -139,9 +135,7 @@ class ProcessKiller:
     async def _await_heartbeat(self, role: str, killed_at: float) -> None:
         while time.monotonic() < killed_at + _FIRST_HEARTBEAT_TIMEOUT_S:
             pids = set(self._children_by_role().get(role, []))
-            if len(pids) == self.process_count_by_role[role] and pids <= _pids_with_heartbeat(
-                self.server
-            ):
+            if len(pids) == self.process_count_by_role[role] and pids <= _pids_with_heartbeat(self.server):
                 self.kill_to_heartbeat_ms_by_role[role].append(1e3 * (time.monotonic() - killed_at))
                 return
             await asyncio.sleep(2 * self.poll_interval_s)
@@ -175,24 +169,11 @@ def _pids_with_heartbeat(server: Sipherd) -> set[int]:
 _MAX_WORKER_RESTART_P99_MS = 100.0
 _MIN_KILLS_TO_CHECK_P99 = 100  # kills needed for a 99th percentile
 WORKER_ROLE = "udp worker"
-_KILLABLE_ROLES = (
-    *(
-        WORKER_ROLE,
-        "storage",
-        "clusterer",
-        "timekeeper",
-        "control",
-        "lookups",
-        "notifier",
-        "tracer",
-    ),
-)
+_KILLABLE_ROLES = (*(WORKER_ROLE, "storage", "clusterer", "timekeeper", "control", "lookups", "notifier", "tracer"),)
 OPTIONS_PROBE_COUNT = 12
 LOCATION_CAPACITY = 20_000
 _DATABASE_FILE_NAME = "storm.db"
-DIALOG_SETTINGS = (
-    '[dialog]\nenabled = true\ncapacity = 20_000\ndelete_delay = 2\ncdr_file = "cdr.jsonl"\n'
-)
+DIALOG_SETTINGS = '[dialog]\nenabled = true\ncapacity = 20_000\ndelete_delay = 2\ncdr_file = "cdr.jsonl"\n'
 _ALL_PROCESS_ROLES_SETTINGS = """
 [registrar]
 retry_after = 1
@@ -234,9 +215,7 @@ class _KillStormRun:
         if role == WORKER_ROLE:
             self.traffic.spawn(self._measure_recovery_time(time.monotonic()))
         if self.killer.kill_count % 50 == 0:
-            summary = (
-                f"{self.killer.kill_count} kills, {len(self.traffic.counters.failures)} failures"
-            )
+            summary = f"{self.killer.kill_count} kills, {len(self.traffic.counters.failures)} failures"
             print(summary, file=sys.stderr, flush=True)
 
     async def _measure_recovery_time(self, killed_at: float) -> None:
@@ -248,17 +227,13 @@ class _KillStormRun:
         for number in range(OPTIONS_PROBE_COUNT):
             phone_socket = self.traffic.phone_sockets[number % len(self.traffic.phone_sockets)]
             name = f"probe-{killed_at:.6f}-{number}"
-            phone_socket.handlers_by_call_id[name] = lambda _: response_times.put_nowait(
-                time.monotonic()
-            )
+            phone_socket.handlers_by_call_id[name] = lambda _: response_times.put_nowait(time.monotonic())
             phone_socket.send_options_ping(name)
             await asyncio.sleep(0.001)
         response_count = 0
         try:
             while response_count < OPTIONS_PROBE_COUNT:
-                last_response_at = await asyncio.wait_for(
-                    response_times.get(), killed_at + 3 - time.monotonic()
-                )
+                last_response_at = await asyncio.wait_for(response_times.get(), killed_at + 3 - time.monotonic())
                 response_count += 1
         except TimeoutError:
             self.lost_options_probe_count += OPTIONS_PROBE_COUNT - response_count
@@ -297,15 +272,10 @@ def _make_servers(args: argparse.Namespace, directory: Path) -> tuple[Sipherd, C
         return Sipherd(directory, capacity=LOCATION_CAPACITY), None
     lookups = json.dumps("lookups" in args.roles)
     settings = (
-        _ALL_PROCESS_ROLES_SETTINGS.format(
-            database=directory / _DATABASE_FILE_NAME, lookups=lookups
-        )
-        + DIALOG_SETTINGS
+        _ALL_PROCESS_ROLES_SETTINGS.format(database=directory / _DATABASE_FILE_NAME, lookups=lookups) + DIALOG_SETTINGS
     )
     create_tables(f"sqlite:///{directory / _DATABASE_FILE_NAME}")
-    return make_cluster_pair(
-        directory, LOCATION_CAPACITY, (settings, DIALOG_SETTINGS), ("location", "dialogs")
-    )
+    return make_cluster_pair(directory, LOCATION_CAPACITY, (settings, DIALOG_SETTINGS), ("location", "dialogs"))
 
 
 def _read_database_contacts(file: Path) -> dict[str, set[str]]:
@@ -325,15 +295,11 @@ def _audit_bindings_cdrs_dialogs(
     audit: dict[str, Any] = {"bindings": compare_bindings(traffic, read_contacts_by_user(server))}
     if peer_node is None:
         return audit
-    audit["in_database"] = compare_bindings(
-        traffic, _read_database_contacts(directory / _DATABASE_FILE_NAME)
-    )
+    audit["in_database"] = compare_bindings(traffic, _read_database_contacts(directory / _DATABASE_FILE_NAME))
     assert isinstance(server, ClusterNode)
     audit["nodes_equal"] = wait_until(lambda: are_in_sync(server, peer_node), 30)
     audit["on_other_node"] = compare_bindings(traffic, read_contacts_by_user(peer_node))
-    wait_until(
-        lambda: len(_read_cdr_call_ids(server, traffic)) >= len(traffic.ended_call_ids), 30, 0.5
-    )
+    wait_until(lambda: len(_read_cdr_call_ids(server, traffic)) >= len(traffic.ended_call_ids), 30, 0.5)
     cdr_counts = Counter(_read_cdr_call_ids(server, traffic))
     audit["calls_ended"] = len(traffic.ended_call_ids)
     audit["wrong_records"] = [call for call in traffic.ended_call_ids if cdr_counts[call] != 1][:20]
@@ -350,11 +316,7 @@ def _read_cdr_call_ids(server: Sipherd, traffic: BackgroundTraffic) -> list[str]
 
 def _is_audit_clean(accounting: dict[str, Any]) -> bool:
     """Return True if no binding, CDR or dialog is missing or left over."""
-    stores = [
-        accounting[name]
-        for name in ("bindings", "in_database", "on_other_node")
-        if name in accounting
-    ]
+    stores = [accounting[name] for name in ("bindings", "in_database", "on_other_node") if name in accounting]
     wrong_stores = [store for store in stores if store["missing"] or store["surplus"]]
     leftovers = accounting.get("wrong_records") or accounting.get("calls_left")
     return accounting.get("nodes_equal", True) and not (wrong_stores or leftovers)
@@ -373,26 +335,15 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         after = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
         audit = _audit_bindings_cdrs_dialogs(storm, directory, peer)
         table_check = server.check_shared_table_integrity()
-        is_alive = (
-            processes.is_process_alive(server.pid)
-            and len(server.worker_pids()) == server.udp_worker_count
-        )
-    restart_ms = {
-        role: _latency_summary_ms(values)
-        for role, values in storm.killer.restart_times_ms_by_role.items()
-    }
+        is_alive = processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.udp_worker_count
+    restart_ms = {role: _latency_summary_ms(values) for role, values in storm.killer.restart_times_ms_by_role.items()}
     report = {
         "seed": args.seed,
         "kills": storm.killer.kill_count,
-        "kills_by_role": {
-            role: len(times) for role, times in storm.killer.restart_times_ms_by_role.items()
-        },
+        "kills_by_role": {role: len(times) for role, times in storm.killer.restart_times_ms_by_role.items()},
         "seconds": round(time.monotonic() - started_at, 1),
         "replaced": restart_ms,
-        "up": {
-            role: _latency_summary_ms(values)
-            for role, values in storm.killer.kill_to_heartbeat_ms_by_role.items()
-        },
+        "up": {role: _latency_summary_ms(values) for role, values in storm.killer.kill_to_heartbeat_ms_by_role.items()},
         "serving": _latency_summary_ms(storm.recovery_times_ms),
         "not_replaced": storm.killer.unrestarted_process_count,
         "lost_probes": storm.lost_options_probe_count,
@@ -438,10 +389,5 @@ if __name__ == "__main__":
         background=(3_000.0, "operations per second by generator.c; 0: none"),
         seed=int(time.time()),
     )
-    parser.add_argument(
-        "--roles",
-        type=_parse_roles_option,
-        default=[WORKER_ROLE],
-        help="all, or a list of role names",
-    )
+    parser.add_argument("--roles", type=_parse_roles_option, default=[WORKER_ROLE], help="all, or a list of role names")
     sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

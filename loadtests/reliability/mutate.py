@@ -60,9 +60,9 @@ class FuzzMessageSender:
         self.callee, self.callee_address = self.open_udp_socket()
         self.templates = build_template_corpus(self.local_address, f"{server.host}:{server.port}")
         self.options_template = build_request_template("OPTIONS", "x", self.local_address)
-        self.last_message_number = self.sent_count = self.skipped_message_count = (
-            self.unanswered_ping_count
-        ) = self.received_count = 0
+        self.last_message_number = self.sent_count = self.skipped_message_count = self.unanswered_ping_count = (
+            self.received_count
+        ) = 0
         self.slowest_response_s = 0.0
 
     def open_udp_socket(self) -> tuple[socket.socket, str]:
@@ -79,8 +79,7 @@ class FuzzMessageSender:
         self.last_message_number += 1
         self.sock.send(
             build_message_from_template(
-                build_request_template("REGISTER", "callee", self.local_address, line),
-                self.last_message_number,
+                build_request_template("REGISTER", "callee", self.local_address, line), self.last_message_number
             )
         )
 
@@ -90,9 +89,7 @@ class FuzzMessageSender:
         sent = 0
         while sent < MESSAGES_PER_BATCH:
             self.last_message_number += 1
-            valid = build_message_from_template(
-                rng.choice(self.templates), self.last_message_number
-            )
+            valid = build_message_from_template(rng.choice(self.templates), self.last_message_number)
             mutant = self.mutator.mutate(valid, rng.choice(self.templates))
             if not self.is_network_isolated and not contains_only_local_hosts(mutant):
                 self.skipped_message_count += 1
@@ -170,9 +167,7 @@ class FuzzMessageSender:
 
 def _anonymous_memory_bytes(server: Sipherd) -> int:
     """Return the anonymous memory of all the server's processes."""
-    return sum(
-        processes.private_memory_bytes(pid) for pid in processes.process_tree_pids(server.pid)
-    )
+    return sum(processes.private_memory_bytes(pid) for pid in processes.process_tree_pids(server.pid))
 
 
 def run_fuzz_test(

@@ -89,12 +89,7 @@ class DatabaseOutageTest:
     """One run of the database outage test: a server, its databases and the results."""
 
     def __init__(
-        self,
-        directory: Path,
-        database: MariaDb,
-        urls: list[str],
-        user_count: int,
-        database_name: str = "sipherd",
+        self, directory: Path, database: MariaDb, urls: list[str], user_count: int, database_name: str = "sipherd"
     ) -> None:
         self.database, self.user_count, self.database_name = database, user_count, database_name
         self.server = Sipherd(directory, settings=SETTINGS.format(urls=json.dumps(urls)))
@@ -114,9 +109,7 @@ class DatabaseOutageTest:
             ("call", _CALLS_PER_S, ("-a", PASSWORD)),
         ):
             options = ("-u", self.user_count, "-d", phase_s, "-r", rate, *load_options)
-            report = run_load_generator(
-                self.server, mode, *options, strict=False, timeout=phase_s + 120
-            )
+            report = run_load_generator(self.server, mode, *options, strict=False, timeout=phase_s + 120)
             if report["gave_up"] or report["refused"] or report["statuses"]:
                 self.failures.append(f"{name}: {mode}: {report}")
             result[mode] = {key: report[key] for key in ("done", "p50_ms", "p99_ms", "max_ms")}
@@ -156,12 +149,8 @@ class DatabaseOutageTest:
         during["drained_after_s"] = round(time.monotonic() - started_at, 1)
         for mode in ("refresh", "call"):
             baseline_ms, p99_ms = baseline[mode]["p99_ms"], during[mode]["p99_ms"]
-            if p99_ms > max(
-                _MAX_P99_LATENCY_INCREASE_FACTOR * baseline_ms, baseline_ms + _LATENCY_TOLERANCE_MS
-            ):
-                self.failures.append(
-                    f"{name}: {mode}: p99 {baseline_ms} ms before, {p99_ms} ms during"
-                )
+            if p99_ms > max(_MAX_P99_LATENCY_INCREASE_FACTOR * baseline_ms, baseline_ms + _LATENCY_TOLERANCE_MS):
+                self.failures.append(f"{name}: {mode}: p99 {baseline_ms} ms before, {p99_ms} ms during")
 
     def _primary_database_status(self) -> dict[str, Any]:
         """Return what the `db_status` command reports about the first configured database."""
@@ -210,9 +199,7 @@ class DatabaseOutageTest:
         wait_until(lambda: not self.server.ctl("dlg_list")["Dialogs"], 10)
         count = "SELECT COUNT(*) FROM dialog"
         if not wait_until(lambda: self.database.execute_sql(count, self.database_name) == "0\n", 5):
-            self.failures.append(
-                f"calls left: {self.database.execute_sql(count, self.database_name)}"
-            )
+            self.failures.append(f"calls left: {self.database.execute_sql(count, self.database_name)}")
 
 
 @contextmanager
@@ -259,17 +246,10 @@ def _run_outages(run: DatabaseOutageTest, args: argparse.Namespace) -> None:
 
     run.run_outage("dead", args.dead, lambda: database.signal(signal.SIGKILL), database.start)
     stop, resume = signal.SIGSTOP, signal.SIGCONT
-    run.run_outage(
-        "hung", args.hung, lambda: database.signal(stop), lambda: database.signal(resume)
-    )
+    run.run_outage("hung", args.hung, lambda: database.signal(stop), lambda: database.signal(resume))
     run.run_outage("refused", args.other, deny_access, database.create_user)
     if can_mount_filesystems():
-        run.run_outage(
-            "full",
-            args.other,
-            lambda: _fill_database_disk(database),
-            lambda: _free_database_disk(database),
-        )
+        run.run_outage("full", args.other, lambda: _fill_database_disk(database), lambda: _free_database_disk(database))
 
 
 def _measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
@@ -277,9 +257,7 @@ def _measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list
     from workers.storage.setup import create_tables
 
     with (
-        run_subscriber_database(
-            args.users, disk_mib=_DATABASE_DISK_SIZE_MIB, idle_timeout_s=args.idle
-        ) as users,
+        run_subscriber_database(args.users, disk_mib=_DATABASE_DISK_SIZE_MIB, idle_timeout_s=args.idle) as users,
         tempfile.TemporaryDirectory() as directory,
     ):
         run = DatabaseOutageTest(Path(directory), users.mariadb_server, [users.url], args.users)
@@ -287,17 +265,13 @@ def _measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list
             _run_outages(run, args)
         spare_url = f"sqlite:///{directory}/spare.db"
         create_tables(spare_url)
-        failover_run = DatabaseOutageTest(
-            Path(directory), users.mariadb_server, [users.url, spare_url], args.users
-        )
+        failover_run = DatabaseOutageTest(Path(directory), users.mariadb_server, [users.url, spare_url], args.users)
         with run_server_then_verify_database(failover_run):
             _check_database_failover(failover_run, users, args.other)
         return run.results | failover_run.results, run.failures + failover_run.failures
 
 
-def _check_database_failover(
-    run: DatabaseOutageTest, users: SubscriberDatabase, seconds: float
-) -> None:
+def _check_database_failover(run: DatabaseOutageTest, users: SubscriberDatabase, seconds: float) -> None:
     """Kill the first database, check that the second takes over, and restart the first."""
     database = users.mariadb_server
 

@@ -30,20 +30,11 @@ from loadtests.databases.empty_databases import empty_database_factory
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.machine.ports import find_free_port
-from loadtests.nodes.api_client import (
-    API_BEARER_TOKEN,
-    ApiClient,
-    ApiResponse,
-    build_control_section_toml,
-)
+from loadtests.nodes.api_client import API_BEARER_TOKEN, ApiClient, ApiResponse, build_control_section_toml
 from loadtests.nodes.api_effects import ProvisioningEndToEndTest, write_policy_and_build_settings
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 
 _CLIENT_PACKAGE: Final = "sipherd_client"
@@ -59,9 +50,7 @@ expected-statuses = ["400", "401", "404", "405", "413", "422"]
 class OpenApiGeneratedClient(ApiClient):
     """Sends requests through the package that openapi-python-client generates."""
 
-    def request(
-        self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
-    ) -> ApiResponse:
+    def request(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> ApiResponse:
         name, *segments = path.split("/")
         resource = API_RESOURCES_BY_NAME[name]
         operation, model = f"{method.lower()}_{resource.singular_name}", resource.body_model
@@ -71,33 +60,23 @@ class OpenApiGeneratedClient(ApiClient):
         package = importlib.import_module(_CLIENT_PACKAGE)
         models = importlib.import_module(f"{_CLIENT_PACKAGE}.models")
         module = importlib.import_module(f"{_CLIENT_PACKAGE}.api.{name}.{operation}")
-        body_arguments = (
-            {} if body is None else {"body": getattr(models, model.__name__).from_dict(body)}
-        )
+        body_arguments = {} if body is None else {"body": getattr(models, model.__name__).from_dict(body)}
         url, no_proxy = f"http://127.0.0.1:{self.port}", {"trust_env": False}
         with package.AuthenticatedClient(
-            url,
-            API_BEARER_TOKEN,
-            raise_on_unexpected_status=True,
-            verify_ssl=False,
-            httpx_args=no_proxy,
+            url, API_BEARER_TOKEN, raise_on_unexpected_status=True, verify_ssl=False, httpx_args=no_proxy
         ) as client:
             response = module.sync_detailed(*segments, client=client, **body_arguments)
         parsed = response.parsed and response.parsed.to_dict()
         return ApiResponse(response.status_code, parsed, dict(response.headers))
 
 
-def run_python_env_tool(
-    directory: Path, tool: str, *arguments: str
-) -> subprocess.CompletedProcess[str]:
+def run_python_env_tool(directory: Path, tool: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the command-line program `tool` that is installed next to the current Python
     interpreter.
     """
     command = [str(Path(sys.executable).with_name(tool)), *arguments]
     environment = os.environ | {"no_proxy": "*", "NO_PROXY": "*"}
-    return subprocess.run(
-        command, cwd=directory, env=environment, capture_output=True, text=True, check=False
-    )
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
 
 
 def generate_client(api: ApiClient, directory: Path) -> None:
@@ -130,9 +109,7 @@ def run_schemathesis(api: ApiClient, directory: Path, args: argparse.Namespace) 
 
 
 @contextmanager
-def run_two_node_cluster(
-    directory: Path, urls: list[str]
-) -> Iterator[tuple[ApiClient, list[ClusterNode]]]:
+def run_two_node_cluster(directory: Path, urls: list[str]) -> Iterator[tuple[ApiClient, list[ClusterNode]]]:
     """Run a two-node cluster and yield an API client and the nodes. If their database URLs differ,
     the nodes replicate the provisioned rows.
     """
@@ -140,8 +117,7 @@ def run_two_node_cluster(
     api = ApiClient(find_free_port())
     replication = f"provisioned = {json.dumps(urls[0] != urls[1])}\n"
     settings = [
-        f'{replication}[storage]\nurls = ["{url}"]\n{write_policy_and_build_settings(directory)}'
-        for url in urls
+        f'{replication}[storage]\nurls = ["{url}"]\n{write_policy_and_build_settings(directory)}' for url in urls
     ]
     first, second = make_cluster_pair(
         directory, 1_000, [settings[0] + build_control_section_toml(api.port), settings[1]]
@@ -162,29 +138,20 @@ def run_checks_on_database(
             "replicated": [create_database("one"), create_database("two")],
         }
         for layout, urls in layouts.items():
-            with run_two_node_cluster(directory / f"{database_type}-{layout}", urls) as (
-                api,
-                nodes,
-            ):
+            with run_two_node_cluster(directory / f"{database_type}-{layout}", urls) as (api, nodes):
                 if not (directory / _CLIENT_PACKAGE).exists():
                     generate_client(api, directory)
                 client = OpenApiGeneratedClient(api.port)
-                effects = ProvisioningEndToEndTest(
-                    client, [(node.host, node.port) for node in nodes]
-                )
+                effects = ProvisioningEndToEndTest(client, [(node.host, node.port) for node in nodes])
                 effects.run()
-                assert client.request_and_assert_status(
+                assert client.request_and_assert_status(200, "GET", "users") == api.request_and_assert_status(
                     200, "GET", "users"
-                ) == api.request_and_assert_status(200, "GET", "users")
+                )
                 report[f"{layout}_peer_delay_max_s"] = round(max(effects.propagation_delays_s), 2)
                 if layout == "shared":
                     report["requests"], is_conforming = run_schemathesis(api, directory, args)
-                    check_result = nodes[0].run_command(
-                        "db", "check", "-c", str(nodes[0].config_path)
-                    )
-                    report["unusable_rows"] = re.findall(
-                        r".*\b(?:dr_\w+|address) \d+ [^:]+:.*", check_result.stdout
-                    )
+                    check_result = nodes[0].run_command("db", "check", "-c", str(nodes[0].config_path))
+                    report["unusable_rows"] = re.findall(r".*\b(?:dr_\w+|address) \d+ [^:]+:.*", check_result.stdout)
                     report["failures_logged"] = nodes[0].log.count("API request failed")
     return report, is_conforming and not (report["unusable_rows"] or report["failures_logged"])
 
@@ -193,9 +160,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     """Check each kind of database in turn."""
     if not enter_private_network():
         raise NamespacesNotPermitted("creating a network namespace is not permitted")
-    results = {
-        kind: run_checks_on_database(kind, directory, args) for kind in args.databases.split(",")
-    }
+    results = {kind: run_checks_on_database(kind, directory, args) for kind in args.databases.split(",")}
     report = {kind: result for kind, (result, _) in results.items()}
     return report, all(passed for _, passed in results.values())
 

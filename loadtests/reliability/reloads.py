@@ -105,9 +105,7 @@ class _ReloadTestRun:
     async def reload(self, reload_number: int) -> None:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
         is_broken = reload_number % _BREAK_EVERY_NTH_RELOAD == _BREAK_EVERY_NTH_RELOAD - 1
-        self._write_config_files(
-            reload_number, *(next(self.broken_config_variants) if is_broken else ())
-        )
+        self._write_config_files(reload_number, *(next(self.broken_config_variants) if is_broken else ()))
         before = self._reload_counts()
         started_at = time.monotonic()
         os.kill(self.server.pid, signal.SIGHUP)
@@ -123,9 +121,7 @@ class _ReloadTestRun:
         self.config_revision += applied
         while set(config_revision_by_pid(self.server).values()) != {self.config_revision}:
             if time.monotonic() > started_at + RELOAD_TIMEOUT_S:
-                self.problems.append(
-                    f"reload {reload_number}: editions {config_revision_by_pid(self.server)}"
-                )
+                self.problems.append(f"reload {reload_number}: editions {config_revision_by_pid(self.server)}")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -164,9 +160,7 @@ def _count_retransmissions(report: dict[str, Any]) -> int:
     return int(report["repetitions"] + report["background_resent"])
 
 
-def run_config_reload_test(
-    args: argparse.Namespace, directory: Path
-) -> tuple[dict[str, Any], bool]:
+def run_config_reload_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text((PROJECT_ROOT / "conf" / "routing.py").read_text())
     server = Sipherd(directory, capacity=LOCATION_CAPACITY, settings=_ROUTING_SECTION_TOML)
@@ -179,12 +173,8 @@ def run_config_reload_test(
         restarts = read_statistics(server, "sipherd:restarts", "sipherd:receive_drops")
         is_alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    growth = growth_in_second_half_of_run(
-        reloads.resource_samples, lambda item: item.memory_by_process
-    )
-    fd_growth = growth_in_second_half_of_run(
-        reloads.resource_samples, lambda item: item.open_fds_by_process
-    )
+    growth = growth_in_second_half_of_run(reloads.resource_samples, lambda item: item.memory_by_process)
+    fd_growth = growth_in_second_half_of_run(reloads.resource_samples, lambda item: item.open_fds_by_process)
     durations = sorted(reloads.reload_durations_s)
     report = {
         "times": args.times,
@@ -228,7 +218,5 @@ if __name__ == "__main__":
         repetitions=(0, "number of retransmissions to tolerate"),
         seed=int(time.time()),
     )
-    parser.add_argument(
-        "--picture", type=Path, help="PNG file for a chart of memory and descriptors"
-    )
+    parser.add_argument("--picture", type=Path, help="PNG file for a chart of memory and descriptors")
     sys.exit(run_load_test_and_print_report(run_config_reload_test, parser.parse_args()))

@@ -84,11 +84,7 @@ class _RedisPair:
 
 
 AnyDatabaseServer = MariaDb | RedisServer | _RedisPair
-_DATABASE_CLASS_BY_NAME: Final = {
-    "mariadb": MariaDb,
-    "redis": RedisServer,
-    "redis-pair": _RedisPair,
-}
+_DATABASE_CLASS_BY_NAME: Final = {"mariadb": MariaDb, "redis": RedisServer, "redis-pair": _RedisPair}
 STORAGE_MODES: Final = ("write-through", "write-back")
 _STORAGE_SETTINGS_TOML: Final = """urls = {urls}
 mode = "single-instance-sql-{mode}"
@@ -110,13 +106,9 @@ class SharedDatabaseDeployment:
     def __init__(self, directory: Path, database: AnyDatabaseServer, mode: str) -> None:
         self.database, self.database_name = database, mode.replace("-", "_")
         members = database.cluster_members
-        urls = {
-            member.port: member.prepare_empty_database(self.database_name) for member in members
-        }
+        urls = {member.port: member.prepare_empty_database(self.database_name) for member in members}
         self.exit_stack = ExitStack()
-        self.database_tcp_proxies = [
-            [member.make_tcp_proxy() for member in members] for _ in range(2)
-        ]
+        self.database_tcp_proxies = [[member.make_tcp_proxy() for member in members] for _ in range(2)]
         self.nodes: list[StorageNode] = []
         self.fault_event_counts: Counter[str] = Counter()
         for number, server_proxies in enumerate(self.database_tcp_proxies, 1):
@@ -124,16 +116,10 @@ class SharedDatabaseDeployment:
             path.mkdir()
             proxy_urls = [
                 urls[proxy.server_port].replace(f":{proxy.server_port}/", f":{proxy.port}/")
-                for proxy in map(
-                    self.exit_stack.enter_context, map(run_proxy_in_thread, server_proxies)
-                )
+                for proxy in map(self.exit_stack.enter_context, map(run_proxy_in_thread, server_proxies))
             ]
-            node = StorageNode(
-                path, _STORAGE_SETTINGS_TOML.format(urls=json.dumps(proxy_urls), mode=mode)
-            )
-            node.config_path.write_text(
-                node.config_path.read_text().replace("[node]", f"[node]\nid = {number}")
-            )
+            node = StorageNode(path, _STORAGE_SETTINGS_TOML.format(urls=json.dumps(proxy_urls), mode=mode))
+            node.config_path.write_text(node.config_path.read_text().replace("[node]", f"[node]\nid = {number}"))
             self.nodes.append(node.start())
 
     def server_pid(self, index: int) -> int:
@@ -225,9 +211,7 @@ class _RegisteringPhones:
     REGISTERs were confirmed, for comparison with the database.
     """
 
-    def __init__(
-        self, deployment: SharedDatabaseDeployment, users: int, rng: random.Random
-    ) -> None:
+    def __init__(self, deployment: SharedDatabaseDeployment, users: int, rng: random.Random) -> None:
         self.deployment, self.rng = deployment, rng
         self.sockets = [Phone("", ("127.0.0.1", node.port)) for node in deployment.nodes]
         self.users = [f"u{number}" for number in range(users)]
@@ -243,9 +227,7 @@ class _RegisteringPhones:
         registers_by_user = {user: rng.random() < 0.6 for user in self.users if rng.random() < 0.5}
         server_by_user = {user: rng.randrange(2) for user in registers_by_user}
         failed_users = self._send_registers(server_by_user, registers_by_user, rng.randrange(3))
-        self._send_registers(
-            {user: 1 - server_by_user[user] for user in failed_users}, registers_by_user, 0
-        )
+        self._send_registers({user: 1 - server_by_user[user] for user in failed_users}, registers_by_user, 0)
 
     def _send_registers(
         self, server_by_user: dict[str, int], registers_by_user: dict[str, bool], failures: int
@@ -272,9 +254,7 @@ class _RegisteringPhones:
                     failed_users.add(user)
                 pending_users.discard(user)
             dead_servers = {
-                index
-                for index in range(2)
-                if self.deployment.server_pid(index) != pids[index] or not pids[index]
+                index for index in range(2) if self.deployment.server_pid(index) != pids[index] or not pids[index]
             }
             failed_users |= {user for user in pending_users if server_by_user[user] in dead_servers}
             pending_users -= failed_users
@@ -328,15 +308,11 @@ def _run_fault_round_and_verify(phones: _RegisteringPhones) -> list[str]:
     for number, node in enumerate(site.nodes, 1):
         wait_for(lambda node=node: _try_sync_bindings_from_database(node), RECOVERY_TIMEOUT_S)
         differing_users = registered_users(node) ^ set(site.stored_cseq_by_user())
-        errors += [
-            f"server {number} and the rows differ: {user}" for user in sorted(differing_users)
-        ]
+        errors += [f"server {number} and the rows differ: {user}" for user in sorted(differing_users)]
     return errors
 
 
-def run(
-    directory: Path, database: AnyDatabaseServer, mode: str, rounds: int, users: int, seed: int
-) -> list[str]:
+def run(directory: Path, database: AnyDatabaseServer, mode: str, rounds: int, users: int, seed: int) -> list[str]:
     """Run `rounds` rounds of REGISTERs and random faults, and return the inconsistencies found.
 
     The test stops after the first round in which the database disagrees with what was confirmed to
@@ -350,10 +326,7 @@ def run(
         for round_number in range(1, rounds + 1):
             if errors := _run_fault_round_and_verify(phones):
                 return [f"{mode}, round {round_number}: {item}" for item in errors]
-        print(
-            f"{mode}: {rounds} rounds, {dict(site.fault_event_counts)}, "
-            f"answers {dict(phones.status_counts)}"
-        )
+        print(f"{mode}: {rounds} rounds, {dict(site.fault_event_counts)}, answers {dict(phones.status_counts)}")
         return []
     finally:
         phones.close()

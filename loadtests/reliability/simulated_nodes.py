@@ -25,11 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import PROJECT_ROOT
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _RANDOM_SEEDS_PER_PROCESS: Final = 100
 
@@ -51,8 +47,7 @@ def _simulate_random_seeds(seeds: range) -> dict[str, int]:
 def _run_all_seeds(args: argparse.Namespace, _directory: Path) -> tuple[LoadTestJsonReport, bool]:
     seeds = range(args.first, args.first + args.seeds)
     parts = [
-        seeds[start : start + _RANDOM_SEEDS_PER_PROCESS]
-        for start in range(0, len(seeds), _RANDOM_SEEDS_PER_PROCESS)
+        seeds[start : start + _RANDOM_SEEDS_PER_PROCESS] for start in range(0, len(seeds), _RANDOM_SEEDS_PER_PROCESS)
     ]
     totals: Counter[str] = Counter()
     with ThreadPoolExecutor(args.jobs) as threads:

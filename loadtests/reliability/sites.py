@@ -60,9 +60,7 @@ REGISTER_RESPONSE_TIMEOUT_S = 2.0  # timeout before switching sites
 class CustomerPhone(Callee):
     """A customer's phone, which answers every call at once."""
 
-    def __init__(
-        self, user: str, phone_socket: SharedPhoneSocket, site_failover_cycle: list[tuple[str, int]]
-    ) -> None:
+    def __init__(self, user: str, phone_socket: SharedPhoneSocket, site_failover_cycle: list[tuple[str, int]]) -> None:
         super().__init__(phone_socket, TrafficCounters(), random.Random())
         self.user, self.site_failover_cycle = user, cycle(site_failover_cycle)
         self.registration_client = Registrant(
@@ -97,9 +95,7 @@ class CustomerPhone(Callee):
 
     async def call(self, user: str) -> tuple[int, OutgoingCall]:
         """Call a user and return the final status (0 on timeout) and the call."""
-        call = OutgoingCall(
-            self.phone_socket, user, "call", self.counters, self.rng, self.invite_credentials
-        )
+        call = OutgoingCall(self.phone_socket, user, "call", self.counters, self.rng, self.invite_credentials)
         status = await call.connect()
         self.challenged_call_count += call.dialog.cseq > 1
         return status, call
@@ -177,9 +173,7 @@ seed = true
 class TwoSiteDeployment:
     """A deployment of two sites, each with a pair of simulated hosts that share a virtual IP."""
 
-    def __init__(
-        self, network: NamespaceNetwork, directory: Path, limit: int, users: list[str]
-    ) -> None:
+    def __init__(self, network: NamespaceNetwork, directory: Path, limit: int, users: list[str]) -> None:
         path = directory / "users.db"
         create_tables(f"sqlite:///{path}")
         with closing(sqlite3.connect(path)) as database, database:
@@ -191,19 +185,12 @@ class TwoSiteDeployment:
         for site, numbers in enumerate(_NODES_BY_SITE):
             for node_number in numbers:
                 host = SimulatedHost(
-                    network,
-                    node_number,
-                    directory,
-                    keepalived.build_boot_script(sipherd_binary_path()),
+                    network, node_number, directory, keepalived.build_boot_script(sipherd_binary_path())
                 )
                 self.hosts[node_number] = host
-                host.disk_dir.joinpath("sipherd.toml").write_text(
-                    _build_node_config(site, node_number)
-                )
+                host.disk_dir.joinpath("sipherd.toml").write_text(_build_node_config(site, node_number))
                 host.disk_dir.joinpath("policy.py").write_text(POLICY.replace("LIMIT", str(limit)))
-                text = keepalived.build_keepalived_config(
-                    virtual_ip=_SITE_VIRTUAL_IPS[site], router=site + 1
-                )
+                text = keepalived.build_keepalived_config(virtual_ip=_SITE_VIRTUAL_IPS[site], router=site + 1)
                 host.disk_dir.joinpath("keepalived.conf").write_text(text)
                 copy(path, host.disk_dir)
 
@@ -212,17 +199,13 @@ class TwoSiteDeployment:
         for host in self.hosts.values():
             host.start()
         if not wait_until(self._are_serving, 240.0, 0.5):
-            health = {
-                node_number: self._run_sipherd_command(node_number, "health")
-                for node_number in self.hosts
-            }
+            health = {node_number: self._run_sipherd_command(node_number, "health") for node_number in self.hosts}
             raise ServerFailed(f"the sites do not come up: {health}")
 
     def _are_serving(self) -> bool:
-        return all(
-            self._run_sipherd_command(node_number, "health") == "serving"
-            for node_number in self.hosts
-        ) and all(self.virtual_ip_holder(site) for site in range(len(_NODES_BY_SITE)))
+        return all(self._run_sipherd_command(node_number, "health") == "serving" for node_number in self.hosts) and all(
+            self.virtual_ip_holder(site) for site in range(len(_NODES_BY_SITE))
+        )
 
     def virtual_ip_holder(self, site: int) -> int:
         """Return the node that holds a site's virtual IP, or 0 if none does."""
@@ -234,20 +217,12 @@ class TwoSiteDeployment:
 
     def _run_sipherd_command(self, node_number: int, command: str, *arguments: str) -> str:
         """Run a `sipherd` command on a node and return its output."""
-        arguments = (
-            str(sipherd_binary_path()),
-            command,
-            "-c",
-            "/run/sipherd/sipherd.toml",
-            *arguments,
-        )
+        arguments = (str(sipherd_binary_path()), command, "-c", "/run/sipherd/sipherd.toml", *arguments)
         return self.hosts[node_number].run(*arguments).strip()
 
     def has_registered_users(self, node_number: int, phones: int) -> bool:
         """Return True if a node has exactly `phones` registered users."""
-        statistics = json.loads(
-            self._run_sipherd_command(node_number, "ctl", "get_statistics", "registered_users")
-        )
+        statistics = json.loads(self._run_sipherd_command(node_number, "ctl", "get_statistics", "registered_users"))
         return int(statistics["usrloc:registered_users"]) == phones
 
     def calls_per_node(self) -> list[int]:
@@ -256,11 +231,7 @@ class TwoSiteDeployment:
         """
         command = ("profile_get_size", "profile=customer", "value=acme")
         return [
-            int(
-                json.loads(self._run_sipherd_command(node_number, "ctl", *command))["Profile"][
-                    "count"
-                ]
-            )
+            int(json.loads(self._run_sipherd_command(node_number, "ctl", *command))["Profile"]["count"])
             for node_number in self.hosts
         ]
 
@@ -349,9 +320,7 @@ class _SiteMonitor:
             await asyncio.sleep(0.05)
 
 
-async def _call_across_sites(
-    sites: TwoSiteDeployment, phones: list[CustomerPhone]
-) -> dict[str, Any]:
+async def _call_across_sites(sites: TwoSiteDeployment, phones: list[CustomerPhone]) -> dict[str, Any]:
     """Make as many concurrent calls within and between the two sites as the customer's limit
     allows, and check that every node counts all of them.
     """
@@ -363,9 +332,7 @@ async def _call_across_sites(
     await asyncio.to_thread(wait_until, are_all_counted, 10.0, 0.2)
     sizes = await asyncio.to_thread(sites.calls_per_node)
     challenged_once = [phone.challenged_call_count for phone in phones].count(1)
-    over_limit_statuses = [
-        (await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])
-    ]
+    over_limit_statuses = [(await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])]
     bye_statuses = await asyncio.gather(*(call.send_request("BYE") for _, call in results))
     ids = [call.call_id for _, call in results]
     have_one_cdr = lambda: [sites.cdr_counts_by_call_id()[call_id] for call_id in ids].count(1)  # noqa: E731
@@ -394,9 +361,7 @@ async def _power_off_first_site(
     phones of both sites.
     """
     first_site_phones, second_site_phones = phones[::2], phones[1::2]
-    refresh_tasks = [
-        asyncio.ensure_future(phone.stay_registered(args.interval)) for phone in phones
-    ]
+    refresh_tasks = [asyncio.ensure_future(phone.stay_registered(args.interval)) for phone in phones]
     caller, *customer_phones = second_site_phones
     monitor = _SiteMonitor(customer_phones)
     phone_socket = await SharedPhoneSocket.open((_SITE_VIRTUAL_IPS[1], 5060), BEHIND_NAT_PHONE_IP)
@@ -420,9 +385,7 @@ async def _power_off_first_site(
         report[f"{scope}_lost"]["registered_again_s"] = _seconds_since(started_at)
         call_results = [await caller.call(phone.user) for phone in first_site_phones]
         report[f"{scope}_lost"]["reached"] = [status for status, _ in call_results].count(200)
-        await asyncio.gather(
-            *(call.send_request("BYE") for status, call in call_results if status == 200)
-        )
+        await asyncio.gather(*(call.send_request("BYE") for status, call in call_results if status == 200))
     for task in refresh_tasks:
         task.cancel()
     await asyncio.gather(*refresh_tasks, return_exceptions=True)
@@ -435,20 +398,14 @@ def _seconds_since(started_at: float) -> float:
     return round(time.monotonic() - started_at, 2)
 
 
-async def run_phases(
-    sites: TwoSiteDeployment, users: list[str], args: argparse.Namespace
-) -> dict[str, Any]:
+async def run_phases(sites: TwoSiteDeployment, users: list[str], args: argparse.Namespace) -> dict[str, Any]:
     """Register the phones, run the calls and the outages, and return the results."""
     site_addresses = [(address, 5060) for address in _SITE_VIRTUAL_IPS]
     phones = []
     for number, user in enumerate(users):
         home_site = number % 2
         servers = [site_addresses[home_site], site_addresses[1 - home_site]]
-        phones.append(
-            CustomerPhone(
-                user, await SharedPhoneSocket.open(servers[0], BEHIND_NAT_PHONE_IP), servers
-            )
-        )
+        phones.append(CustomerPhone(user, await SharedPhoneSocket.open(servers[0], BEHIND_NAT_PHONE_IP), servers))
     if not all(await asyncio.gather(*(phone.register() for phone in phones))):
         raise ServerFailed("not all phones could register")
 
@@ -458,10 +415,7 @@ async def run_phases(
     if not await asyncio.to_thread(wait_until, has_all_users, 10.0, 0.1):
         raise ServerFailed("not every node has all registrations")
     try:
-        return {
-            **await _call_across_sites(sites, phones),
-            **await _power_off_first_site(sites, phones, args),
-        }
+        return {**await _call_across_sites(sites, phones), **await _power_off_first_site(sites, phones, args)}
     finally:
         for phone in phones:
             phone.phone_socket.close()
@@ -481,8 +435,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
             sites.stop()
     count, other_site = args.phones, report["other_site"]
     passed = (
-        {report[item] for item in ("up", "ended", "rang_once", "asked_once", "recorded_once")}
-        == {count}
+        {report[item] for item in ("up", "ended", "rang_once", "asked_once", "recorded_once")} == {count}
         and report["counted_at_each_node"] == [count] * 4
         and report["over_the_limit"] == [486, 486]
         and report["server_lost"]["reached"] == report["site_lost"]["reached"] == (count + 1) // 2
@@ -493,8 +446,6 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
 
 if __name__ == "__main__":
     parser = build_option_parser(
-        __doc__,
-        phones=(12, "number of phones, half at each site"),
-        interval=(10.0, "registration interval in seconds"),
+        __doc__, phones=(12, "number of phones, half at each site"), interval=(10.0, "registration interval in seconds")
     )
     sys.exit(run_load_test_and_print_report(run_load_test, parser.parse_args()))

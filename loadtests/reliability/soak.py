@@ -92,19 +92,12 @@ class _SoakTestRun:
         started_at = time.monotonic()
         self.traffic.spawn(self._register_without_refreshing())
         self.traffic.spawn(self._send_mutated_messages())
-        ports = (
-            "-f",
-            find_free_port(2),
-        )  # own ports, because the other generator runs concurrently
+        ports = ("-f", find_free_port(2))  # own ports, because the other generator runs concurrently
         self.traffic.spawn(
-            self.traffic.run_load_generator_until_stopped(
-                [("options", "-r", self.args.rate / 4, *ports)]
-            )
+            self.traffic.run_load_generator_until_stopped([("options", "-r", self.args.rate / 4, *ports)])
         )
         while (elapsed_s := time.monotonic() - started_at) < 60 * self.args.minutes:
-            self.resource_samples.append(
-                take_sample(self.server, elapsed_s, tuple(_LABEL_BY_METRIC))
-            )
+            self.resource_samples.append(take_sample(self.server, elapsed_s, tuple(_LABEL_BY_METRIC)))
             self.cpu_seconds.append(processes.tree_cpu_seconds(self.server.pid))
             self._print_progress(elapsed_s)
             await asyncio.sleep(self.args.every)
@@ -113,9 +106,7 @@ class _SoakTestRun:
     def _print_progress(self, elapsed_s: float) -> None:
         last = self.resource_samples[-1]
         memory = sum(last.memory_by_process.values()) / MEGABYTE
-        summary = ", ".join(
-            f"{last.metrics.get(name, 0)} {word}" for name, word in _LABEL_BY_METRIC.items()
-        )
+        summary = ", ".join(f"{last.metrics.get(name, 0)} {word}" for name, word in _LABEL_BY_METRIC.items())
         failures = len(self.traffic.counters.failures)
         line = f"{elapsed_s:6.0f} s: {memory:.1f} MB, {summary}, {failures} failures"
         print(line, file=sys.stderr, flush=True)
@@ -128,12 +119,8 @@ class _SoakTestRun:
         while not traffic.is_stopping:
             await asyncio.sleep(1 / _UNREFRESHED_BINDINGS_PER_S)
             self.unrefreshed_binding_count += 1
-            phone_socket = traffic.phone_sockets[
-                self.unrefreshed_binding_count % SOCKETS_PER_PHONE_ROLE
-            ]
-            phone = Registrant(
-                f"ghost{self.unrefreshed_binding_count}", phone_socket, traffic.counters
-            )
+            phone_socket = traffic.phone_sockets[self.unrefreshed_binding_count % SOCKETS_PER_PHONE_ROLE]
+            phone = Registrant(f"ghost{self.unrefreshed_binding_count}", phone_socket, traffic.counters)
             traffic.spawn(phone.register(_UNREFRESHED_BINDING_EXPIRES_S))
 
     async def _send_mutated_messages(self) -> None:
@@ -149,11 +136,7 @@ def _check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     whether that growth is acceptable.
     """
     second_half = samples[len(samples) // 2 :]
-    hours = (
-        max(1.0 / 60, (second_half[-1].elapsed_s - second_half[0].elapsed_s) / _HOUR_S)
-        if second_half
-        else 1.0
-    )
+    hours = max(1.0 / 60, (second_half[-1].elapsed_s - second_half[0].elapsed_s) / _HOUR_S) if second_half else 1.0
     memory = growth_in_second_half_of_run(samples, lambda item: item.memory_by_process)
     fd_growth = growth_in_second_half_of_run(samples, lambda item: item.open_fds_by_process)
     metric_growth = growth_in_second_half_of_run(samples, lambda item: item.metrics)
@@ -165,8 +148,7 @@ def _check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
         "memory": max(memory.values(), default=0) < max(MEGABYTE, _MAX_LEAK_BYTES_PER_HOUR * hours),
         "descriptors": max(fd_growth.values(), default=0) < 1,
         "in_use": all(
-            growth <= _MAX_RESOURCE_GROWTH_FRACTION * averages[name] + 20
-            for name, growth in metric_growth.items()
+            growth <= _MAX_RESOURCE_GROWTH_FRACTION * averages[name] + 20 for name, growth in metric_growth.items()
         ),
     }
     report = {
@@ -189,10 +171,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         bindings = compare_bindings(soak.traffic, read_contacts_by_user(server))
         statistics = server.statistics("sipherd:restarts", "sipherd:receive_drops")
         table_check = server.check_shared_table_integrity()
-        is_alive = (
-            processes.is_process_alive(server.pid)
-            and len(server.worker_pids()) == server.udp_worker_count
-        )
+        is_alive = processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.udp_worker_count
         tracebacks = server.count_tracebacks()
     growth, is_flat = _check_growth(soak.resource_samples)
     report = {
@@ -211,19 +190,12 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "alive": is_alive,
     }
     if args.picture:
-        draw_samples(
-            soak.resource_samples,
-            args.picture,
-            f"{args.minutes:g} minutes",
-            _build_cpu_usage_panel(soak),
-        )
+        draw_samples(soak.resource_samples, args.picture, f"{args.minutes:g} minutes", _build_cpu_usage_panel(soak))
     passed = (
         (is_flat or args.minutes < args.judge_from)
         and is_alive
         and table_check.returncode == 0
-        and not (
-            soak.traffic.counters.failures or soak.fuzz_sender.unanswered_ping_count or tracebacks
-        )
+        and not (soak.traffic.counters.failures or soak.fuzz_sender.unanswered_ping_count or tracebacks)
         and not statistics["sipherd:restarts"]
         and not (bindings["missing"] or bindings["surplus"])
     )
@@ -234,9 +206,7 @@ def _build_cpu_usage_panel(soak: _SoakTestRun) -> ChartPanel:
     """Return a chart panel of the CPU usage between consecutive samples."""
     samples, cpu_s = soak.resource_samples, soak.cpu_seconds
     spans = list(zip(samples, samples[1:], cpu_s, cpu_s[1:], strict=False))
-    cpu_percent = [
-        max(0.0, (b - a) / (late.elapsed_s - early.elapsed_s)) for early, late, a, b in spans
-    ]
+    cpu_percent = [max(0.0, (b - a) / (late.elapsed_s - early.elapsed_s)) for early, late, a, b in spans]
     return ChartPanel("processors", {"": cpu_percent}, [late.elapsed_s for _, late, _, _ in spans])
 
 

@@ -54,19 +54,9 @@ from loadtests.machine.namespaces import (
 )
 from loadtests.nodes import keepalived
 from loadtests.nodes.servers import DOMAIN, PROJECT_ROOT, ServerFailed
-from loadtests.phones.agents import (
-    MAX_REGISTER_RETRIES,
-    Registrant,
-    TrafficCounters,
-    respond_in_dialog,
-)
+from loadtests.phones.agents import MAX_REGISTER_RETRIES, Registrant, TrafficCounters, respond_in_dialog
 from loadtests.phones.failover_calls import FailoverCall, FailoverCallee, FailoverEvents
-from loadtests.phones.wire import (
-    ReceivedSipMessage,
-    SharedPhoneSocket,
-    UacTransaction,
-    build_request,
-)
+from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket, UacTransaction, build_request
 from loadtests.results.command import build_option_parser
 
 # -- Phones that measure how long their server is unreachable -------------------------------------
@@ -108,25 +98,16 @@ class _PhoneGroup:
             FailoverCallee(await open_socket(), self.traffic_counters, rng, self.failover_events)
             for _ in range(_SOCKETS_PER_CALL_SIDE)
         ]
-        users = [
-            Registrant(f"callee{n}", phone.phone_socket, self.traffic_counters)
-            for n, phone in enumerate(phones)
-        ]
+        users = [Registrant(f"callee{n}", phone.phone_socket, self.traffic_counters) for n, phone in enumerate(phones)]
         await asyncio.gather(*(user.register(3600) for user in users))
         for number in range(self.call_count):
-            socket_index, kind = (
-                number % _SOCKETS_PER_CALL_SIDE,
-                _CALL_KINDS[number % len(_CALL_KINDS)],
-            )
-            call = FailoverCall(
-                callers[socket_index], users[socket_index].user, kind, phones[socket_index]
-            )
+            socket_index, kind = (number % _SOCKETS_PER_CALL_SIDE, _CALL_KINDS[number % len(_CALL_KINDS)])
+            call = FailoverCall(callers[socket_index], users[socket_index].user, kind, phones[socket_index])
             self.calls_under_test.append(call)
             self.traffic_tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(0.02)
         await asyncio.wait_for(
-            asyncio.gather(*(call.ready_for_failover.wait() for call in self.calls_under_test)),
-            WAIT_TIMEOUT_S,
+            asyncio.gather(*(call.ready_for_failover.wait() for call in self.calls_under_test)), WAIT_TIMEOUT_S
         )
         self.traffic_tasks += [
             asyncio.ensure_future(self.keep_pinging(await open_socket())),
@@ -139,11 +120,7 @@ class _PhoneGroup:
         """Discard the longest outage and the counts of rejected requests recorded so far, to start
         a new measurement.
         """
-        self.longest_outage_s, self.last_response_at, self.rejection_count_by_status = (
-            0.0,
-            time.monotonic(),
-            {},
-        )
+        self.longest_outage_s, self.last_response_at, self.rejection_count_by_status = (0.0, time.monotonic(), {})
         self.last_outage_ended_at = self.last_response_at
 
     async def keep_pinging(self, phone_socket: SharedPhoneSocket) -> None:
@@ -155,9 +132,7 @@ class _PhoneGroup:
 
     def _on_probe_response(self, response: ReceivedSipMessage) -> None:
         if response.status != 200:
-            self.rejection_count_by_status[response.status] = (
-                self.rejection_count_by_status.get(response.status, 0) + 1
-            )
+            self.rejection_count_by_status[response.status] = self.rejection_count_by_status.get(response.status, 0) + 1
             return
         now = time.monotonic()
         gap, self.last_response_at = now - self.last_response_at, now
@@ -202,9 +177,7 @@ class _PhoneGroup:
         ping_task.cancel()
         registered = [user for user in self.newly_registered_users if user.has_binding]
         phone_socket = await SharedPhoneSocket.open(self.server_address, self.host)
-        reached = await asyncio.gather(
-            *(self.is_reachable(phone_socket, user.user) for user in registered)
-        )
+        reached = await asyncio.gather(*(self.is_reachable(phone_socket, user.user) for user in registered))
         return {
             "silence_s": round(outage_s, 2),
             "calls": self.call_count,
@@ -221,9 +194,7 @@ class _PhoneGroup:
         """Return True if a MESSAGE reaches a registered user, retrying after 503."""
         uri, from_header = f"sip:{user}@{DOMAIN}", f"<sip:probe@{DOMAIN}>;tag=m"
         for attempt in range(MAX_REGISTER_RETRIES):
-            text = build_request(
-                phone_socket, "MESSAGE", uri, f"m{attempt}-{user}", 1, from_header, f"<{uri}>"
-            )
+            text = build_request(phone_socket, "MESSAGE", uri, f"m{attempt}-{user}", 1, from_header, f"<{uri}>")
             response = await UacTransaction(phone_socket, text).send_and_await_final(8.0)
             if response is None or response.status != 503:
                 return response is not None and response.status == 200
@@ -329,26 +300,16 @@ class HighAvailabilityPair:
     keepalived as `ha_setup_name` selects.
     """
 
-    def __init__(
-        self,
-        ha_setup_name: str,
-        network: NamespaceNetwork,
-        directory: Path,
-        args: Any,
-        database: str,
-    ):
+    def __init__(self, ha_setup_name: str, network: NamespaceNetwork, directory: Path, args: Any, database: str):
         self.ha_setup_name, self.network, self.args = ha_setup_name, network, args
         # `pacemaker_moves_sipherd`: Pacemaker moves sipherd itself
         self.pacemaker_moves_sipherd, self.has_database = ha_setup_name == "service", bool(database)
         self.uses_keepalived = ha_setup_name == _KEEPALIVED_SETUP_NAME
         services = (
-            keepalived.build_boot_script(sipherd_binary_path())
-            if self.uses_keepalived
-            else _PACEMAKER_BOOT_SCRIPT
+            keepalived.build_boot_script(sipherd_binary_path()) if self.uses_keepalived else _PACEMAKER_BOOT_SCRIPT
         )
         self.hosts = {
-            node_number: SimulatedHost(network, node_number, directory, services)
-            for node_number in network.nodes
+            node_number: SimulatedHost(network, node_number, directory, services) for node_number in network.nodes
         }
         for node_number, host in self.hosts.items():
             peer_id = 3 - node_number
@@ -384,13 +345,9 @@ class HighAvailabilityPair:
         for host in self.hosts.values():
             host.start()
         if self.uses_keepalived:
-            self.wait_for_condition(
-                240, self.is_serving, "one holder of the virtual IP, and a healthy sipherd"
-            )
+            self.wait_for_condition(240, self.is_serving, "one holder of the virtual IP, and a healthy sipherd")
             return
-        self.wait_for_condition(
-            90, lambda: "Online: [ node1 node2 ]" in self.status(), "both nodes online"
-        )
+        self.wait_for_condition(90, lambda: "Online: [ node1 node2 ]" in self.status(), "both nodes online")
         first = self.hosts[1]
         # Mount each node's own directory at the same path.
         for host in self.hosts.values():
@@ -399,30 +356,20 @@ class HighAvailabilityPair:
         if self.has_database:
             file = "/run/sipherd/sipherd.toml"
             first.run(str(sipherd_binary_path()), "db", "create", "-c", file, raise_on_failure=True)
-        (first.disk_dir / "crm").write_text(
-            _build_pacemaker_crm_config(self.pacemaker_moves_sipherd)
-        )
-        first.run(
-            "crm", "-F", "configure", "load", "replace", "/run/sipherd/crm", raise_on_failure=True
-        )
-        self.wait_for_condition(
-            240, self.is_serving, "one holder of the virtual IP, and a healthy sipherd"
-        )
+        (first.disk_dir / "crm").write_text(_build_pacemaker_crm_config(self.pacemaker_moves_sipherd))
+        first.run("crm", "-F", "configure", "load", "replace", "/run/sipherd/crm", raise_on_failure=True)
+        self.wait_for_condition(240, self.is_serving, "one holder of the virtual IP, and a healthy sipherd")
 
     def status(self) -> str:
         if self.uses_keepalived:
             return "\n".join(map(self.health, self.hosts))
         return self.hosts[1].run("crm_mon", "-1")
 
-    def wait_for_condition(
-        self, seconds: float, condition: Callable[[], bool], description: str
-    ) -> None:
+    def wait_for_condition(self, seconds: float, condition: Callable[[], bool], description: str) -> None:
         deadline = time.monotonic() + seconds
         while not condition():
             if time.monotonic() > deadline:
-                raise ServerFailed(
-                    f"after {seconds:.0f} s still waiting for: {description}\n{self.status()}"
-                )
+                raise ServerFailed(f"after {seconds:.0f} s still waiting for: {description}\n{self.status()}")
             time.sleep(0.3)
 
     def virtual_ip_holders(self) -> list[int]:
@@ -443,9 +390,7 @@ class HighAvailabilityPair:
     def is_serving(self) -> bool:
         holders = self.virtual_ip_holders()
         serving_nodes = holders if self.pacemaker_moves_sipherd else self.hosts
-        return len(holders) == 1 and all(
-            self.health(node_number) == "serving" for node_number in serving_nodes
-        )
+        return len(holders) == 1 and all(self.health(node_number) == "serving" for node_number in serving_nodes)
 
     def signal(self, node_number: int, name: str) -> None:
         """Send the signal `name`, such as "KILL", to all sipherd processes on a node."""
@@ -462,13 +407,8 @@ def _build_pacemaker_crm_config(moves_sipherd: bool) -> str:
 
     With `moves_sipherd`, Pacemaker moves the sipherd service as well as the virtual IP.
     """
-    text = (
-        _SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves_sipherd else "pacemaker.crm")
-    ).read_text()
-    server = (
-        f"params binary={sipherd_binary_path()} config=/run/sipherd/sipherd.toml user=root "
-        "log=/run/sipherd/log"
-    )
+    text = (_SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves_sipherd else "pacemaker.crm")).read_text()
+    server = f"params binary={sipherd_binary_path()} config=/run/sipherd/sipherd.toml user=root log=/run/sipherd/log"
     for shipped, replacement in (
         ("ip=10.0.0.10 cidr_netmask=24", f"ip={VIRTUAL_IP} cidr_netmask=24 nic=eth0"),
         ("ocf:sipherd:sipherd", f"ocf:sipherd:sipherd {server}"),
@@ -494,9 +434,7 @@ def move_virtual_ip(pair: HighAvailabilityPair, active_node: int) -> None:
 
 
 def _put_node_on_standby(pair: HighAvailabilityPair, active_node: int) -> None:
-    pair.hosts[active_node].run(
-        "crm_standby", "-N", f"node{active_node}", "-v", "on", raise_on_failure=True
-    )
+    pair.hosts[active_node].run("crm_standby", "-N", f"node{active_node}", "-v", "on", raise_on_failure=True)
 
 
 def _kill_active_server(pair: HighAvailabilityPair, active_node: int) -> None:
@@ -547,9 +485,7 @@ _PACEMAKER_ONLY_FAILOVER_EVENTS: Final = ("standby",)
 _SPLIT_BRAIN_DURATION_S: Final = 10.0
 
 
-async def _run_event_and_observe_phones(
-    pair: HighAvailabilityPair, event: str, call_count: int
-) -> dict[str, Any]:
+async def _run_event_and_observe_phones(pair: HighAvailabilityPair, event: str, call_count: int) -> dict[str, Any]:
     """Trigger one failover event, such as a crash or power loss, during calls and registrations,
     and return the effects on the phones.
     """
@@ -569,14 +505,7 @@ async def _run_event_and_observe_phones(
     await asyncio.sleep(2.0)
     report = await phones.finish_and_report()
     holders_after = await asyncio.to_thread(pair.virtual_ip_holders)
-    return {
-        "layout": pair.ha_setup_name,
-        "event": event,
-        **report,
-        "from": active_node,
-        "to": holders_after,
-        **health,
-    }
+    return {"layout": pair.ha_setup_name, "event": event, **report, "from": active_node, "to": holders_after, **health}
 
 
 @contextmanager
@@ -586,21 +515,9 @@ def create_nat_network(network: NamespaceNetwork) -> Iterator[None]:
     run_ip_command("netns", "add", home_namespace)
     try:
         network.run_ip_command(
-            PHONES_NAMESPACE,
-            "link",
-            "add",
-            "home",
-            "type",
-            "veth",
-            "peer",
-            "name",
-            "eth0",
-            "netns",
-            home_namespace,
+            PHONES_NAMESPACE, "link", "add", "home", "type", "veth", "peer", "name", "eth0", "netns", home_namespace
         )
-        network.run_ip_command(
-            PHONES_NAMESPACE, "addr", "add", f"{NAT_ROUTER_IP}/24", "dev", "home"
-        )
+        network.run_ip_command(PHONES_NAMESPACE, "addr", "add", f"{NAT_ROUTER_IP}/24", "dev", "home")
         network.run_ip_command(PHONES_NAMESPACE, "link", "set", "home", "up")
         for arguments in (
             ("link", "set", "lo", "up"),
@@ -626,9 +543,7 @@ def _run_in_namespace(network: NamespaceNetwork, namespace: str, *argv: str) -> 
 
 
 @contextmanager
-def run_database_if_needed(
-    network: NamespaceNetwork, directory: Path, ha_setup_name: str
-) -> Iterator[str]:
+def run_database_if_needed(network: NamespaceNetwork, directory: Path, ha_setup_name: str) -> Iterator[str]:
     """Run MariaDB in the phones' network namespace if the high availability set-up `ha_setup_name`
     uses a database. Yield its URL, or "" if none is needed.
     """
@@ -641,9 +556,7 @@ def run_database_if_needed(
         server = MariaDb(path, "--bind-address=0.0.0.0")
         server.start()
     try:
-        server.execute_sql(
-            f"CREATE USER '{USER}'@'%' IDENTIFIED BY 'lab'; GRANT ALL ON *.* TO '{USER}'@'%';"
-        )
+        server.execute_sql(f"CREATE USER '{USER}'@'%' IDENTIFIED BY 'lab'; GRANT ALL ON *.* TO '{USER}'@'%';")
         server.execute_sql("CREATE DATABASE sipherd CHARACTER SET utf8mb4")
         yield f"mysql://{USER}:lab@{PHONES_IP}:{server.port}/sipherd"
     finally:

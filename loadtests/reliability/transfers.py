@@ -85,12 +85,7 @@ cdr_file = "cdr.jsonl"
 [gateways.carrier.members]
 carrier = {{ uri = "sip:{address}", calls = 5_000 }}
 """
-_CDR_COUNT_BY_SCENARIO: Final = {
-    "blind": 2,
-    "busy": 2,
-    "consulted": 2,
-    "parked": 3,
-}  # CDRs per scenario
+_CDR_COUNT_BY_SCENARIO: Final = {"blind": 2, "busy": 2, "consulted": 2, "parked": 3}  # CDRs per scenario
 _CARRIER_IP: Final = "127.0.0.2"  # otherwise all phones would be identified as the carrier
 _MEDIA_SERVER_IP: Final = "127.0.0.3"
 _SCENARIO_NUMBER_PATTERN: Final = re.compile(r"\d+")  # scenario number, part of each party's name
@@ -109,21 +104,15 @@ class _TransferTestRun:
         self.args, self.server = args, server
         self.rng = random.Random(args.seed)
         server_address = (server.host, server.port)
-        self.transports = {
-            name: SharedUdpTransport(server_address) for name in ("outside", "office", "colleagues")
-        }
+        self.transports = {name: SharedUdpTransport(server_address) for name in ("outside", "office", "colleagues")}
         self.transports["carrier"] = SharedUdpTransport(server_address, _CARRIER_IP, carrier)
         self.transports["media"] = SharedUdpTransport(server_address, _MEDIA_SERVER_IP, carrier)
         self.completed_scenarios: dict[int, str] = {}  # completed scenarios, by number
         self.failure_messages: list[str] = []
 
-    def _create_party(
-        self, transport_name: str, user: str, response_status: str = "200 OK"
-    ) -> AutoReplyUserAgent:
+    def _create_party(self, transport_name: str, user: str, response_status: str = "200 OK") -> AutoReplyUserAgent:
         """Create a user agent with this username on the named shared transport."""
-        party = AutoReplyUserAgent(
-            user, self.transports[transport_name], auto_reply_status=response_status
-        )
+        party = AutoReplyUserAgent(user, self.transports[transport_name], auto_reply_status=response_status)
         party.message_wait_timeout_s = WAIT_TIMEOUT_S
         return party
 
@@ -133,9 +122,7 @@ class _TransferTestRun:
 
     # -- scenarios ---------------------------------------------------------------------------------
 
-    def _establish_initial_call(
-        self, scenario_number: int
-    ) -> tuple[PartyAndDialog, PartyAndDialog]:
+    def _establish_initial_call(self, scenario_number: int) -> tuple[PartyAndDialog, PartyAndDialog]:
         """Set up the call that is later transferred or parked, from an external caller to the local
         user Bob. Return both parties.
         """
@@ -229,16 +216,12 @@ class _TransferTestRun:
     async def run_scenarios(self) -> int:
         """Run all scenarios while killing workers, and return the number of kills."""
         killer = ProcessKiller(self.server, self.rng, self.args.calls / self.args.rate / 50)
-        kill_task = asyncio.ensure_future(
-            killer.kill_repeatedly([WORKER_ROLE], self.args.kills, lambda _: None)
-        )
+        kill_task = asyncio.ensure_future(killer.kill_repeatedly([WORKER_ROLE], self.args.kills, lambda _: None))
         kinds = itertools.cycle(self.args.stories.split(","))
         with ThreadPoolExecutor(self.args.calls) as executor:
             tasks = []
             for scenario_number, kind in zip(range(self.args.calls), kinds, strict=False):
-                future = asyncio.get_running_loop().run_in_executor(
-                    executor, self.run_scenario, kind, scenario_number
-                )
+                future = asyncio.get_running_loop().run_in_executor(executor, self.run_scenario, kind, scenario_number)
                 tasks.append(future)
                 await asyncio.sleep(1 / self.args.rate)
             await asyncio.gather(*tasks)
@@ -329,14 +312,9 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
         stories=(",".join(_CDR_COUNT_BY_SCENARIO), "scenarios to run in turn"),
     )
     parser.add_argument(
-        "--way",
-        choices=_POLICY_STATEMENT_BY_PROXY_MODE,
-        default="plain",
-        help="plain proxy, topology hiding or B2BUA",
+        "--way", choices=_POLICY_STATEMENT_BY_PROXY_MODE, default="plain", help="plain proxy, topology hiding or B2BUA"
     )
-    parser.add_argument(
-        "--music", action="store_true", help="play music on hold from a media server"
-    )
+    parser.add_argument("--music", action="store_true", help="play music on hold from a media server")
     return parser.parse_args(argv)
 
 

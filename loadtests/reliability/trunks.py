@@ -44,11 +44,7 @@ class Carrier(Callee):
     """A carrier that answers every call at once and counts concurrent calls."""
 
     def __init__(
-        self,
-        phone_socket: SharedPhoneSocket,
-        counters: TrafficCounters,
-        rng: random.Random,
-        max_concurrent_calls: int,
+        self, phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random, max_concurrent_calls: int
     ) -> None:
         super().__init__(phone_socket, counters, rng)
         self.max_concurrent_calls = max_concurrent_calls
@@ -75,9 +71,7 @@ class Carrier(Callee):
 class CallAttempt(OutgoingCall):
     """A call attempt that may be rejected with 503 when all channels are in use."""
 
-    def __init__(
-        self, phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random
-    ) -> None:
+    def __init__(self, phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random) -> None:
         super().__init__(phone_socket, "49301234567", "answer", counters, rng)
         self.is_rejected = False
 
@@ -100,18 +94,11 @@ class CallBurst:
     every call has a final response.
     """
 
-    def __init__(
-        self,
-        sockets: list[SharedPhoneSocket],
-        attempts: int,
-        counters: TrafficCounters,
-        rng: random.Random,
-    ):
+    def __init__(self, sockets: list[SharedPhoneSocket], attempts: int, counters: TrafficCounters, rng: random.Random):
         self.pending_attempts = attempts
         self.all_responded_event = asyncio.Event()
         self.attempts = [
-            _BurstCallAttempt(self, sockets[number % len(sockets)], counters, rng)
-            for number in range(attempts)
+            _BurstCallAttempt(self, sockets[number % len(sockets)], counters, rng) for number in range(attempts)
         ]
 
     async def run(self) -> int:
@@ -132,11 +119,7 @@ class _BurstCallAttempt(CallAttempt):
     """
 
     def __init__(
-        self,
-        burst: CallBurst,
-        phone_socket: SharedPhoneSocket,
-        counters: TrafficCounters,
-        rng: random.Random,
+        self, burst: CallBurst, phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random
     ) -> None:
         super().__init__(phone_socket, counters, rng)
         self.burst = burst
@@ -216,9 +199,7 @@ class _TrunkLimitRun:
         carrier_socket = await _CarrierSocket.open(("", 0))
         self.carrier = Carrier(carrier_socket, TrafficCounters(), self.rng, self.args.limit)
         settings = SETTINGS.format(address=carrier_socket.address, limit=self.args.limit)
-        self.nodes = make_cluster_pair(
-            self.directory, 10_000, (settings, settings), REPLICATED_DATA_KINDS
-        )
+        self.nodes = make_cluster_pair(self.directory, 10_000, (settings, settings), REPLICATED_DATA_KINDS)
         for node in self.nodes:
             (node.directory / "policy.py").write_text(POLICY)
         try:
@@ -233,8 +214,7 @@ class _TrunkLimitRun:
         for node in self.nodes:
             node.start()
         self.wait_for_condition(
-            "the nodes are not synced",
-            lambda: all(n.cluster_status()["synced"] for n in self.nodes),
+            "the nodes are not synced", lambda: all(n.cluster_status()["synced"] for n in self.nodes)
         )
 
     async def run_rounds(self) -> None:
@@ -259,9 +239,7 @@ class _TrunkLimitRun:
         """
         for node in 5 * self.nodes:
             await asyncio.to_thread(
-                self.wait_for_condition,
-                _CALL_COUNT_NOT_ZERO_ERROR,
-                lambda: not self._total_call_count(self.nodes),
+                self.wait_for_condition, _CALL_COUNT_NOT_ZERO_ERROR, lambda: not self._total_call_count(self.nodes)
             )
             phone_socket = await SharedPhoneSocket.open((node.host, node.port))
             deadline = time.monotonic() + _TEST_STEP_TIMEOUT_S
@@ -288,10 +266,7 @@ class _TrunkLimitRun:
         await asyncio.to_thread(second.start)
 
     async def run_round(
-        self,
-        name: str,
-        nodes: tuple[ClusterNode, ...],
-        concurrent_action: Callable[[], Awaitable[None]] | None = None,
+        self, name: str, nodes: tuple[ClusterNode, ...], concurrent_action: Callable[[], Awaitable[None]] | None = None
     ) -> None:
         """Run one round of calls against the gateway's call limit, and record it under `name`.
 
@@ -308,9 +283,7 @@ class _TrunkLimitRun:
         quota_wait_s = time.monotonic() - wait_started_at
         self.carrier.peak_calls = self.carrier.total_calls = 0
         sockets = [
-            await SharedPhoneSocket.open((node.host, node.port))
-            for node in nodes
-            for _ in range(_SOCKETS_PER_NODE)
+            await SharedPhoneSocket.open((node.host, node.port)) for node in nodes for _ in range(_SOCKETS_PER_NODE)
         ]
         started_at = time.monotonic()
         rejected = await CallBurst(sockets, self.args.attempts, self.counters, self.rng).run()
@@ -329,9 +302,7 @@ class _TrunkLimitRun:
             phone_socket.close()
         wait_started_at = time.monotonic()
         await asyncio.to_thread(
-            self.wait_for_condition,
-            _CALL_COUNT_NOT_ZERO_ERROR,
-            lambda: not self._total_call_count(nodes),
+            self.wait_for_condition, _CALL_COUNT_NOT_ZERO_ERROR, lambda: not self._total_call_count(nodes)
         )
         self.report_by_round[name] = {
             "most": self.carrier.peak_calls,

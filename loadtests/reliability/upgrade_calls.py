@@ -24,11 +24,7 @@ from loadtests.nodes.servers import wait_until
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.upgrades import UPGRADE_TIMEOUT_S, UpgradableServer
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 # Uses only the policy API of the released versions.
 POLICY = """
@@ -62,9 +58,7 @@ _PartyFactory = Callable[[str], AutoReplyUserAgent]
 _FinishCallCallback = Callable[[], None]  # continues a call after the upgrade and ends it
 
 
-def _exchange_requests_and_hang_up(
-    caller: AutoReplyUserAgent, dialog: Dialog, callee: AutoReplyUserAgent
-) -> None:
+def _exchange_requests_and_hang_up(caller: AutoReplyUserAgent, dialog: Dialog, callee: AutoReplyUserAgent) -> None:
     """Send a request in each direction, then BYE."""
     caller.wait_until_bridged(dialog, callee)
     callee.wait_until_bridged(callee.wait_for_incoming_dialog(), caller)
@@ -79,9 +73,7 @@ def _start_direct_call(party: _PartyFactory) -> _FinishCallCallback:
     username that `party` gives the callee.
     """
     caller, callee = party("caller"), party("callee")
-    return partial(
-        _exchange_requests_and_hang_up, caller, caller.establish_call_with_party(callee)[0], callee
-    )
+    return partial(_exchange_requests_and_hang_up, caller, caller.establish_call_with_party(callee)[0], callee)
 
 
 def _call_and_refer(party: _PartyFactory, target_user: str) -> tuple[AutoReplyUserAgent, Dialog]:
@@ -135,14 +127,10 @@ def _upgrade(server: UpgradableServer) -> bool:
     for pid in old_pids.intersection(server.worker_pids()):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    return wait_until(
-        lambda: set(server.versions_by_pid().values()) == {"2"}, UPGRADE_TIMEOUT_S, 0.1
-    )
+    return wait_until(lambda: set(server.versions_by_pid().values()) == {"2"}, UPGRADE_TIMEOUT_S, 0.1)
 
 
-def run_calls_across_upgrade_test(
-    args: argparse.Namespace, directory: Path
-) -> tuple[LoadTestJsonReport, bool]:
+def run_calls_across_upgrade_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text(POLICY)
     server = UpgradableServer(directory, SETTINGS)

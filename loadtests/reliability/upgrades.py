@@ -131,13 +131,8 @@ class _OptionsPinger:
     def longest_response_time(self, since: float) -> float:
         """Return the longest response time of pings sent since `since`, including pending ones."""
         now = time.monotonic()
-        response_times = [
-            response_time for sent_at, response_time in self.response_times if sent_at >= since
-        ]
-        return max(
-            [*response_times, *(now - sent_at for sent_at in self.sent_at_by_call_id.values())],
-            default=0.0,
-        )
+        response_times = [response_time for sent_at, response_time in self.response_times if sent_at >= since]
+        return max([*response_times, *(now - sent_at for sent_at in self.sent_at_by_call_id.values())], default=0.0)
 
 
 class _UpgradeTestRun:
@@ -156,9 +151,7 @@ class _UpgradeTestRun:
         self.longest_response_times_s: list[float] = []
         self.resource_samples: list[ResourceSample] = []
 
-    async def _install_and_upgrade(
-        self, version: str, edits: TextReplacementByModule, outcome: str
-    ) -> float:
+    async def _install_and_upgrade(self, version: str, edits: TextReplacementByModule, outcome: str) -> float:
         """Install `version` and upgrade the server to it with SIGUSR2.
 
         Return the seconds until the text `outcome` appears in the server's log. `edits` are text
@@ -179,13 +172,9 @@ class _UpgradeTestRun:
         """Trigger a failing upgrade and wait until it has been rolled back."""
         old_versions = set(self.server.versions_by_pid().values())
         restarts_before = self._count_restarts()
-        await self._install_and_upgrade(
-            f"{upgrade_number + 2}-failing", _BROKEN_VERSION_SOURCE_EDITS, "upgrade failed"
-        )
+        await self._install_and_upgrade(f"{upgrade_number + 2}-failing", _BROKEN_VERSION_SOURCE_EDITS, "upgrade failed")
         deadline = time.monotonic() + UPGRADE_TIMEOUT_S
-        while (
-            not (versions := set(self.server.versions_by_pid().values())) or versions - old_versions
-        ):
+        while not (versions := set(self.server.versions_by_pid().values())) or versions - old_versions:
             if time.monotonic() > deadline:
                 self.problems.append(f"not rolled back: {self.server.versions_by_pid()}")
                 return
@@ -201,9 +190,7 @@ class _UpgradeTestRun:
         version, started_at = str(upgrade_number + 2), time.monotonic()
         if self.args.failing:
             await self._run_failing_upgrade(upgrade_number)
-        self.upgrade_durations_s.append(
-            await self._install_and_upgrade(version, {}, f" upgraded version={version} ")
-        )
+        self.upgrade_durations_s.append(await self._install_and_upgrade(version, {}, f" upgraded version={version} "))
         versions = list(self.server.versions_by_pid().values())
         if versions[0] != version or versions.count(version) < 3 + self.server.udp_worker_count:
             self.problems.append(f"upgrade to {version}: {versions}")
@@ -226,9 +213,7 @@ class _UpgradeTestRun:
         for upgrade_number in range(self.args.times):
             await self.upgrade(upgrade_number)
             self.resource_samples.append(take_sample(self.server, float(upgrade_number)))
-            print(
-                f"{upgrade_number + 1} upgrades, {len(self.problems)} went wrong", file=sys.stderr
-            )
+            print(f"{upgrade_number + 1} upgrades, {len(self.problems)} went wrong", file=sys.stderr)
             await asyncio.sleep(self.args.pause)
         if reload_task is not None:
             reload_task.cancel()
@@ -253,12 +238,8 @@ def run_live_upgrade_test(args: argparse.Namespace, directory: Path) -> tuple[di
         statistics = read_statistics(server, *(f"sipherd:{name}" for name in counter_names))
         is_alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    growth = growth_in_second_half_of_run(
-        upgrades.resource_samples, lambda item: item.memory_by_process
-    )
-    fd_growth = growth_in_second_half_of_run(
-        upgrades.resource_samples, lambda item: item.open_fds_by_process
-    )
+    growth = growth_in_second_half_of_run(upgrades.resource_samples, lambda item: item.memory_by_process)
+    fd_growth = growth_in_second_half_of_run(upgrades.resource_samples, lambda item: item.open_fds_by_process)
     gaps = sorted(upgrades.longest_response_times_s)
     durations = sorted(upgrades.upgrade_durations_s)
     report = {
@@ -309,17 +290,8 @@ if __name__ == "__main__":
         gap=(0.2, "maximum seconds without a response"),
         seed=int(time.time()),
     )
-    parser.add_argument(
-        "--picture", type=Path, help="PNG file for a chart of memory and descriptors"
-    )
+    parser.add_argument("--picture", type=Path, help="PNG file for a chart of memory and descriptors")
     parser.add_argument("--first", type=Path, help="compiled source tree of the first version")
-    parser.add_argument(
-        "--failing", action="store_true", help="precede each upgrade with a failing one"
-    )
-    parser.add_argument(
-        "--reloads",
-        type=float,
-        metavar="SECONDS",
-        help="also send SIGHUP at this interval in seconds",
-    )
+    parser.add_argument("--failing", action="store_true", help="precede each upgrade with a failing one")
+    parser.add_argument("--reloads", type=float, metavar="SECONDS", help="also send SIGHUP at this interval in seconds")
     sys.exit(run_load_test_and_print_report(run_live_upgrade_test, parser.parse_args()))

@@ -34,10 +34,7 @@ _REGISTRATION_WAIT_S = 1.5  # time for the generator to register its phones
 
 def _read_contact_by_user(server: Sipherd) -> dict[str, str]:
     """Return each user's contact, from `ul_dump`."""
-    return {
-        aor.partition("@")[0]: rows[0]["Contact"] if rows else ""
-        for aor, rows in server.bindings().items()
-    }
+    return {aor.partition("@")[0]: rows[0]["Contact"] if rows else "" for aor, rows in server.bindings().items()}
 
 
 def _time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
@@ -57,9 +54,7 @@ def _time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
     return time.monotonic() - killed_at
 
 
-def _start_register_refreshes(
-    server: Sipherd, args: argparse.Namespace
-) -> Future[dict[str, Any]] | None:
+def _start_register_refreshes(server: Sipherd, args: argparse.Namespace) -> Future[dict[str, Any]] | None:
     """Start sending REGISTER refreshes in the background and return a future for the result; return
     None if the test kills the whole server.
     """
@@ -89,12 +84,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         started_at = time.monotonic()
         contact_by_user = _read_contact_by_user(server)
         dump_seconds = time.monotonic() - started_at
-        expected = {
-            f"u{i}": f"sip:u{i}@{generator_address};transport=udp" for i in range(args.phones)
-        }
-        missing = [
-            user for user, contact in expected.items() if contact_by_user.get(user) != contact
-        ]
+        expected = {f"u{i}": f"sip:u{i}@{generator_address};transport=udp" for i in range(args.phones)}
+        missing = [user for user, contact in expected.items() if contact_by_user.get(user) != contact]
         count = server.statistics("usrloc:")["usrloc:registered_users"]
         refresh_result = run_load_generator(server, "refresh", "-u", 1_000, "-w", 16, "-d", 0.5)
         table_check = server.check_shared_table_integrity()

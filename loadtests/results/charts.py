@@ -72,17 +72,11 @@ def draw_timeline(timeline: Timeline, path: Path, title: str) -> None:
     """Draw rate, latency, failures and other events over time as a PNG file."""
     times = [second.elapsed_s for second in timeline.stats_per_second]
     latencies = {
-        f"p{quantile * 100:.0f}": [
-            second.latency_percentiles_ms[index] for second in timeline.stats_per_second
-        ]
+        f"p{quantile * 100:.0f}": [second.latency_percentiles_ms[index] for second in timeline.stats_per_second]
         for index, quantile in enumerate(_QUANTILES)
     }
     panels = [
-        ChartPanel(
-            "operations / s",
-            {"": [second.operation_count for second in timeline.stats_per_second]},
-            times,
-        ),
+        ChartPanel("operations / s", {"": [second.operation_count for second in timeline.stats_per_second]}, times),
         ChartPanel("ms", latencies, times, is_logarithmic=True),
         ChartPanel(
             "failures / s",
@@ -91,13 +85,10 @@ def draw_timeline(timeline: Timeline, path: Path, title: str) -> None:
             is_bar_chart=True,
         ),
     ]
-    names = sorted(
-        {name for second in timeline.stats_per_second for name in second.count_by_event_name}
-    )
+    names = sorted({name for second in timeline.stats_per_second for name in second.count_by_event_name})
     if names:
         events = {
-            name: [second.count_by_event_name.get(name, 0) for second in timeline.stats_per_second]
-            for name in names
+            name: [second.count_by_event_name.get(name, 0) for second in timeline.stats_per_second] for name in names
         }
         panels.insert(2, ChartPanel("events / s", events, times, is_logarithmic=True))
     draw_panels(panels, path, title)

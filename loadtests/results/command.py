@@ -33,9 +33,7 @@ def build_option_parser(description: str | None, **defaults: Any) -> argparse.Ar
 
 
 def run_load_test_and_print_report(
-    load_test: MeasureFunction,
-    args: argparse.Namespace,
-    on_report: Callable[[LoadTestJsonReport], None] | None = None,
+    load_test: MeasureFunction, args: argparse.Namespace, on_report: Callable[[LoadTestJsonReport], None] | None = None
 ) -> int:
     """Run a test in a temporary directory, print its JSON report, and return the exit status.
 

@@ -26,9 +26,7 @@ class ResourceSample:
     metrics: dict[str, int]
 
 
-def take_sample(
-    server: Sipherd, elapsed_s: float, statistic_names: Sequence[str] = ()
-) -> ResourceSample:
+def take_sample(server: Sipherd, elapsed_s: float, statistic_names: Sequence[str] = ()) -> ResourceSample:
     """Sample all of the server's processes and the named statistics."""
     titles = {pid: processes.process_title(pid) for pid in processes.process_tree_pids(server.pid)}
     server_titles = {pid: title for pid, title in titles.items() if title.startswith("sipherd: ")}
@@ -69,39 +67,28 @@ def compute_rise_of_trend_line(time_value_pairs: Sequence[tuple[float, float]]) 
 
 
 def growth_in_second_half_of_run(
-    samples: Sequence[ResourceSample],
-    extract_measurements: Callable[[ResourceSample], dict[str, int]],
+    samples: Sequence[ResourceSample], extract_measurements: Callable[[ResourceSample], dict[str, int]]
 ) -> dict[str, int]:
     """Return how much each measured value, such as a process's memory, grew during the second half
     of a run. `extract_measurements` extracts the values from a sample as a dict. A key that is
     missing from any of those samples is omitted.
     """
     second_half = samples[len(samples) // 2 :]
-    names = (
-        set.intersection(*(set(extract_measurements(item)) for item in second_half))
-        if second_half
-        else set()
-    )
+    names = set.intersection(*(set(extract_measurements(item)) for item in second_half)) if second_half else set()
     return {
         name: round(
-            compute_rise_of_trend_line(
-                [(item.elapsed_s, extract_measurements(item)[name]) for item in second_half]
-            )
+            compute_rise_of_trend_line([(item.elapsed_s, extract_measurements(item)[name]) for item in second_half])
         )
         for name in names
     }
 
 
-def draw_samples(
-    samples: Sequence[ResourceSample], path: Path, title: str, *extra_panels: ChartPanel
-) -> None:
+def draw_samples(samples: Sequence[ResourceSample], path: Path, title: str, *extra_panels: ChartPanel) -> None:
     """Draw memory, descriptors and statistics over time as a PNG file."""
     times = [sample.elapsed_s for sample in samples]
     names = sorted({name for sample in samples for name in sample.memory_by_process})
     memory = {
-        name.removeprefix("sipherd: "): [
-            sample.memory_by_process.get(name, 0) / MEGABYTE for sample in samples
-        ]
+        name.removeprefix("sipherd: "): [sample.memory_by_process.get(name, 0) / MEGABYTE for sample in samples]
         for name in names
     }
     files = {"": [float(sum(sample.open_fds_by_process.values())) for sample in samples]}
@@ -109,11 +96,7 @@ def draw_samples(
         name: [float(sample.metrics.get(name, 0)) for sample in samples]
         for name in sorted({name for sample in samples for name in sample.metrics})
     }
-    panels = [
-        *extra_panels,
-        ChartPanel("MB of memory", memory, times),
-        ChartPanel("open files", files, times),
-    ]
+    panels = [*extra_panels, ChartPanel("MB of memory", memory, times), ChartPanel("open files", files, times)]
     if series:
         panels.append(ChartPanel("in use", series, times, is_logarithmic=True))
     draw_panels(panels, path, title)

@@ -46,18 +46,10 @@ def _create_server_with_users(args: argparse.Namespace, directory: Path) -> Siph
     url = create_sqlite_subscribers(directory / "users.db", args.phones)
     capacity = int(args.phones * 1.25) + 1_000
     settings = _SERVER_CONFIG_TEMPLATE.format(url=url, mode=args.mode, room=capacity)
-    return Sipherd(
-        directory,
-        capacity=capacity,
-        settings=settings,
-        udp_worker_count=args.workers,
-        sheds_load=True,
-    )
+    return Sipherd(directory, capacity=capacity, settings=settings, udp_worker_count=args.workers, sheds_load=True)
 
 
-def _run_avalanche(
-    server: Sipherd, args: argparse.Namespace, progress_file: Path
-) -> dict[str, Any]:
+def _run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path) -> dict[str, Any]:
     """Run avalanche.c, print its progress, and return its result."""
     options = {
         "-t": f"{server.host}:{server.port}",
@@ -70,10 +62,7 @@ def _run_avalanche(
         "-D": server.domain,
         "-l": progress_file,
     }
-    command = [
-        str(compile_load_generator("avalanche")),
-        *(str(word) for pair in options.items() for word in pair),
-    ]
+    command = [str(compile_load_generator("avalanche")), *(str(word) for pair in options.items() for word in pair)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         while process.poll() is None:
             time.sleep(1.0 if args.within > 10 else 0.1)
@@ -120,15 +109,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     with server:
         cpu_before = server.cpu_seconds_by_role()
         result = _run_avalanche(server, args, path)
-        cpu_used = {
-            role: cpu - cpu_before[role] for role, cpu in server.cpu_seconds_by_role().items()
-        }
+        cpu_used = {role: cpu - cpu_before[role] for role, cpu in server.cpu_seconds_by_role().items()}
         names = ("usrloc:registered_users", "sipherd:restarts", "sipherd:receive_drops")
         statistics = server.statistics(*names)
-        is_alive = (
-            processes.is_process_alive(server.pid)
-            and len(server.worker_pids()) == server.udp_worker_count
-        )
+        is_alive = processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.udp_worker_count
         table_check = server.check_shared_table_integrity()
     report = {
         **result,
@@ -164,12 +148,8 @@ def _print_table(report: dict[str, Any]) -> None:
         ),
         "challenged; retransmitted (timer E)": f"{report['challenged']}; {report['resent']}",
         "503; gave up after 32 s": f"{report['told_to_wait']}; {report['timed_out']}",
-        "CPU time, s": ", ".join(
-            f"{role} {cpu:.1f}" for role, cpu in report["server_cpu_s"].items() if cpu >= 0.05
-        ),
-        "lost by the kernel; processes replaced": (
-            f"{report['sipherd:receive_drops']}; {report['sipherd:restarts']}"
-        ),
+        "CPU time, s": ", ".join(f"{role} {cpu:.1f}" for role, cpu in report["server_cpu_s"].items() if cpu >= 0.05),
+        "lost by the kernel; processes replaced": (f"{report['sipherd:receive_drops']}; {report['sipherd:restarts']}"),
     }
     for name, value in rows.items():
         print(f"{name:54} {value}")
@@ -185,7 +165,5 @@ if __name__ == "__main__":
         lines=(64, "sockets that the phones share"),
         mode=("single-instance-no-db", "the value of [storage] mode"),
     )
-    parser.add_argument(
-        "--picture", type=Path, help="PNG file for a chart of rate, latency and events"
-    )
+    parser.add_argument("--picture", type=Path, help="PNG file for a chart of rate, latency and events")
     sys.exit(run_load_test_and_print_report(run, parser.parse_args(), _print_table))

@@ -27,18 +27,9 @@ from typing import Final
 from loadtests.nodes.servers import DOMAIN, Sipherd
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import (
-    ReceivedSipMessage,
-    SharedPhoneSocket,
-    build_request,
-    build_response,
-)
+from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket, build_request, build_response
 from loadtests.results.charts import percentile
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
 _MAX_NOTIFY_LATENCY_MS: Final = 1_000.0
@@ -87,10 +78,7 @@ class BlfTracker:
         """Record the latency if all of a phone's watchers now show the expected state."""
         expected, since = self.phones_with_stale_blf.get(phone, ("", 0.0))
         first = phone * self.watchers_per_phone
-        if all(
-            item == expected
-            for item in self.state_by_watcher[first : first + self.watchers_per_phone]
-        ):
+        if all(item == expected for item in self.state_by_watcher[first : first + self.watchers_per_phone]):
             del self.phones_with_stale_blf[phone]
             self.latencies_ms.append(1_000 * (time.monotonic() - since))
 
@@ -103,11 +91,7 @@ class BlfBenchmark:
     blf_tracker_class = BlfTracker
 
     def __init__(
-        self,
-        server: Sipherd,
-        args: argparse.Namespace,
-        host: str = "",
-        local_host: str = "127.0.0.1",
+        self, server: Sipherd, args: argparse.Namespace, host: str = "", local_host: str = "127.0.0.1"
     ) -> None:
         self.server, self.args, self.local_host = server, args, local_host
         self.server_address = (host or server.host, server.port)
@@ -132,14 +116,10 @@ class BlfBenchmark:
     async def register_all_phones(self) -> None:
         """Register all phones, with one socket for the callers and one for the callees."""
         self.phone_socket = await SharedPhoneSocket.open(self.server_address, self.local_host)
-        self.callee = _RingingCallee(
-            self, await SharedPhoneSocket.open(self.server_address, self.local_host)
-        )
+        self.callee = _RingingCallee(self, await SharedPhoneSocket.open(self.server_address, self.local_host))
         sockets = (self.phone_socket, self.callee.phone_socket)
         phones = [
-            Registrant(
-                f"u{number}", sockets[number >= self.phone_pair_count], self.traffic_counters
-            )
+            Registrant(f"u{number}", sockets[number >= self.phone_pair_count], self.traffic_counters)
             for number in range(2 * self.phone_pair_count)
         ]
         for first in range(0, len(phones), REGISTER_BATCH_SIZE):
@@ -151,8 +131,7 @@ class BlfBenchmark:
         self.blf_tracker = self.blf_tracker_class(2 * self.phone_pair_count, self.args.watchers)
         states = self.blf_tracker.state_by_watcher
         sockets = [
-            await SharedPhoneSocket.open(self.server_address, self.local_host)
-            for _ in range(_WATCHER_SOCKET_COUNT)
+            await SharedPhoneSocket.open(self.server_address, self.local_host) for _ in range(_WATCHER_SOCKET_COUNT)
         ]
         for phone_socket in sockets:
             phone_socket.default_handler = partial(self.on_notify, phone_socket)
@@ -161,12 +140,9 @@ class BlfBenchmark:
             while missing := [watcher for watcher in batch if not states[watcher]]:
                 for watcher in missing:
                     phone_socket = sockets[watcher % _WATCHER_SOCKET_COUNT]
-                    phone_socket.send(
-                        _build_subscribe(watcher, watcher // self.args.watchers, phone_socket)
-                    )
+                    phone_socket.send(_build_subscribe(watcher, watcher // self.args.watchers, phone_socket))
                 await wait_for_condition(
-                    lambda batch=batch: all(states[batch.start : batch.stop]),
-                    _SUBSCRIBE_RETRY_INTERVAL_S,
+                    lambda batch=batch: all(states[batch.start : batch.stop]), _SUBSCRIBE_RETRY_INTERVAL_S
                 )
 
     def on_notify(self, phone_socket: SharedPhoneSocket, packet: ReceivedSipMessage) -> None:
@@ -174,9 +150,7 @@ class BlfBenchmark:
         if packet.method == "NOTIFY" and not packet.status:
             phone_socket.send(build_response(phone_socket, packet, "200 OK", ""))
             watcher = int(packet.get("call-id").removeprefix("lamp-"))
-            self.blf_tracker.record_notified_state(
-                watcher, _DIALOG_STATE_PATTERN.findall(packet.body)[0]
-            )
+            self.blf_tracker.record_notified_state(watcher, _DIALOG_STATE_PATTERN.findall(packet.body)[0])
 
     async def _measure_call_cpu_time(self) -> dict[str, float]:
         """Make the calls and return the CPU time per call in milliseconds, by process role."""
@@ -185,8 +159,7 @@ class BlfBenchmark:
         await self.make_calls(lambda call_count: call_count < calls)
         cpu_after = self.server.cpu_seconds_by_role()
         return {
-            role: round(1_000 * (cpu_after[role] - cpu_before[role]) / calls, 2)
-            for role in ("udp worker", "notifier")
+            role: round(1_000 * (cpu_after[role] - cpu_before[role]) / calls, 2) for role in ("udp worker", "notifier")
         }
 
     async def make_calls(self, should_continue: Callable[[int], bool]) -> None:
@@ -200,9 +173,7 @@ class BlfBenchmark:
             await wait_for_condition(lambda: self.idle_phone_pairs, BLF_CONVERGENCE_TIMEOUT_S)
             tasks.append(asyncio.create_task(self._make_one_call(self.idle_phone_pairs.popleft())))
         await asyncio.gather(*tasks)
-        await wait_for_condition(
-            lambda: not self.blf_tracker.phones_with_stale_blf, BLF_CONVERGENCE_TIMEOUT_S
-        )
+        await wait_for_condition(lambda: not self.blf_tracker.phones_with_stale_blf, BLF_CONVERGENCE_TIMEOUT_S)
 
     async def _make_one_call(self, pair: int) -> None:
         """Make one call between a pair of idle phones."""
@@ -214,9 +185,7 @@ def _build_subscribe(watcher: int, phone: int, phone_socket: SharedPhoneSocket) 
     """Build the SUBSCRIBE of one watcher."""
     uri = f"sip:u{phone}@{DOMAIN}"
     names = (f"<sip:w{watcher}@{DOMAIN}>;tag=w{watcher}", f"<{uri}>")
-    extra = (
-        f"Contact: <sip:w{watcher}@{phone_socket.address}>\r\nEvent: dialog\r\nExpires: 3600\r\n"
-    )
+    extra = f"Contact: <sip:w{watcher}@{phone_socket.address}>\r\nEvent: dialog\r\nExpires: 3600\r\n"
     return build_request(phone_socket, "SUBSCRIBE", uri, f"lamp-{watcher}", 1, *names, extra)
 
 
@@ -244,9 +213,7 @@ class _WatchedCall(OutgoingCall):
         self.blf_tracker, self.phones = run.blf_tracker, (phone, phone + run.phone_pair_count)
         self.talk_s = run.call_duration_s
         user, credentials = f"u{phone + run.phone_pair_count}", Credentials(f"u{phone}", "")
-        super().__init__(
-            run.phone_socket, user, "answer", run.traffic_counters, run.rng, credentials
-        )
+        super().__init__(run.phone_socket, user, "answer", run.traffic_counters, run.rng, credentials)
 
     async def place_call(self) -> None:
         self.blf_tracker.set_expected_state(self.phones[0], "confirmed")
@@ -270,9 +237,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
             run.traffic_counters.failures.append(f"not ready after {_RUN_TIMEOUT_S:.0f} s")
     blf_tracker = run.blf_tracker
     latencies = sorted(blf_tracker.latencies_ms) or [0.0]
-    non_idle_count = sum(
-        state != DIALOG_STATE_OF_IDLE_PHONE for state in blf_tracker.state_by_watcher
-    )
+    non_idle_count = sum(state != DIALOG_STATE_OF_IDLE_PHONE for state in blf_tracker.state_by_watcher)
     failures = run.traffic_counters.failures
     report = {
         "phones": args.phones,
@@ -290,10 +255,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         "failures": failures[:10],
     }
     passed = latencies[-1] <= _MAX_NOTIFY_LATENCY_MS and not (
-        non_idle_count
-        or blf_tracker.changes_before_all_notified_count
-        or blf_tracker.phones_with_stale_blf
-        or failures
+        non_idle_count or blf_tracker.changes_before_all_notified_count or blf_tracker.phones_with_stale_blf or failures
     )
     return report, passed
 

@@ -22,11 +22,7 @@ from typing import Final
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.load_generator import run_load_generator
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from proxy.shm.event_ring import hash_search_term_to_bucket
 from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
@@ -57,12 +53,8 @@ def _create_prefilled_event_history(path: Path, phones: int) -> None:
     for number in range(_EVENTS_TO_PREFILL_HISTORY):
         caller, callee = (b"u%d@example.com" % (item % phones) for item in (number, number * 7))
         names = (caller, callee, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
-        event = HistoryEvent(
-            EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1
-        )
-        history.ring_buffer.append(
-            event.encode(), *map(hash_search_term_to_bucket, event.search_keys)
-        )
+        event = HistoryEvent(EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1)
+        history.ring_buffer.append(event.encode(), *map(hash_search_term_to_bucket, event.search_keys))
     history.close()
 
 
@@ -88,10 +80,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
         with ThreadPoolExecutor(args.pages + 3) as threads:
             dumps = threads.submit(repeat, control_port, 0.0, "POST", "/mi", _UL_DUMP_REQUEST)
             scrapes = threads.submit(repeat, metrics_port, 0.5, "GET", "/metrics")
-            pages = [
-                threads.submit(repeat, control_port, 2.0, "GET", f"/?q=u{number}")
-                for number in range(args.pages)
-            ]
+            pages = [threads.submit(repeat, control_port, 2.0, "GET", f"/?q=u{number}") for number in range(args.pages)]
             health = threads.submit(repeat, metrics_port, 0.01, "GET", "/health")
         health_ms = [item for item, _ in health.result()]
         page_ms = [item for page in pages for item, _ in page.result()]
@@ -110,9 +99,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
             "history_ms": round(max(history_ms), 1),
             "scrape_ms": round(statistics.median(item for item, _ in scrapes.result()), 1),
         }
-    return report, max(health_ms) <= _MAX_HEALTH_CHECK_LATENCY_MS and max(
-        history_ms
-    ) <= _MAX_HISTORY_QUERY_LATENCY_MS
+    return report, max(health_ms) <= _MAX_HEALTH_CHECK_LATENCY_MS and max(history_ms) <= _MAX_HISTORY_QUERY_LATENCY_MS
 
 
 if __name__ == "__main__":

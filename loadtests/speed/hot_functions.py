@@ -55,10 +55,7 @@ def _count_symbol_definitions() -> collections.Counter[str]:
 
 
 def _find_modules_that_ran_c_function(
-    symbol: str,
-    callers: _CallersBySymbol,
-    definitions: collections.Counter[str],
-    seen: Collection[str] = (),
+    symbol: str, callers: _CallersBySymbol, definitions: collections.Counter[str], seen: Collection[str] = ()
 ) -> set[str]:
     """Return the compiled modules whose copy of the C function `symbol` ran in the profile.
 
@@ -72,8 +69,7 @@ def _find_modules_that_ran_c_function(
     if module and definitions[symbol] == 1:
         return {module}
     module_sets = [
-        _find_modules_that_ran_c_function(caller, callers, definitions, {*seen, symbol})
-        for caller in callers[symbol]
+        _find_modules_that_ran_c_function(caller, callers, definitions, {*seen, symbol}) for caller in callers[symbol]
     ]
     return set().union(*module_sets) or {"proxy.shared_code"}
 

@@ -19,11 +19,7 @@ from typing import Final
 from loadtests.machine import processes
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import Server, Sipherd
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 MAX_CPU_PERCENT: Final = 0.5  # percent of one CPU
 _STARTUP_WAIT_S: Final = 10.0  # time for the nodes to connect and finish their startup work
@@ -33,9 +29,7 @@ DIALOG_SETTINGS: Final = "[dialog]\nenabled = true\n"
 def _cpu_seconds_by_process(server: Server) -> Counter[str]:
     """Return the CPU time of each process by its title."""
     pids = processes.process_tree_pids(server.pid)
-    return Counter(
-        {processes.process_title(pid): processes.process_cpu_seconds(pid) for pid in pids}
-    )
+    return Counter({processes.process_title(pid): processes.process_cpu_seconds(pid) for pid in pids})
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
@@ -44,9 +38,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     if args.alone:
         nodes = (Sipherd(directory, settings=DIALOG_SETTINGS),)
     else:
-        nodes = make_cluster_pair(
-            directory, 10_000, (DIALOG_SETTINGS, DIALOG_SETTINGS), ("location", "dialogs")
-        )
+        nodes = make_cluster_pair(directory, 10_000, (DIALOG_SETTINGS, DIALOG_SETTINGS), ("location", "dialogs"))
     with ExitStack() as stack:
         for node in nodes:
             stack.enter_context(node)
@@ -54,19 +46,13 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
         cpu_before, started_at = _cpu_seconds_by_process(nodes[0]), time.monotonic()
         time.sleep(args.seconds)
         cpu_after, elapsed_s = _cpu_seconds_by_process(nodes[0]), time.monotonic() - started_at
-    percentages = {
-        name: 100 * (cpu_after[name] - cpu_before[name]) / elapsed_s for name in cpu_after
-    }
+    percentages = {name: 100 * (cpu_after[name] - cpu_before[name]) / elapsed_s for name in cpu_after}
     total = sum(percentages.values())
     by_process = {
         name.removeprefix("sipherd: "): round(percent, 3)
         for name, percent in sorted(percentages.items(), key=lambda item: -item[1])
     }
-    return {
-        "per_cent": round(total, 2),
-        "bar": MAX_CPU_PERCENT,
-        "by_process": by_process,
-    }, total <= MAX_CPU_PERCENT
+    return {"per_cent": round(total, 2), "bar": MAX_CPU_PERCENT, "by_process": by_process}, total <= MAX_CPU_PERCENT
 
 
 def main() -> int:

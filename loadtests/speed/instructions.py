@@ -39,23 +39,9 @@ from loadtests.nodes.worker_benchmark import (
 )
 from loadtests.results.command import build_option_parser
 
-BENCHMARK_OPERATIONS = (
-    "options",
-    "register",
-    "restarted",
-    "digest",
-    "call",
-    "tracked",
-    *REGISTER_TEMPLATE_BY_VENDOR,
-)
-_BENCHMARKS_WITH_TOPOLOGY_HIDING = (
-    "hidden",
-    "between",
-)  # calls with topology hiding and in B2BUA mode
-_BENCHMARKS_WITH_SMALL_BATCHES = (
-    "call@8",
-    "call@2",
-)  # smaller batches, as on a lightly loaded server
+BENCHMARK_OPERATIONS = ("options", "register", "restarted", "digest", "call", "tracked", *REGISTER_TEMPLATE_BY_VENDOR)
+_BENCHMARKS_WITH_TOPOLOGY_HIDING = ("hidden", "between")  # calls with topology hiding and in B2BUA mode
+_BENCHMARKS_WITH_SMALL_BATCHES = ("call@8", "call@2")  # smaller batches, as on a lightly loaded server
 _BENCHMARKS_OVER_TCP_OR_TLS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
 _OPERATIONS_PER_BATCH = 32  # operations per batch, unless the name has an @ suffix
 PROFILED_BATCH_COUNT = 6  # counted batches
@@ -78,13 +64,7 @@ def run_profiler(
     the environment, to vary the memory layout between runs.
     """
     command = [*_VALGRIND_COMMAND, f"--callgrind-out-file={directory}/%p", sys.executable]
-    argv = [
-        "-m",
-        "loadtests.nodes.tcp_tls_benchmark",
-        str(_OPERATIONS_PER_BATCH),
-        str(batch_count),
-        *operations,
-    ]
+    argv = ["-m", "loadtests.nodes.tcp_tls_benchmark", str(_OPERATIONS_PER_BATCH), str(batch_count), *operations]
     result = subprocess.run(
         [*command, *argv],
         env={**os.environ, "PYTHONHASHSEED": "0", "PADDING": "." * env_padding_bytes},
@@ -98,16 +78,11 @@ def run_profiler(
     return {item: directory / f"{pid}.1" for item, pid in zip(operations, processes, strict=True)}
 
 
-def _collect_lowest_cost_profiles(
-    operations: Sequence[str], runs: int, directory: Path
-) -> dict[str, Path]:
+def _collect_lowest_cost_profiles(operations: Sequence[str], runs: int, directory: Path) -> dict[str, Path]:
     """Profile the operations `runs` times, and return for each the profile file with the lowest
     instruction count.
     """
-    all_profiles = [
-        run_profiler(operations, PROFILED_BATCH_COUNT, directory, 1_000 * run)
-        for run in range(runs)
-    ]
+    all_profiles = [run_profiler(operations, PROFILED_BATCH_COUNT, directory, 1_000 * run) for run in range(runs)]
     return {
         operation: min((run[operation] for run in all_profiles), key=instructions_per_operation)
         for operation in operations
@@ -132,12 +107,8 @@ def compiled_modules() -> dict[str, str]:
     """Return the names of the modules compiled with Cython, keyed by the form in which they appear
     in C symbols.
     """
-    files = [
-        path for package in SIPHERD_PACKAGES for path in (PROJECT_ROOT / package).rglob("*.so")
-    ]
-    names = [
-        str(path.relative_to(PROJECT_ROOT)).partition(".")[0].replace("/", ".") for path in files
-    ]
+    files = [path for package in SIPHERD_PACKAGES for path in (PROJECT_ROOT / package).rglob("*.so")]
+    names = [str(path.relative_to(PROJECT_ROOT)).partition(".")[0].replace("/", ".") for path in files]
     return {mangle_module_name(name): name for name in names}
 
 
@@ -146,9 +117,7 @@ def module_of_symbol(symbol: str) -> str:
     return next((name for mangled, name in compiled_modules().items() if mangled in symbol), "")
 
 
-def _iter_profile_line_costs(
-    profile: Path, inclusive: bool
-) -> Iterator[tuple[_ProfiledFunction, int]]:
+def _iter_profile_line_costs(profile: Path, inclusive: bool) -> Iterator[tuple[_ProfiledFunction, int]]:
     """Yield the instruction count of each line of a Callgrind profile, with its function. The cost
     of callees is included only if `inclusive` is set.
     """
@@ -177,10 +146,7 @@ def _cost_by_function(profile: Path, inclusive: bool = False) -> _CostByFunction
         if not inclusive or function[0].startswith(SIPHERD_PACKAGES):
             costs[function] += cost
     return collections.Counter(
-        {
-            item: cost // _OPERATIONS_PER_BATCH // PROFILED_BATCH_COUNT
-            for item, cost in costs.items()
-        }
+        {item: cost // _OPERATIONS_PER_BATCH // PROFILED_BATCH_COUNT for item, cost in costs.items()}
     )
 
 
@@ -200,9 +166,7 @@ class _PythonCallCounter(ValgrindInstructionCounter):
         self._is_collecting ^= request == self.TOGGLE_COLLECT_REQUEST
         if request in (self.START_INSTRUMENTATION_REQUEST, self.STOP_INSTRUMENTATION_REQUEST):
             self._is_instrumentation_on = request == self.START_INSTRUMENTATION_REQUEST
-        sys.setprofile(
-            self._on_event if self._is_instrumentation_on and self._is_collecting else None
-        )
+        sys.setprofile(self._on_event if self._is_instrumentation_on and self._is_collecting else None)
 
     def _on_event(self, frame: FrameType, event: str, _argument: object) -> None:
         path = Path(frame.f_code.co_filename)
@@ -212,9 +176,7 @@ class _PythonCallCounter(ValgrindInstructionCounter):
                 self.call_counts[f"{name}: {frame.f_code.co_qualname}"] += 1
 
 
-def count_uncompiled_function_calls(
-    operation: str, directory: Path, batch_size: int
-) -> dict[str, float]:
+def count_uncompiled_function_calls(operation: str, directory: Path, batch_size: int) -> dict[str, float]:
     """Return how often each sipherd function that is not compiled with Cython is called per
     benchmark operation, most frequent first.
     """
@@ -229,9 +191,7 @@ def count_uncompiled_function_calls(
     return {name: count / 2 / batch_size for name, count in counter.call_counts.most_common()}
 
 
-def _sum_costs_by_label(
-    costs: _CostByFunction, label: Callable[[_ProfiledFunction], str]
-) -> collections.Counter[str]:
+def _sum_costs_by_label(costs: _CostByFunction, label: Callable[[_ProfiledFunction], str]) -> collections.Counter[str]:
     """Return the total instruction count of each group of profiled functions. `label` returns the
     group of a function, for example its module.
     """
@@ -247,18 +207,14 @@ def _print_uncompiled_function_calls(operations: Sequence[str], rows: int) -> No
     """
     for operation in operations:
         with tempfile.TemporaryDirectory() as directory:
-            calls = count_uncompiled_function_calls(
-                operation, Path(directory), _OPERATIONS_PER_BATCH
-            )
+            calls = count_uncompiled_function_calls(operation, Path(directory), _OPERATIONS_PER_BATCH)
         print(f"{operation}: {sum(calls.values()):.1f} interpreted calls")
         for name, count in list(calls.items())[:rows]:
             print(f"  {count:6.2f}  {name}")
 
 
 def main() -> None:
-    parser = build_option_parser(
-        __doc__, top=(20, "rows of the profile"), runs=(3, "runs; the lowest count is used")
-    )
+    parser = build_option_parser(__doc__, top=(20, "rows of the profile"), runs=(3, "runs; the lowest count is used"))
     parser.add_argument(
         "--only",
         default=",".join(

@@ -87,9 +87,7 @@ def _measure_algorithm_at_load(
     )
     until_ms = now_ms() + arguments.seconds * 1_000
     rate = arguments.limit * load_factor / _RATE_LIMIT_INTERVAL_MS / arguments.workers
-    logs = [
-        directory / f"{algorithm}-{load_factor}-{number}" for number in range(arguments.workers)
-    ]
+    logs = [directory / f"{algorithm}-{load_factor}-{number}" for number in range(arguments.workers)]
     children = []
     for log in logs:
         if not (pid := os.fork()):
@@ -101,19 +99,14 @@ def _measure_algorithm_at_load(
         os.waitpid(pid, 0)
     admitted_at = sorted(m for log in logs for (m,) in struct.iter_unpack("=Q", log.read_bytes()))
     offered = arguments.limit * load_factor * arguments.seconds
-    peak = max(
-        Counter(time_ms // _RATE_LIMIT_INTERVAL_MS for time_ms in admitted_at).values(), default=0
-    )
+    peak = max(Counter(time_ms // _RATE_LIMIT_INTERVAL_MS for time_ms in admitted_at).values(), default=0)
     print(
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {load_factor:3}x offered {offered:7} admitted "
         f"{len(admitted_at):6} "
         f"({len(admitted_at) / offered:4.0%}) most in one interval {peak:5}",
         flush=True,
     )
-    return peak <= limit or algorithm in {
-        algorithms.ALGORITHM_NETWORK_LOAD,
-        algorithms.ALGORITHM_CPU_FEEDBACK,
-    }
+    return peak <= limit or algorithm in {algorithms.ALGORITHM_NETWORK_LOAD, algorithms.ALGORITHM_CPU_FEEDBACK}
 
 
 def _describe_rate_check_cost(algorithm: int) -> str:
@@ -148,16 +141,12 @@ def _describe_flood_guard_cost() -> str:
         for number in range(_RATE_LIMIT_CHECKS_TO_TIME):
             sources.count_datagram(first_source + number % source_count, 1_000_000)
         descriptions.append((time.perf_counter_ns() - start_ns) / _RATE_LIMIT_CHECKS_TO_TIME)
-    return "flood guard {:.0f} ns one source, {:.0f} ns of 10,000 sources, {:.0f} ns banned".format(
-        *descriptions
-    )
+    return "flood guard {:.0f} ns one source, {:.0f} ns of 10,000 sources, {:.0f} ns banned".format(*descriptions)
 
 
 def main() -> int:
     """Print the tables and return 1 if a limit was exceeded."""
-    parser = build_option_parser(
-        __doc__, workers=4, seconds=4, limit=(200, "admitted requests per second")
-    )
+    parser = build_option_parser(__doc__, workers=4, seconds=4, limit=(200, "admitted requests per second"))
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         results = [

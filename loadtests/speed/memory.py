@@ -27,9 +27,7 @@ from loadtests.results.command import build_option_parser
 _MAX_BYTES_PER_PHONE = 600.0
 
 
-def _measure_registration_memory(
-    args: argparse.Namespace, directory: Path, *extra: str
-) -> dict[str, Any]:
+def _measure_registration_memory(args: argparse.Namespace, directory: Path, *extra: str) -> dict[str, Any]:
     """Register the phones on a new server and return its memory before and after."""
     directory.mkdir()
     server: Server

@@ -55,9 +55,7 @@ class _PhonesBehindNat:
         for number in range(phones):
             private_address = b"192.168.%d.%d:5060" % (number >> 8 & 0xFF, number & 0xFF)
             datagram = build_register(f"u{number}", port, expires=7200)
-            self.socket.send(
-                re.sub(rb"(Contact: <sip:\w+@)[^>]+", rb"\g<1>" + private_address, datagram)
-            )
+            self.socket.send(re.sub(rb"(Contact: <sip:\w+@)[^>]+", rb"\g<1>" + private_address, datagram))
             while number - self.registered_count > _MAX_REGISTERS_IN_FLIGHT:
                 self._respond_to_due_pings(0.05)
         self.respond_to_pings_until(lambda: self.registered_count >= phones, 30)
@@ -84,9 +82,7 @@ class _PhonesBehindNat:
                 self.ping_count_by_second[int(now)] += 1
                 lines = b"".join(HEADERS_TO_ECHO_PATTERN.findall(data))
                 response = b"SIP/2.0 200 OK\r\n" + lines + b"Content-Length: 0\r\n\r\n"
-                heapq.heappush(
-                    self.scheduled_responses, (now + random.uniform(*_ROUND_TRIP_RANGE_S), response)
-                )
+                heapq.heappush(self.scheduled_responses, (now + random.uniform(*_ROUND_TRIP_RANGE_S), response))
             elif data.startswith(b"SIP/2.0 200"):
                 self.registered_count += 1
 
@@ -148,9 +144,7 @@ def run(phone_count: int, interval: int, directory: Path) -> dict[str, object]:
 
 
 def main() -> None:
-    parser = build_option_parser(
-        __doc__, phones=100_000, interval=(30, "seconds, as in [nat] ping")
-    )
+    parser = build_option_parser(__doc__, phones=100_000, interval=(30, "seconds, as in [nat] ping"))
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         report = run(args.phones, args.interval, Path(directory))

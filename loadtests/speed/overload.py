@@ -144,23 +144,12 @@ def _measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dic
 
     Also measure the cost of one call, expressed as a number of refreshes.
     """
-    mix: tuple[object, ...] = (
-        "-u",
-        USER_COUNT,
-        "-w",
-        max_in_flight,
-        "-c",
-        _ONE_CALL_EVERY_N_OPERATIONS,
-    )
+    mix: tuple[object, ...] = ("-u", USER_COUNT, "-w", max_in_flight, "-c", _ONE_CALL_EVERY_N_OPERATIONS)
     # warm up caches and branch predictors
     run_load_generator(server, "mix", *mix, "-d", 1, strict=False)
     mix_result = run_load_generator(server, "mix", *mix, "-d", seconds, strict=False)
-    refresh_result = run_load_generator(
-        server, "refresh", "-u", USER_COUNT, "-w", max_in_flight, "-d", 2, strict=False
-    )
-    call = run_load_generator(
-        server, "call", "-u", USER_COUNT, "-w", max_in_flight // 2, "-d", 2, strict=False
-    )
+    refresh_result = run_load_generator(server, "refresh", "-u", USER_COUNT, "-w", max_in_flight, "-d", 2, strict=False)
+    call = run_load_generator(server, "call", "-u", USER_COUNT, "-w", max_in_flight // 2, "-d", 2, strict=False)
     weight = call["server_cpu_us"] / refresh_result["server_cpu_us"]
     return {
         "operations": mix_result["per_second"],
@@ -185,17 +174,14 @@ def _evaluate_pass_criteria(results: dict[str, Any], skip_timing_checks: bool) -
     return untimed_criteria | {
         # timed only: a starved process drops packets
         "nothing was lost in queues": results["receive_drops"] == 0,
-        f"goodput is {_MIN_GOODPUT_RATIO:.0%} of capacity": results["goodput"]
-        >= _MIN_GOODPUT_RATIO,
+        f"goodput is {_MIN_GOODPUT_RATIO:.0%} of capacity": results["goodput"] >= _MIN_GOODPUT_RATIO,
         f"p99 of admitted requests is at most {_MAX_P99_LATENCY_MS:.0f} ms": max(
             results["setup_p99_ms"], results["refresh_p99_ms"]
         )
         <= _MAX_P99_LATENCY_MS,
-        f"shedding stops within {_MAX_RECOVERY_S:.0f} s": results["calm_after_s"]
-        <= _MAX_RECOVERY_S,
+        f"shedding stops within {_MAX_RECOVERY_S:.0f} s": results["calm_after_s"] <= _MAX_RECOVERY_S,
         "memory is flat": results["growth_bytes"] <= MAX_MEMORY_GROWTH_BYTES,
-        "the generator kept up": results["generator_lag_ms"] < _MAX_P99_LATENCY_MS
-        and not results["skipped"],
+        "the generator kept up": results["generator_lag_ms"] < _MAX_P99_LATENCY_MS and not results["skipped"],
     }
 
 
@@ -249,9 +235,7 @@ def _measure_overload_phases(
     result = _offer_fixed_rate_load(server, max_in_flight, rate, args.seconds, "-A", half_rate)
     # Exclude the work done in the ten seconds at half capacity.
     recovery_work = 10 * capacity["work"] / 2
-    work = (
-        result["refreshes"] + capacity["weight"] * result["calls"] - recovery_work
-    ) / args.seconds
+    work = (result["refreshes"] + capacity["weight"] * result["calls"] - recovery_work) / args.seconds
     return result | {"capacity": capacity, "goodput": work / capacity["work"]}
 
 
@@ -273,9 +257,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     finally:
         server.stop()
     results |= {
-        "shed": {
-            name[13:]: n for name, n in statistics.items() if name.startswith("sipherd:shed_")
-        },
+        "shed": {name[13:]: n for name, n in statistics.items() if name.startswith("sipherd:shed_")},
         "overloads": statistics["sipherd:overloads"],
         "restarts": statistics["sipherd:restarts"],
         "internal_errors": statistics["sipherd:internal_errors"],

@@ -39,11 +39,7 @@ class _PolicyBenchmark:
 
     def __init__(self, directory: Path, sip_method: str, with_policy: bool) -> None:
         self.sip_method = sip_method
-        script = (
-            load_policy(_DEFAULT_POLICY_PATH)
-            if with_policy
-            else RoutingScript(self._route_without_policy_logic)
-        )  # type: ignore[arg-type]
+        script = load_policy(_DEFAULT_POLICY_PATH) if with_policy else RoutingScript(self._route_without_policy_logic)  # type: ignore[arg-type]
         self.worker = FakeWorker(directory, script, transaction_capacity=10 * _MESSAGES_PER_ROUND)
         self.caller_phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
         self.callee_phone = ScriptedPhone("bob", address("192.0.2.2:5060"))

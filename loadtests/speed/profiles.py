@@ -62,13 +62,8 @@ def _race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
         children.append(pid)
     for pid in children:
         os.waitpid(pid, 0)
-    exact_rounds = sum(
-        table.member_count(b"trunk\0%d" % round_, _FIXED_TIMESTAMP) == cap
-        for round_ in range(rounds)
-    )
-    print(
-        f"{exact_rounds} of {rounds} rounds admitted exactly {cap} of {workers * joins_per_round}"
-    )
+    exact_rounds = sum(table.member_count(b"trunk\0%d" % round_, _FIXED_TIMESTAMP) == cap for round_ in range(rounds))
+    print(f"{exact_rounds} of {rounds} rounds admitted exactly {cap} of {workers * joins_per_round}")
     return exact_rounds == rounds
 
 
@@ -79,9 +74,7 @@ def _describe_profile_costs(size: int) -> str:
     table = DialogProfileTable.create(None, 64, 4 * size)
     for number in range(size):
         table.add_dialog_within_limit(b"all\0", _make_dialog_id(number), 1, 0, _FIXED_TIMESTAMP)
-    dialog_ids = [
-        _make_dialog_id(size + number) for number in range(min(_TIMED_OPERATION_COUNT, size))
-    ]
+    dialog_ids = [_make_dialog_id(size + number) for number in range(min(_TIMED_OPERATION_COUNT, size))]
     start_ns = time.perf_counter_ns()
     for dialog_id in dialog_ids:
         table.add_dialog_within_limit(b"all\0", dialog_id, 1, 10 * size, _FIXED_TIMESTAMP)

@@ -20,11 +20,7 @@ from typing import Final
 from loadtests.machine import processes
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, wait_until
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from workers.storage.setup import create_tables
 
 NODE_CONFIG_TEMPLATE: Final = 'provisioned = true\n[storage]\nurls = ["sqlite:///{}"]\n'
@@ -33,9 +29,7 @@ _IDLE_CPU_MEASUREMENT_S: Final = 10.0
 _SELECT_USERS_SQL: Final = "SELECT username, ha1 FROM subscriber ORDER BY username"
 
 
-def _run_sqlite_statement(
-    file: Path, statement: str, *rows: tuple[str, ...]
-) -> list[tuple[str, ...]]:
+def _run_sqlite_statement(file: Path, statement: str, *rows: tuple[str, ...]) -> list[tuple[str, ...]]:
     """Run an SQL statement on an SQLite file and return the resulting rows. If parameter rows are
     given, run it once for each.
     """
@@ -51,9 +45,7 @@ def _storage_pid_of(node: ClusterNode) -> int:
     return processes.child_pids_by_role(node.pid)["storage"][0]
 
 
-def _measure_subscriber_replication(
-    args: argparse.Namespace, directory: Path
-) -> tuple[LoadTestJsonReport, bool]:
+def _measure_subscriber_replication(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Write subscribers to the first node's database, and measure how long the changes take to
     reach the second node.
     """
@@ -68,14 +60,10 @@ def _measure_subscriber_replication(
         memory_before = processes.private_memory_bytes(pids[1])
         users = [(f"user{number}", DOMAIN, f"{number:064}") for number in range(args.users)]
         started_at = time.monotonic()
-        _run_sqlite_statement(
-            path, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users
-        )
+        _run_sqlite_statement(path, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users)
 
         def has_all() -> bool:
-            return _run_sqlite_statement(second_path, "SELECT count(*) FROM subscriber") == [
-                (args.users,)
-            ]
+            return _run_sqlite_statement(second_path, "SELECT count(*) FROM subscriber") == [(args.users,)]
 
         wait_until(has_all, WAIT_TIMEOUT_S, 0.2)
         copy_s = time.monotonic() - started_at
@@ -83,14 +71,9 @@ def _measure_subscriber_replication(
         latencies = []
         for number in range(args.changes):
             started_at = time.monotonic()
-            _run_sqlite_statement(
-                path, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'"
-            )
+            _run_sqlite_statement(path, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'")
             query = f"SELECT ha1 FROM subscriber WHERE username = 'user{number}'"
-            wait_until(
-                lambda query=query: _run_sqlite_statement(second_path, query) == [("new",)],
-                WAIT_TIMEOUT_S,
-            )
+            wait_until(lambda query=query: _run_sqlite_statement(second_path, query) == [("new",)], WAIT_TIMEOUT_S)
             latencies.append(time.monotonic() - started_at)
         time.sleep(_IDLE_CPU_MEASUREMENT_S)
         cpu_before = processes.tree_cpu_seconds(pids[0])
@@ -101,9 +84,7 @@ def _measure_subscriber_replication(
             "cpu_s": [round(item, 1) for item in cost],
             "change_p50_s": round(statistics.median(latencies), 2),
             "change_most_s": round(max(latencies), 2),
-            "idle_cpu": round(
-                (processes.tree_cpu_seconds(pids[0]) - cpu_before) / _IDLE_CPU_MEASUREMENT_S, 4
-            ),
+            "idle_cpu": round((processes.tree_cpu_seconds(pids[0]) - cpu_before) / _IDLE_CPU_MEASUREMENT_S, 4),
             "memory_mb": round((processes.private_memory_bytes(pids[1]) - memory_before) / 1e6, 1),
         }
         return report, _run_sqlite_statement(path, _SELECT_USERS_SQL) == _run_sqlite_statement(

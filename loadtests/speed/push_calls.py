@@ -29,17 +29,8 @@ from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.agents import Callee, OutgoingCall, TrafficCounters
 from loadtests.phones.load_generator import compile_load_generator, run_load_generator
 from loadtests.phones.tcp_tls_phones import TcpTlsPhone
-from loadtests.phones.wire import (
-    HasLocalAddress,
-    SharedPhoneSocket,
-    UacTransaction,
-    build_register_for_transport,
-)
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.phones.wire import HasLocalAddress, SharedPhoneSocket, UacTransaction, build_register_for_transport
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from workers.system.descriptors import raise_open_file_limit
 
 SETTINGS: Final = """
@@ -76,9 +67,7 @@ def _register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> No
     phone = TcpTlsPhone(port, None)
     for first in range(0, len(users), REGISTERS_IN_FLIGHT):
         batch = users[first : first + REGISTERS_IN_FLIGHT]
-        phone.sock.sendall(
-            "".join(_build_push_register(phone, user, "TCP") for user in batch).encode()
-        )
+        phone.sock.sendall("".join(_build_push_register(phone, user, "TCP") for user in batch).encode())
         for _ in batch:
             phone.expect_message(b"SIP/2.0 200")
     phone.sock.close()
@@ -98,9 +87,7 @@ class _PushCallRun:
         self.pending_calls = self.peak_pending_calls = 0
         self.reregistration_tasks: set[asyncio.Task[None]] = set()
 
-    async def run_phases(
-        self, port: int, suspended_apps: list[str]
-    ) -> dict[str, LoadTestJsonReport]:
+    async def run_phases(self, port: int, suspended_apps: list[str]) -> dict[str, LoadTestJsonReport]:
         """Call mobile apps that are connected, then apps that need a push notification; return the
         results of both phases.
 
@@ -108,14 +95,8 @@ class _PushCallRun:
         the second phase.
         """
         address = (self.server.host, self.server.port)
-        self.callers = [
-            await SharedPhoneSocket.open(address)
-            for _ in range(_SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)
-        ]
-        self.lines = [
-            await SharedPhoneSocket.open(address)
-            for _ in range(_SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)
-        ]
+        self.callers = [await SharedPhoneSocket.open(address) for _ in range(_SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)]
+        self.lines = [await SharedPhoneSocket.open(address) for _ in range(_SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)]
         for line in self.lines:
             Callee(line, self.counters, self.rng)
         service = web.Application()
@@ -123,12 +104,7 @@ class _PushCallRun:
         runner = web.AppRunner(service, access_log=None)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", port).start()
-        await asyncio.gather(
-            *(
-                self._reregister_app(f"awake{number}")
-                for number in range(_CONNECTED_MOBILE_APP_COUNT)
-            )
-        )
+        await asyncio.gather(*(self._reregister_app(f"awake{number}") for number in range(_CONNECTED_MOBILE_APP_COUNT)))
         count, seconds = int(self.args.rate * self.args.seconds), self.args.seconds
         awake = [f"awake{number % _CONNECTED_MOBILE_APP_COUNT}" for number in range(count // 3)]
         results = {
@@ -170,12 +146,7 @@ class _PushCallRun:
         cpu, memory = self.server.cpu_seconds_by_role(), memory_kb(self.server)
         ordinary_calls = asyncio.create_task(
             asyncio.to_thread(
-                run_load_generator,
-                self.server,
-                *_GENERATOR_ARGS_FOR_NON_PUSH_CALLS,
-                "-d",
-                seconds,
-                strict=False,
+                run_load_generator, self.server, *_GENERATOR_ARGS_FOR_NON_PUSH_CALLS, "-d", seconds, strict=False
             )
         )
         calls, started_at = [], time.monotonic()
@@ -192,10 +163,7 @@ class _PushCallRun:
         return {
             "called": len(users),
             "under_way": in_progress,
-            "cpu_us": {
-                role: round((cpu_by_role[role] - cpu[role]) / len(users) * 1e6)
-                for role in _PUSH_PROCESS_ROLES
-            },
+            "cpu_us": {role: round((cpu_by_role[role] - cpu[role]) / len(users) * 1e6) for role in _PUSH_PROCESS_ROLES},
             "memory_kb": [memory, memory_during, memory_kb(self.server)],
             "ordinary": {
                 name: ordinary[name]
@@ -214,10 +182,7 @@ def _is_app_switched_off(user: str) -> bool:
 def memory_kb(server: Sipherd) -> dict[str, int]:
     """Return the anonymous memory in kB of the server processes that handle push notifications."""
     found = processes.child_pids_by_role(server.pid)
-    return {
-        role: sum(map(processes.private_memory_bytes, found[role])) // 1024
-        for role in _PUSH_PROCESS_ROLES
-    }
+    return {role: sum(map(processes.private_memory_bytes, found[role])) // 1024 for role in _PUSH_PROCESS_ROLES}
 
 
 def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
@@ -227,9 +192,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     streams = {"tcp": [f"127.0.0.1:{port}"]}
     settings = SETTINGS.format(service_port)
     suspended_apps = [f"asleep{number}" for number in range(args.phones)]
-    with Sipherd(
-        directory, capacity=2 * args.phones, settings=settings, stream_listen_addresses=streams
-    ) as server:
+    with Sipherd(directory, capacity=2 * args.phones, settings=settings, stream_listen_addresses=streams) as server:
         _register_and_disconnect(server, port, suspended_apps)
         apps = _PushCallRun(server, args)
         raise_open_file_limit()  # for the push service; the server keeps the shell's limit
@@ -251,8 +214,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         or ordinary["resent"] + ordinary["gave_up"] + ordinary["refused"]
         or ordinary["setup_p99_ms"] > _MAX_CALL_SETUP_P99_MS
         or any(
-            during[role] - before[role] > _MAX_MEMORY_KB_PER_CALL * asleep["under_way"]
-            for role in _PUSH_PROCESS_ROLES
+            during[role] - before[role] > _MAX_MEMORY_KB_PER_CALL * asleep["under_way"] for role in _PUSH_PROCESS_ROLES
         )
     )
 

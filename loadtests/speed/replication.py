@@ -32,11 +32,7 @@ from typing import Any
 from loadtests.machine import processes
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, Server, ServerFailed, Sipherd, wait_until
-from loadtests.phones.load_generator import (
-    compile_load_generator,
-    first_source_port_for_server,
-    run_load_generator,
-)
+from loadtests.phones.load_generator import compile_load_generator, first_source_port_for_server, run_load_generator
 from loadtests.phones.phone import Phone
 from loadtests.results.command import build_option_parser
 
@@ -68,9 +64,7 @@ def _measure_user_replication_lag(phone: Phone, server: _ServerAddress, user: st
     return -1.0
 
 
-def _measure_replication_lag(
-    first: _ServerAddress, second: _ServerAddress, count: int = 300
-) -> dict[str, Any]:
+def _measure_replication_lag(first: _ServerAddress, second: _ServerAddress, count: int = 300) -> dict[str, Any]:
     """Register `count` phones at `first`, and measure how long each takes to be replicated to
     `second`. Return the percentiles in ms, and the number that never arrived.
     """
@@ -89,12 +83,7 @@ def _measure_replication_lag(
     def quantile(fraction: float) -> float | None:
         return round(lags[min(len(lags) - 1, int(len(lags) * fraction))], 3) if lags else None
 
-    return {
-        "p50_ms": quantile(0.5),
-        "p99_ms": quantile(0.99),
-        "max_ms": quantile(1.0),
-        "lost": lost,
-    }
+    return {"p50_ms": quantile(0.5), "p99_ms": quantile(0.99), "max_ms": quantile(1.0), "lost": lost}
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -129,9 +118,7 @@ def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
 def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
     """Wait until both nodes have the same replicated data; raise ServerFailed on timeout."""
     if not wait_until(lambda: are_in_sync(first, second), WAIT_TIMEOUT_S):
-        raise ServerFailed(
-            f"the nodes do not agree: {first.cluster_status()} {second.cluster_status()}"
-        )
+        raise ServerFailed(f"the nodes do not agree: {first.cluster_status()} {second.cluster_status()}")
 
 
 # -- cost ------------------------------------------------------------------------------------------
@@ -141,9 +128,7 @@ def _measure_register_refresh_cpu(server: Server, args: argparse.Namespace) -> _
     """Send REGISTER refreshes as fast as the server responds, and return the load generator's
     measurements.
     """
-    return run_load_generator(
-        server, "refresh", "-u", args.users, "-d", args.seconds, "-w", REGISTERS_IN_FLIGHT
-    )
+    return run_load_generator(server, "refresh", "-u", args.users, "-d", args.seconds, "-w", REGISTERS_IN_FLIGHT)
 
 
 def _measure_replication_cpu_cost(
@@ -172,10 +157,7 @@ def _compare_standalone_and_pair(
     The measurements alternate, so that background noise affects both equally.
     """
     rows = [
-        (
-            _measure_register_refresh_cpu(standalone, args),
-            _measure_replication_cpu_cost(first, second, args),
-        )
+        (_measure_register_refresh_cpu(standalone, args), _measure_replication_cpu_cost(first, second, args))
         for _ in range(args.rounds)
     ]
     standalone_us = statistics.median(row[0]["server_cpu_us"] for row in rows)
@@ -196,30 +178,12 @@ def _compare_standalone_and_pair(
 # -- lag -------------------------------------------------------------------------------------------
 
 
-def _measure_lag_under_load(
-    first: ClusterNode, second: ClusterNode, rate: float, users: int
-) -> _MeasurementsByName:
+def _measure_lag_under_load(first: ClusterNode, second: ClusterNode, rate: float, users: int) -> _MeasurementsByName:
     """Measure how long a new registration takes to be replicated from `first` to `second`, while
     `first` also receives `rate` REGISTERs per second.
     """
-    command = [
-        str(compile_load_generator()),
-        "refresh",
-        "-t",
-        f"{first.host}:{first.port}",
-        "-p",
-        str(first.pid),
-    ]
-    command += [
-        "-f",
-        str(first_source_port_for_server(first)),
-        "-u",
-        str(users),
-        "-d",
-        "20",
-        "-r",
-        str(rate),
-    ]
+    command = [str(compile_load_generator()), "refresh", "-t", f"{first.host}:{first.port}", "-p", str(first.pid)]
+    command += ["-f", str(first_source_port_for_server(first)), "-u", str(users), "-d", "20", "-r", str(rate)]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as generator:
         time.sleep(2)
         lags = _measure_replication_lag((first.host, first.port), (second.host, second.port))
@@ -230,17 +194,13 @@ def _measure_lag_under_load(
 # -- sync ------------------------------------------------------------------------------------------
 
 
-def _measure_first_node_p99_latency(
-    first: ClusterNode, seconds: float, args: argparse.Namespace
-) -> float:
+def _measure_first_node_p99_latency(first: ClusterNode, seconds: float, args: argparse.Namespace) -> float:
     """Return the 99th percentile of the first node's REGISTER latency in ms under light load."""
     options = ("-u", 1_000, "-d", seconds, "-r", args.rate)
     return float(run_load_generator(first, "refresh", *options)["p99_ms"])
 
 
-def _measure_full_sync(
-    first: ClusterNode, second: ClusterNode, args: argparse.Namespace
-) -> _MeasurementsByName:
+def _measure_full_sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> _MeasurementsByName:
     """Measure how long the second node takes to copy all registrations: first when it is re-enabled
     under load, then when it starts empty.
     """
@@ -272,18 +232,9 @@ def _measure_full_sync(
     }
 
 
-def _start_background_load(
-    first: ClusterNode, seconds: float, args: argparse.Namespace
-) -> subprocess.Popen[str]:
+def _start_background_load(first: ClusterNode, seconds: float, args: argparse.Namespace) -> subprocess.Popen[str]:
     """Start a light background load on the first node."""
-    command = [
-        str(compile_load_generator()),
-        "refresh",
-        "-t",
-        f"{first.host}:{first.port}",
-        "-p",
-        str(first.pid),
-    ]
+    command = [str(compile_load_generator()), "refresh", "-t", f"{first.host}:{first.port}", "-p", str(first.pid)]
     command += ["-f", str(first_source_port_for_server(first)), "-u", "1000", "-d", str(seconds)]
     return subprocess.Popen([*command, "-r", str(args.rate)], stdout=subprocess.PIPE, text=True)
 
@@ -291,19 +242,12 @@ def _start_background_load(
 def _wait_until_all_replicated(first: ClusterNode, second: ClusterNode, phones: int) -> None:
     """Wait until the second node has all phones."""
     if not wait_until(lambda: second.registered_user_count() >= phones, WAIT_TIMEOUT_S, 0.005):
-        raise ServerFailed(
-            f"incomplete replication: {first.cluster_status()} {second.cluster_status()}"
-        )
+        raise ServerFailed(f"incomplete replication: {first.cluster_status()} {second.cluster_status()}")
 
 
 def main() -> int:
     parser = build_option_parser(
-        __doc__,
-        users=10_000,
-        seconds=6.0,
-        rounds=3,
-        phones=100_000,
-        rate=(2_000, "REGISTER rate during a sync"),
+        __doc__, users=10_000, seconds=6.0, rounds=3, phones=100_000, rate=(2_000, "REGISTER rate during a sync")
     )
     parser.add_argument("--only", choices=("cost", "lag", "sync"), help="run only this part")
     args = parser.parse_args()
@@ -318,19 +262,13 @@ def main() -> int:
                 results |= _compare_standalone_and_pair(sipherd, first, second, args)
             if "lag" in parts:
                 rate = results.get("pair_per_second", 10_000) / 2
-                idle_lags = _measure_replication_lag(
-                    (first.host, first.port), (second.host, second.port)
-                )
+                idle_lags = _measure_replication_lag((first.host, first.port), (second.host, second.port))
                 busy_lags = _measure_lag_under_load(first, second, rate, args.users)
                 results |= {f"idle_{name}": value for name, value in idle_lags.items()}
                 results |= {f"busy_{name}": value for name, value in busy_lags.items()}
             if "sync" in parts:
                 results |= _measure_full_sync(first, second, args)
-    missed = [
-        name
-        for name, threshold in PASS_THRESHOLDS.items()
-        if name in results and results[name] > threshold
-    ]
+    missed = [name for name, threshold in PASS_THRESHOLDS.items() if name in results and results[name] > threshold]
     lost = sum(results.get(f"{part}_lost", 0) for part in ("idle", "busy"))
     print(json.dumps({**results, "bars": PASS_THRESHOLDS, "missed": missed, "lost": lost}))
     return 1 if missed or lost else 0

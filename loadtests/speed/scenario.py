@@ -57,13 +57,7 @@ def _start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.
     if len(nodes) > 1:
         arguments += ["--sip-second", f"sip://{nodes[1].host}:{nodes[1].port}"]
     return subprocess.Popen(
-        [
-            sys.executable,
-            "-m",
-            "locust",
-            *map(str, arguments),
-            _LOCUST_CLASS_BY_SCENARIO[args.scenario],
-        ],
+        [sys.executable, "-m", "locust", *map(str, arguments), _LOCUST_CLASS_BY_SCENARIO[args.scenario]],
         cwd=PROJECT_ROOT,
         env={**os.environ, "PYTHONPATH": str(PROJECT_ROOT)},
     )
@@ -72,9 +66,7 @@ def _start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.
 def main() -> int:
     parser = build_option_parser(__doc__, users=300, seconds=60)
     parser.add_argument("scenario", choices=_LOCUST_CLASS_BY_SCENARIO)
-    parser.add_argument(
-        "--picture", type=Path, help="PNG file for a chart of rate, latency and failures"
-    )
+    parser.add_argument("--picture", type=Path, help="PNG file for a chart of rate, latency and failures")
     args = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(prefix="scenario-") as directory,

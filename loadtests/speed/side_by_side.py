@@ -42,12 +42,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.comparison import capacity, report
-from loadtests.comparison.cases import (
-    ALL_CASES,
-    MINIMAL_CONFIG_CASES,
-    STREAM_TRANSPORT_CASES,
-    VOIP_PROVIDER_BENCHMARKS,
-)
+from loadtests.comparison.cases import ALL_CASES, MINIMAL_CONFIG_CASES, STREAM_TRANSPORT_CASES, VOIP_PROVIDER_BENCHMARKS
 from loadtests.comparison.deployment import (
     BenchmarkHelperServices,
     Deployment,
@@ -66,9 +61,7 @@ _BENCHMARK_CASES_BY_GROUP: Final = {
     "minimal": MINIMAL_CONFIG_CASES,
     "streams": STREAM_TRANSPORT_CASES,
 }
-_SUSTAINED_RATE_BENCHMARK_CASES: Final = {
-    f"{name}-rate": ALL_CASES[name] for name in ("trunk", "call", "refresh")
-}
+_SUSTAINED_RATE_BENCHMARK_CASES: Final = {f"{name}-rate": ALL_CASES[name] for name in ("trunk", "call", "refresh")}
 _FULL_TABLES_BENCHMARK_NAME: Final = "full-tables"
 _DEFAULT_CASES: Final = f"trunk-rate,provider,{_FULL_TABLES_BENCHMARK_NAME}"
 # for the history entries of the phones' first registrations
@@ -82,9 +75,7 @@ class ServerComparisonRun:
     writing CDRs and freeing transactions.
     """
 
-    def __init__(
-        self, args: argparse.Namespace, directory: Path, executor: ThreadPoolExecutor
-    ) -> None:
+    def __init__(self, args: argparse.Namespace, directory: Path, executor: ThreadPoolExecutor) -> None:
         self.args, self.directory, self.executor = args, directory, executor
         peer = OpenSipsDeployment if args.opensips else KamailioDeployment
         self.deployment_classes: tuple[type[Deployment], ...] = (SipherdDeployment, peer)
@@ -110,27 +101,19 @@ class ServerComparisonRun:
             outcome.set_exception(error)
         self.result_futures[name] = outcome
 
-    def _measure_cpu_cost(
-        self, name: str, directory: Path, cleanup: ExitStack
-    ) -> Future[ComparisonResult]:
+    def _measure_cpu_cost(self, name: str, directory: Path, cleanup: ExitStack) -> Future[ComparisonResult]:
         case = ALL_CASES[name]
         services = BenchmarkHelperServices(case, directory, cleanup)
-        deployments = [
-            kind(case, services, directory / kind.title) for kind in self.deployment_classes
-        ]
+        deployments = [kind(case, services, directory / kind.title) for kind in self.deployment_classes]
         for deployment in deployments:
             deployment.start(cleanup)
         time.sleep(_WAIT_AFTER_REGISTRATION_S if case.needs_registrations else 0)
         max_ratio = 1.0 if self.args.opensips else case.max_cpu_ratio
         return self._run_rounds(deployments, case.title, max_ratio, cleanup)
 
-    def _measure_cost_of_large_data_set(
-        self, directory: Path, cleanup: ExitStack
-    ) -> Future[ComparisonResult]:
+    def _measure_cost_of_large_data_set(self, directory: Path, cleanup: ExitStack) -> Future[ComparisonResult]:
         sizes = (self.args.phones, self.args.phones // 10)
-        deployments = [
-            capacity.start_server_filled_to_capacity(size, directory, cleanup) for size in sizes
-        ]
+        deployments = [capacity.start_server_filled_to_capacity(size, directory, cleanup) for size in sizes]
         # for the transactions of the established calls
         time.sleep(SipherdDeployment.state_cleanup_wait_s)
         title = "Provider: call by least-cost routing, full tables"
@@ -148,21 +131,12 @@ class ServerComparisonRun:
             max_ratio: The highest acceptable ratio of the first server's CPU time to the second's.
             cleanup: Stops the servers and their helper services. The future takes it over.
         """
-        sipherd_meter, other_meter = run_alternating_rounds(
-            deployments, self.args.rounds, self.args.seconds
-        )
-        cleanups = [
-            self.executor.submit(meter.add_cleanup_cpu_time)
-            for meter in (sipherd_meter, other_meter)
-        ]
+        sipherd_meter, other_meter = run_alternating_rounds(deployments, self.args.rounds, self.args.seconds)
+        cleanups = [self.executor.submit(meter.add_cleanup_cpu_time) for meter in (sipherd_meter, other_meter)]
         result = partial(compare_cpu_costs, sipherd_meter, other_meter, title, max_ratio)
-        return self.executor.submit(
-            _await_cleanup_and_get_result, cleanups, result, cleanup.pop_all()
-        )
+        return self.executor.submit(_await_cleanup_and_get_result, cleanups, result, cleanup.pop_all())
 
-    def _measure_sustained_rate(
-        self, name: str, directory: Path, cleanup: ExitStack
-    ) -> ComparisonResult:
+    def _measure_sustained_rate(self, name: str, directory: Path, cleanup: ExitStack) -> ComparisonResult:
         """Find each server's highest sustained rate. Only one server runs at a time, because
         another's cleanup after its load would slow it down.
         """
@@ -178,17 +152,14 @@ class ServerComparisonRun:
             return deployment
 
         max_rates = [
-            capacity.find_sustained_rate(partial(start_server, kind), args.seconds)
-            for kind in self.deployment_classes
+            capacity.find_sustained_rate(partial(start_server, kind), args.seconds) for kind in self.deployment_classes
         ]
         servers = []
         if not min(max_rates):
             raise LoadFailed(f"a server sustained none of the rates that were tried: {max_rates}")
         for kind, rate in zip(self.deployment_classes, max_rates, strict=True):
             deployment = start_server(kind)
-            latency = capacity.measure_latency(
-                deployment, min(max_rates) // 2, args.rounds, 1.5 * args.seconds
-            )
+            latency = capacity.measure_latency(deployment, min(max_rates) // 2, args.rounds, 1.5 * args.seconds)
             servers.append({"highest_rate": rate, **latency})
             deployment.stop()
         is_met = max_rates[0] > max_rates[1] and servers[0]["p99_ms"] < servers[1]["p99_ms"]
@@ -247,28 +218,15 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--json", type=Path, help="write everything measured to this file")
     parser.add_argument("--chart", type=Path, help="draw the CPU times in this PNG file")
     parser.add_argument(
-        "--opensips",
-        default="",
-        metavar="PROGRAM",
-        help="compare with this OpenSIPS instead of Kamailio",
+        "--opensips", default="", metavar="PROGRAM", help="compare with this OpenSIPS instead of Kamailio"
     )
     args = parser.parse_args()
-    names = [
-        name
-        for word in args.rows.split(",")
-        for name in _BENCHMARK_CASES_BY_GROUP.get(word, [word])
-    ]
-    if unknown := set(names) - {
-        *ALL_CASES,
-        *_SUSTAINED_RATE_BENCHMARK_CASES,
-        _FULL_TABLES_BENCHMARK_NAME,
-    }:
+    names = [name for word in args.rows.split(",") for name in _BENCHMARK_CASES_BY_GROUP.get(word, [word])]
+    if unknown := set(names) - {*ALL_CASES, *_SUSTAINED_RATE_BENCHMARK_CASES, _FULL_TABLES_BENCHMARK_NAME}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     if args.opensips:
         OpenSipsDeployment.executable = args.opensips
-        plain = {
-            name for name, case in MINIMAL_CONFIG_CASES.items() if not case.server_setup_variant
-        }
+        plain = {name for name, case in MINIMAL_CONFIG_CASES.items() if not case.server_setup_variant}
         names = [name for name in names if name.removesuffix("-rate") in plain]
         if not names:
             parser.error("--opensips needs --rows minimal")
@@ -290,9 +248,7 @@ def main() -> int:
         for name in args.rows:
             comparison.measure(name)
     outcomes = comparison.result_futures.items()
-    failures = {
-        name: _describe_error(error) for name, item in outcomes if (error := item.exception())
-    }
+    failures = {name: _describe_error(error) for name, item in outcomes if (error := item.exception())}
     results = {name: item.result() for name, item in outcomes if name not in failures}
     if args.json:
         machine = {"cpus": os.cpu_count(), "system": platform.platform()}

@@ -22,11 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.machine.lossy_links import (
-    PERFECT_LINK_QUALITY,
-    TOTAL_LOSS_LINK_QUALITY,
-    LossyNodeLinks,
-)
+from loadtests.machine.lossy_links import PERFECT_LINK_QUALITY, TOTAL_LOSS_LINK_QUALITY, LossyNodeLinks
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED, NamespacesNotPermitted
 from loadtests.nodes.fault_nodes import FaultInjectionNode, make_nodes, wait_for_convergence
 from loadtests.phones.load_generator import run_load_generator

@@ -28,11 +28,7 @@ from loadtests.machine.shaken_pki import (
     issue_signer_certificate,
 )
 from loadtests.nodes.servers import Server, Sipherd
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _CALLER_NUMBER, _CALLEE_NUMBER = "12155551212", "12125551213"
 _CALLS_IN_FLIGHT = 16
@@ -50,11 +46,7 @@ async def on_request(request):
     else:
         request.reply(500)
 """
-_POLICY_CODE_BY_OPERATION = {
-    "plain": "True",
-    "sign": 'request.attest("A")',
-    "verify": "await request.verify_caller()",
-}
+_POLICY_CODE_BY_OPERATION = {"plain": "True", "sign": 'request.attest("A")', "verify": "await request.verify_caller()"}
 _KAMAILIO_CONFIG = """#!KAMAILIO
 debug=-1
 log_stderror=yes
@@ -98,9 +90,7 @@ class _SecsipidKamailio(Server):
         chain_check = 5 if operation == "verify_chain" else 0  # validity period and own authorities
         self.config = directory / "kamailio.cfg"
         self.config.write_text(
-            _KAMAILIO_CONFIG.format(
-                port=self.port, folder=directory, files=files, chain_check=chain_check, check=check
-            )
+            _KAMAILIO_CONFIG.format(port=self.port, folder=directory, files=files, chain_check=chain_check, check=check)
         )
 
     def server_command_line(self) -> list[str]:
@@ -157,13 +147,8 @@ class _BenchmarkCallGenerator:
                 open_calls.add(self.started_call_count)
                 self.sock.send(self.build_invite(self.started_call_count, unsent.pop()))
             data = self.sock.recv(65_536)
-            if (
-                data.startswith(b"INVITE ")
-                and (b"\nIdentity: " in data) == self.expects_identity_header
-            ):
-                copied = b"".join(
-                    re.findall(rb"(?m)^(?:Via|From|To|Call-ID|CSeq|Contact):.*\n", data)
-                )
+            if data.startswith(b"INVITE ") and (b"\nIdentity: " in data) == self.expects_identity_header:
+                copied = b"".join(re.findall(rb"(?m)^(?:Via|From|To|Call-ID|CSeq|Contact):.*\n", data))
                 copied = copied.replace(b"example.com>\r\n", b"example.com>;tag=b\r\n")
                 self.sock.send(b"SIP/2.0 200 OK\r\n%bContent-Length: 0\r\n\r\n" % copied)
             elif data.startswith(b"SIP/2.0 200 "):
@@ -206,21 +191,14 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     samples: dict[str, list[float]] = {}
     with CertificateRepository() as repository:
         url = repository.publish("/1234.pem", provider.chain_pem)
-        for number, operation in (
-            (n, item) for n in range(args.rounds) for item in _BENCHMARKED_OPERATIONS
-        ):
+        for number, operation in ((n, item) for n in range(args.rounds) for item in _BENCHMARKED_OPERATIONS):
             for name, create in servers[:: -1 if number % 2 else 1]:
                 if name == "sipherd" and operation not in _POLICY_CODE_BY_OPERATION:
                     continue
                 headers = [""] * (_WARM_UP_CALLS + args.calls)
                 if operation.startswith("verify"):
-                    claims = build_shaken_passport_claims(
-                        _CALLER_NUMBER, _CALLEE_NUMBER, time.time()
-                    )
-                    headers = [
-                        f"Identity: {provider.sign_identity_header(url, claims)}\r\n"
-                        for _ in headers
-                    ]
+                    claims = build_shaken_passport_claims(_CALLER_NUMBER, _CALLEE_NUMBER, time.time())
+                    headers = [f"Identity: {provider.sign_identity_header(url, claims)}\r\n" for _ in headers]
                 server_directory = directory / f"{name}-{operation}-{number}"
                 server_directory.mkdir()
                 server = create(server_directory, directory, url, operation)
@@ -236,8 +214,4 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 
 
 if __name__ == "__main__":
-    sys.exit(
-        run_load_test_and_print_report(
-            run, build_option_parser(__doc__, rounds=5, calls=3_000).parse_args()
-        )
-    )
+    sys.exit(run_load_test_and_print_report(run, build_option_parser(__doc__, rounds=5, calls=3_000).parse_args()))

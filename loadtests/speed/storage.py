@@ -47,9 +47,7 @@ def _measure_single_commit_rate(url: str, seconds: float) -> float:
     commit_count, deadline = 0, time.monotonic() + seconds
     statement = text("UPDATE location SET cseq = :cseq WHERE contact_id = 1")
     with engine.connect() as connection:
-        connection.execute(
-            text("INSERT INTO location (contact_id, contact, expires) VALUES (1, 'sip:x@y', 1)")
-        )
+        connection.execute(text("INSERT INTO location (contact_id, contact, expires) VALUES (1, 'sip:x@y', 1)"))
         connection.commit()
         while time.monotonic() < deadline:
             connection.execute(statement, {"cseq": commit_count})
@@ -61,33 +59,13 @@ def _measure_single_commit_rate(url: str, seconds: float) -> float:
     return commit_count / seconds
 
 
-def _run_register_load(
-    node: StorageNode, phones: int, window: int, seconds: float
-) -> dict[str, Any]:
+def _run_register_load(node: StorageNode, phones: int, window: int, seconds: float) -> dict[str, Any]:
     """Send REGISTER refreshes for `phones` phones, at most `window` at a time, and return the load
     generator's result.
     """
     assert node.process is not None
-    command = [
-        compile_load_generator(),
-        "refresh",
-        "-t",
-        f"127.0.0.1:{node.port}",
-        "-D",
-        "example.com",
-    ]
-    command += [
-        "-p",
-        node.process.pid,
-        "-u",
-        phones,
-        "-d",
-        seconds,
-        "-w",
-        window,
-        "-f",
-        find_free_port(),
-    ]
+    command = [compile_load_generator(), "refresh", "-t", f"127.0.0.1:{node.port}", "-D", "example.com"]
+    command += ["-p", node.process.pid, "-u", phones, "-d", seconds, "-w", window, "-f", find_free_port()]
     process = subprocess.run([str(word) for word in command], capture_output=True, check=False)
     return dict(json.loads(process.stdout))
 
@@ -109,15 +87,10 @@ def _measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.
         cpu_used = {name: tree_cpu_seconds(pid) - cpu_before[name] for name, pid in pids.items()}
         rate = float(result["per_second"])
         single_rate_after = _measure_single_commit_rate(url, 3.0)
-        rows = node.read_statistic("storage:rows_written") / max(
-            1, node.read_statistic("storage:transactions")
-        )
+        rows = node.read_statistic("storage:rows_written") / max(1, node.read_statistic("storage:transactions"))
     finally:
         node.cleanup()
-    best_rate, threshold = (
-        max(single_rate, single_rate_after),
-        args.bar or _MIN_GROUP_COMMIT_SPEEDUP,
-    )
+    best_rate, threshold = (max(single_rate, single_rate_after), args.bar or _MIN_GROUP_COMMIT_SPEEDUP)
     print(f"single-row commits/s   {single_rate:8.0f} before, {single_rate_after:.0f} after")
     print(f"REGISTERs/s            {rate:8.0f}")
     print(f"CPU time, sipherd {float(result['server_cpu_us']):7.1f} us per REGISTER")

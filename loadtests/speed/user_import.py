@@ -16,11 +16,7 @@ import time
 from pathlib import Path
 
 from loadtests.databases.empty_databases import empty_database_factory
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 
 def _time_db_command(config: Path, *arguments: str) -> tuple[LoadTestJsonReport, str]:
@@ -36,9 +32,7 @@ def _time_db_command(config: Path, *arguments: str) -> tuple[LoadTestJsonReport,
     return {"elapsed_s": round(elapsed, 1), "cpu_s": round(cpu, 1)}, output
 
 
-def run_user_import_benchmark(
-    args: argparse.Namespace, directory: Path
-) -> tuple[LoadTestJsonReport, bool]:
+def run_user_import_benchmark(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Time the commands on each kind of database."""
     report: LoadTestJsonReport = {"users": args.users}
     config, file, is_unchanged = directory / "sipherd.toml", directory / "users.csv", True

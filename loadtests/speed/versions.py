@@ -40,9 +40,7 @@ def _measure_cpu_of_both_versions(
     directory.mkdir()
     with ExitStack() as cleanup:
         services = BenchmarkHelperServices(case, directory, cleanup)
-        current, other = (
-            SipherdDeployment(case, services, directory / item) for item in ("a", "b")
-        )
+        current, other = (SipherdDeployment(case, services, directory / item) for item in ("a", "b"))
         other.source_root = other_root
         meters = []
         for deployment in (current, other):
@@ -71,9 +69,7 @@ def _summarize_cpu_comparison(costs: list[tuple[float, float]]) -> dict[str, Any
     }
 
 
-def compare_cpu_time_of_versions(
-    args: argparse.Namespace, directory: Path
-) -> tuple[dict[str, Any], bool]:
+def compare_cpu_time_of_versions(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Compare the CPU time of this sipherd version with another; return the report and whether it
     passed. Both servers are restarted several times, to vary their memory layout.
     """
@@ -84,9 +80,7 @@ def compare_cpu_time_of_versions(
     for start in range(1, args.starts + 1):
         for name, all_pairs in costs.items():
             path = directory / f"{name}-{start}"
-            pairs = _measure_cpu_of_both_versions(
-                ALL_CASES[name], other_root, path, count, args.seconds
-            )
+            pairs = _measure_cpu_of_both_versions(ALL_CASES[name], other_root, path, count, args.seconds)
             all_pairs.extend(pairs)
             print(f"start {start}, {name}: {_summarize_cpu_comparison(pairs)}", file=sys.stderr)
     report = {mode: _summarize_cpu_comparison(pairs) for mode, pairs in costs.items()}
@@ -95,13 +89,8 @@ def compare_cpu_time_of_versions(
 
 if __name__ == "__main__":
     parser = build_option_parser(
-        __doc__,
-        pairs=80,
-        starts=(4, "number of starts of both servers"),
-        seconds=(0.25, "duration of each run"),
+        __doc__, pairs=80, starts=(4, "number of starts of both servers"), seconds=(0.25, "duration of each run")
     )
     parser.add_argument("directory", type=Path, help="the other version's tree")
-    parser.add_argument(
-        "--rows", default="options,refresh,call", help="comma-separated benchmark cases"
-    )
+    parser.add_argument("--rows", default="options,refresh,call", help="comma-separated benchmark cases")
     sys.exit(run_load_test_and_print_report(compare_cpu_time_of_versions, parser.parse_args()))

@@ -28,13 +28,9 @@ class BranchHook(Feature):
             return
         # A request that is resent with trunk credentials has the same target, which the handler has
         # already changed.
-        earlier_targets = (
-            [] if request.fork is None else [branch.target for branch in request.fork.branches]
-        )
+        earlier_targets = [] if request.fork is None else [branch.target for branch in request.fork.branches]
         gateways = dict(request.forwarding.gateways_tried or ())
         for target in targets:
             if target not in earlier_targets:
                 gateway_name = gateways.get(target)
-                self._handler(
-                    request, target, None if gateway_name is None else gateway_name.decode()
-                )
+                self._handler(request, target, None if gateway_name is None else gateway_name.decode())

@@ -19,12 +19,7 @@ from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.features.auth.policy_password import ha1_per_algorithm
 from proxy.features.auth.user_lookup import PendingUserQuery, QuerySender
-from proxy.features.auth.user_queries import (
-    SUBSCRIBER_QUERY_KIND,
-    ColumnValue,
-    ResultRows,
-    SubscriberQuery,
-)
+from proxy.features.auth.user_queries import SUBSCRIBER_QUERY_KIND, ColumnValue, ResultRows, SubscriberQuery
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.bounds import USER_DB_LOOKUP_TIMEOUT_SECONDS
 from proxy.sip.grammar import as_bytes
@@ -58,14 +53,8 @@ class PolicyPasswordSource:
         The handler, if the policy has one, gets only the queries for passwords. `query_type` names
         the query, `query_parameters` are its parameters, and `operation` receives the result.
         """
-        find_password: PasswordSourceHandler | None = self._worker.features[
-            PolicyServices
-        ].find_password
-        if (
-            find_password is None
-            or query_type != SUBSCRIBER_QUERY_KIND
-            or not isinstance(operation, PendingUserQuery)
-        ):
+        find_password: PasswordSourceHandler | None = self._worker.features[PolicyServices].find_password
+        if find_password is None or query_type != SUBSCRIBER_QUERY_KIND or not isinstance(operation, PendingUserQuery):
             self._send_storage_query(query_type, query_parameters, operation)
         elif self._worker.pending_policy_operations.try_add_with_timeout(
             operation, USER_DB_LOOKUP_TIMEOUT_SECONDS, self._worker.now
@@ -79,10 +68,7 @@ class PasswordLookup(PolicyBackgroundTask):
     """
 
     def __init__(
-        self,
-        worker: WorkerContext,
-        find_password: PasswordSourceHandler,
-        pending_query: PendingUserQuery,
+        self, worker: WorkerContext, find_password: PasswordSourceHandler, pending_query: PendingUserQuery
     ) -> None:
         super().__init__(worker)
         self._password_source_handler = find_password
@@ -99,18 +85,14 @@ class PasswordLookup(PolicyBackgroundTask):
     async def _run(self) -> None:
         query = self._subscriber_query
         password = await self._password_source_handler(self, query.username, query.realm)
-        self._pending_query.finish(
-            PasswordLookupResult(QueryStatus.ANSWERED, build_subscriber_rows(query, password))
-        )
+        self._pending_query.finish(PasswordLookupResult(QueryStatus.ANSWERED, build_subscriber_rows(query, password)))
 
     def on_policy_error(self, error: BaseException) -> None:
         """Handle an exception in `find_password` by failing the query."""
         super().on_policy_error(error)
         is_unavailable = type(error) is LookupError or isinstance(error, OSError)
         self._pending_query.finish(
-            PasswordLookupResult(
-                QueryStatus.UNAVAILABLE if is_unavailable else QueryStatus.FAILED, []
-            )
+            PasswordLookupResult(QueryStatus.UNAVAILABLE if is_unavailable else QueryStatus.FAILED, [])
         )
 
     def extra_log_fields(self) -> dict[str, object]:

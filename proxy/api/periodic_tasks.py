@@ -50,21 +50,15 @@ class PeriodicJobs:
             name, interval_ms = job.__name__.encode(), int(1_000 * seconds)
             if tag and not self._is_active_for_sharing_tag(tag):
                 continue
-            if self._job_runs_of_all_workers.try_begin_task_run(
-                name, interval_ms, now_ms, self._is_process_alive
-            ):
+            if self._job_runs_of_all_workers.try_begin_task_run(name, interval_ms, now_ms, self._is_process_alive):
                 self._worker.counters.add(PERIODIC_JOB_RUNS, 1)
-                PeriodicJobRun(
-                    self._worker, job, partial(self._job_runs_of_all_workers.end_run, name)
-                ).start(job)
+                PeriodicJobRun(self._worker, job, partial(self._job_runs_of_all_workers.end_run, name)).start(job)
 
 
 class PeriodicJobRun(PolicyBackgroundTask):
     """One run of a policy's periodic (`@every`) function, as a coroutine that may await."""
 
-    def __init__(
-        self, worker: WorkerContext, job: PeriodicJobFunction, on_finished: Callable[[], None]
-    ) -> None:
+    def __init__(self, worker: WorkerContext, job: PeriodicJobFunction, on_finished: Callable[[], None]) -> None:
         super().__init__(worker)
         self._job_name = job.__name__
         self._on_finished = on_finished
@@ -90,13 +84,9 @@ class PeriodicJobRun(PolicyBackgroundTask):
         that would block the worker.
         """
         self.operation_count += 1
-        if (
-            self.operation_count - self._async_operations_before_resume
-            > MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB
-        ):
+        if self.operation_count - self._async_operations_before_resume > MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB:
             raise RuntimeError(
-                f"the job started {MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB} requests "
-                "and lookups without waiting for any"
+                f"the job started {MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB} requests and lookups without waiting for any"
             )
 
     def on_policy_returned(self) -> None:

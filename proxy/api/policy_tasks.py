@@ -21,9 +21,7 @@ class PolicyEventHandlers:
         self._pending_on_start_handlers: Sequence[TaskHandler] = ()
         self._handlers_by_event: Mapping[str, Sequence[TaskHandler]] = {}
 
-    def set_handlers(
-        self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[TaskHandler]]
-    ) -> None:
+    def set_handlers(self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[TaskHandler]]) -> None:
         """Install a policy's `on_start` and `on_event` handlers; running ones are not stopped."""
         self._pending_on_start_handlers, self._handlers_by_event = on_start, on_event
 

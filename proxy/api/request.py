@@ -19,11 +19,7 @@ from proxy.api.server import Server
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.header_changes import change_body, validate_header_value
-from proxy.core.policy_usage import (
-    RECORDED_MISSING_AWAITS,
-    MissingAwaitDetector,
-    wrap_to_encode_str_arguments,
-)
+from proxy.core.policy_usage import RECORDED_MISSING_AWAITS, MissingAwaitDetector, wrap_to_encode_str_arguments
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
 from proxy.core.proxy_request import ProxyRequest, create_invite_on_behalf_of_user
 from proxy.core.relay_future import RelayFuture
@@ -44,22 +40,13 @@ from proxy.features.auth.address_groups import AddressGroups, AddressRow, source
 from proxy.features.auth.authentication import Authentication, challenge_for_credentials
 from proxy.features.auth.sender import authenticate, needs_authentication, record_billing_account
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
-from proxy.features.b2bua.parking import (
-    park,
-    retrieve_parked_call,
-    transfer_caller_when_callee_hangs_up,
-)
+from proxy.features.b2bua.parking import park, retrieve_parked_call, transfer_caller_when_callee_hangs_up
 from proxy.features.b2bua.refer_handler import accept_refer
 from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
-from proxy.features.gateways.failover import (
-    DEFAULT_FAILOVER_STATUSES,
-    GatewayResult,
-    find_routes,
-    relay_to,
-)
+from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES, GatewayResult, find_routes, relay_to
 from proxy.features.gateways.gateway_sets import find_source_gateway
 from proxy.features.media.anchor_options import CallerAndCalleeRelayInterfaces, anchor_request_media
 from proxy.features.media.quality_reports import accept_quality_report
@@ -71,10 +58,7 @@ from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
-from proxy.features.topology_hiding.external_headers import (
-    MASKED_CALL_ID_PREFIX,
-    is_valid_call_id_prefix,
-)
+from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX, is_valid_call_id_prefix
 from proxy.features.topology_hiding.session_timers import reject_if_session_interval_too_small
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
@@ -187,11 +171,7 @@ class Request(ProxyRequest, Server):
     @property
     def peer_names(self) -> tuple[str, ...]:
         """The names in the sender's TLS certificate, verified against `[tls] client_ca`."""
-        return (
-            tuple(self.source.tls_server_name.decode().split(","))
-            if self.source.tls_server_name
-            else ()
-        )
+        return tuple(self.source.tls_server_name.decode().split(",")) if self.source.tls_server_name else ()
 
     def check_source_address(self, group: int, pattern: str | bytes = "") -> AddressRow | None:
         """Return the row of the `address` table (trusted IP addresses) that matches the request's
@@ -225,15 +205,9 @@ class Request(ProxyRequest, Server):
     def validate_dialog(self) -> Validity:
         """Check an in-dialog request's CSeq, Request-URI and Route against its dialog."""
         calls = self.worker.features.get(CallTracker)
-        return (
-            Validity.NO_DIALOG
-            if calls is None
-            else calls.validate_in_dialog_request(self.forwarding)
-        )
+        return Validity.NO_DIALOG if calls is None else calls.validate_in_dialog_request(self.forwarding)
 
-    def pipe(
-        self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None
-    ) -> bool:
+    def pipe(self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None) -> bool:
         """Check the rate limit called `name` (an OpenSIPS pipe). If the request is within the
         limit, count it and return True. `limit` and `algorithm` override the configured values.
 
@@ -246,9 +220,7 @@ class Request(ProxyRequest, Server):
 
     # -- actions ------------------------------------------------------------------------------
 
-    def hide(
-        self, call_id: StrOrBytes | bool = False, user: bool = False, did_in_user: bool = False
-    ) -> None:
+    def hide(self, call_id: StrOrBytes | bool = False, user: bool = False, did_in_user: bool = False) -> None:
         """Enable topology hiding, so that each party sees only this server; call before `relay`.
 
         With `call_id` the callee gets a masked Call-ID; a string value is used as its prefix. With
@@ -260,9 +232,7 @@ class Request(ProxyRequest, Server):
             raise ValueError(f"{prefix!r} is not a valid Call-ID prefix")
         if not self.in_dialog and self.method != "REGISTER":  # a REGISTER must keep its Contact
             self.record_route()
-            flags = (FLAG_KEEP_CONTACT_USER if user else b"") + (
-                FLAG_PARAMS_IN_CONTACT_USER if did_in_user else b""
-            )
+            flags = (FLAG_KEEP_CONTACT_USER if user else b"") + (FLAG_PARAMS_IN_CONTACT_USER if did_in_user else b"")
             self.forwarding.topology_hiding_state = TopologyHidingState(flags, prefix)
 
     def stand_between(self, user: bool = False) -> None:
@@ -314,9 +284,7 @@ class Request(ProxyRequest, Server):
             return dialog is not None and dialog.record().flags & FLAG_USES_MEDIA_RELAY > 0
         return anchor_request_media(self, caller, callee, networks, record, engines, codecs)
 
-    def join_profile(
-        self, name: StrOrBytes, value: StrOrBytes = "", limit: int | None = None
-    ) -> bool:
+    def join_profile(self, name: StrOrBytes, value: StrOrBytes = "", limit: int | None = None) -> bool:
         """Count this call in the dialog profile `name` (a named group of calls) under `value`.
         Return False if `limit` calls are already counted there.
 
@@ -347,11 +315,7 @@ class Request(ProxyRequest, Server):
         return MissingAwaitDetector("pick_up", pick_up(self, as_bytes(user), strangers))
 
     def park(
-        self,
-        place: StrOrBytes,
-        seconds: int = 120,
-        back_to: StrOrBytes | None = None,
-        music: StrOrBytes = "",
+        self, place: StrOrBytes, seconds: int = 120, back_to: StrOrBytes | None = None, music: StrOrBytes = ""
     ) -> bool:
         """Park the caller in the parking slot named `place`; return False if that slot is occupied.
 
@@ -396,11 +360,7 @@ class Request(ProxyRequest, Server):
         return self.forwarded_by
 
     def transfer(
-        self,
-        on_leave: str = "go on",
-        notify: str = "progress",
-        music: StrOrBytes = "",
-        renegotiate: bool = False,
+        self, on_leave: str = "go on", notify: str = "progress", music: StrOrBytes = "", renegotiate: bool = False
     ) -> Awaitable[Request | None]:
         """Perform a call transfer on this server instead of relaying the in-dialog REFER.
 
@@ -418,13 +378,9 @@ class Request(ProxyRequest, Server):
             authentication and is billed to the transferor. The result is None if the REFER was
             rejected or needs no new INVITE.
         """
-        return MissingAwaitDetector(
-            "transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate)
-        )
+        return MissingAwaitDetector("transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate))
 
-    async def _transfer(
-        self, on_leave: str, notify: str, music: bytes, renegotiate: bool
-    ) -> Request | None:
+    async def _transfer(self, on_leave: str, notify: str, music: bytes, renegotiate: bool) -> Request | None:
         transfer = await accept_refer(self, on_leave, notify, music, renegotiate)
         if transfer is None:
             return None
@@ -497,10 +453,7 @@ class Request(ProxyRequest, Server):
         forwarding.message = change_body(self.message, forwarding.header_changes(), *body_and_type)
 
     def change_uri(
-        self,
-        user: StrOrBytes | None = None,
-        host: StrOrBytes | None = None,
-        port: int | None = None,
+        self, user: StrOrBytes | None = None, host: StrOrBytes | None = None, port: int | None = None
     ) -> None:
         """Change the Request-URI's user, host or port for later `lookup` and `relay` calls."""
         user = None if user is None else as_bytes(user)
@@ -628,9 +581,7 @@ class Request(ProxyRequest, Server):
             worker.counters.add(REGISTERS_ACCEPTED if is_accepted else REGISTERS_REJECTED, 1)
         return result
 
-    def follow(
-        self, outcome: RelayFuture | GatewayResult, at_most: int = 5
-    ) -> Awaitable[RelayFuture | GatewayResult]:
+    def follow(self, outcome: RelayFuture | GatewayResult, at_most: int = 5) -> Awaitable[RelayFuture | GatewayResult]:
         """Follow a phone's 3xx redirect; await it to get the new outcome.
 
         The policy's `on_request` handler decides whether the redirecting user may call the new URI.
@@ -646,9 +597,7 @@ class Request(ProxyRequest, Server):
         The result is false if no rule matches. `group` is the rule group; the default is the
         caller's group in dr_groups.
         """
-        uri_number = self.worker.emergency_call_matcher.dialled_number(
-            parse_uri(self.forwarding.request_uri)
-        )
+        uri_number = self.worker.emergency_call_matcher.dialled_number(parse_uri(self.forwarding.request_uri))
         dialled_number = ensure_str(number) or uri_number.decode("utf-8", "replace")
         caller = parse_uri(self.message.from_uri)
         return find_routes(self.worker, dialled_number, caller, group)
@@ -679,9 +628,7 @@ class Request(ProxyRequest, Server):
             resource: A load_balancer resource. If given, only its limits count.
         """
         destination = ensure_str(gateways) if isinstance(gateways, bytes) else gateways
-        return relay_to(
-            self, destination, key, at_most, try_next, timeout, silence, ensure_str(resource)
-        )
+        return relay_to(self, destination, key, at_most, try_next, timeout, silence, ensure_str(resource))
 
     def _change_name_addr(
         self,
@@ -707,9 +654,7 @@ class Request(ProxyRequest, Server):
                 raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
         # the value that an earlier call of this method has set, if any
         current_value = self.forwarding.header_changes().new_header_value(header)
-        address = parse_name_addr(
-            current_value or self.message.value(self.message.first_header_index(header))
-        )
+        address = parse_name_addr(current_value or self.message.value(self.message.first_header_index(header)))
         if user is not None or host is not None:
             user = None if user is None else as_bytes(user)
             host = None if host is None else as_bytes(host)
@@ -733,14 +678,10 @@ class AuthorizeAwaitable:
 
     def __await__(self) -> Generator[Any, Any, User | None]:
         request = self.request
-        user = try_authenticate_fast(
-            request, self.realm, self.uses_www_authenticate, self.requires_matching_user
-        )
+        user = try_authenticate_fast(request, self.realm, self.uses_www_authenticate, self.requires_matching_user)
         if user is not NotImplemented:
             return known(user)
-        return authenticate(
-            request, self.realm, self.uses_www_authenticate, self.requires_matching_user
-        ).__await__()
+        return authenticate(request, self.realm, self.uses_www_authenticate, self.requires_matching_user).__await__()
 
 
 def follow_if_redirected(
@@ -760,11 +701,7 @@ def follow_if_redirected(
 
 def has_identity_headers(message: Message) -> bool:
     """Return True if there is a P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID."""
-    return (
-        message.has(P_ASSERTED_IDENTITY)
-        or message.has(P_PREFERRED_IDENTITY)
-        or message.has(REMOTE_PARTY_ID)
-    )
+    return message.has(P_ASSERTED_IDENTITY) or message.has(P_PREFERRED_IDENTITY) or message.has(REMOTE_PARTY_ID)
 
 
 def try_authenticate_fast(

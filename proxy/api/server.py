@@ -20,12 +20,7 @@ from proxy.features.lookups.http_lookup import (
     failed_http_result,
     validate_http_request,
 )
-from proxy.features.lookups.sql_query import (
-    PolicySqlClient,
-    SqlChange,
-    SqlParameterValue,
-    SqlResult,
-)
+from proxy.features.lookups.sql_query import PolicySqlClient, SqlChange, SqlParameterValue, SqlResult
 from proxy.features.policy_tools.dialplan import NumberTranslationResult
 from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.policy_tools.services import PolicyServices
@@ -94,25 +89,15 @@ class Server(_Runner):
 
     def http_get(self, url: StrOrBytes, timeout: float = 1.0) -> Awaitable[HttpResult]:
         """Send an HTTP GET; await it for the `HttpResult`."""
-        return MissingAwaitDetector(
-            "http_get", self._start_http_lookup(ensure_str(url), None, "", timeout)
-        )
+        return MissingAwaitDetector("http_get", self._start_http_lookup(ensure_str(url), None, "", timeout))
 
     def http_post(
-        self,
-        url: StrOrBytes,
-        body: StrOrBytes,
-        timeout: float = 1.0,
-        content_type: StrOrBytes = "application/json",
+        self, url: StrOrBytes, body: StrOrBytes, timeout: float = 1.0, content_type: StrOrBytes = "application/json"
     ) -> Awaitable[HttpResult]:
         """Send an HTTP POST; await it for the `HttpResult`."""
-        return self._start_http_lookup(
-            ensure_str(url), as_bytes(body), ensure_str(content_type), timeout
-        )
+        return self._start_http_lookup(ensure_str(url), as_bytes(body), ensure_str(content_type), timeout)
 
-    def _start_http_lookup(
-        self, url: str, body: bytes | None, content_type: str, timeout: float
-    ) -> AsyncOperation:
+    def _start_http_lookup(self, url: str, body: bytes | None, content_type: str, timeout: float) -> AsyncOperation:
         validate_http_request(url, body, content_type)
         if body is not None:
             self.ensure_worker_owns_request()
@@ -122,9 +107,7 @@ class Server(_Runner):
             lookup = HttpLookup()
             lookup.finish(failed_http_result(LOOKUPS_DISABLED))
         else:
-            lookup = worker.features[HttpLookupClient].start_lookup(
-                url, body, content_type, timeout, worker.now
-            )
+            lookup = worker.features[HttpLookupClient].start_lookup(url, body, content_type, timeout, worker.now)
         return lookup
 
     def sql_query(
@@ -138,11 +121,7 @@ class Server(_Runner):
         return self._start_sql_query(statement, values, timeout, False)
 
     def _start_sql_query(
-        self,
-        statement: StrOrBytes,
-        values: dict[str, SqlParameterValue],
-        timeout: float,
-        is_typed: bool,
+        self, statement: StrOrBytes, values: dict[str, SqlParameterValue], timeout: float, is_typed: bool
     ) -> Awaitable[SqlResult]:
         if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
@@ -167,9 +146,7 @@ class Server(_Runner):
         )
         return pending
 
-    def pipe(
-        self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None
-    ) -> bool:
+    def pipe(self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None) -> bool:
         """Check the rate limit called `name` (an OpenSIPS pipe). If this use is within the limit,
         count it and return True. `limit` and `algorithm` override the configured values.
         """
@@ -212,11 +189,7 @@ class Server(_Runner):
         A request for a local user goes to all registered contacts. `headers` are complete lines,
         including CRLF. `caller` is the From URI, by default this server's.
         """
-        sender = (
-            b"sip:" + self.worker.server_identity.default_host
-            if caller is None
-            else as_bytes(caller)
-        )
+        sender = b"sip:" + self.worker.server_identity.default_host if caller is None else as_bytes(caller)
         spec = OutgoingRequestParameters(
             method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body), to_uri, next_hop
         )
@@ -225,9 +198,7 @@ class Server(_Runner):
         # An ACK has its INVITE's ID, and the policy runs again for each of its retransmissions.
         is_ack = getattr(self, "method", "") == "ACK"
         run_id = PolicyRunner.policy_run_id(self) if is_ack else self.policy_run_id()
-        request_sender = PolicyRequestSender(
-            self.worker, spec, b"%d %b" % (self.operation_count, run_id)
-        )
+        request_sender = PolicyRequestSender(self.worker, spec, b"%d %b" % (self.operation_count, run_id))
         self.start_operation_timeout(request_sender, timeout)
         request_sender.send()
         return request_sender
@@ -241,9 +212,7 @@ class Server(_Runner):
     def count(self, name: StrOrBytes, by: int = 1) -> None:
         """Increase a custom counter that is declared in `[metrics] counters`."""
         if by < 0:
-            raise ValueError(
-                "a counter can only increase; use a profile for values that go up and down"
-            )
+            raise ValueError("a counter can only increase; use a profile for values that go up and down")
         custom_counters = self.worker.features[PolicyServices].custom_counters
         if custom_counters is None:
             raise RuntimeError("this node has no custom counters")

@@ -95,8 +95,7 @@ class AntiEntropy:
             for peer, link in self.link_by_peer.items()
             if not link.is_unresponsive
             and (
-                link.receiver.state
-                in (ReplicationLinkState.GREETING, ReplicationLinkState.CATCHING_UP)
+                link.receiver.state in (ReplicationLinkState.GREETING, ReplicationLinkState.CATCHING_UP)
                 or (
                     link.receiver.state == ReplicationLinkState.FOLLOWING
                     and link.receiver.rejected_future_record_version
@@ -132,9 +131,7 @@ class AntiEntropy:
             )
         unsynced = self._unsynced_peers()
         reasons = "".join(
-            f"; {reason}"
-            for reason in (self.link_by_peer[p].replication_stall_reason for p in unsynced)
-            if reason
+            f"; {reason}" for reason in (self.link_by_peer[p].replication_stall_reason for p in unsynced) if reason
         )
         if not self.has_completed_initial_sync:
             return f"not synced: {self.unsynced_reason}{reasons}"
@@ -233,25 +230,15 @@ class AntiEntropy:
             if link.receiver.accepts_changes and now >= link.receiver.next_resync_at
         ]
         synced_peers = {
-            peer
-            for peer in self._peers_with_complete_data()
-            if now >= self._snapshot_retry_at_by_peer.get(peer, 0)
+            peer for peer in self._peers_with_complete_data() if now >= self._snapshot_retry_at_by_peer.get(peer, 0)
         }
-        due_peers = [
-            peer for peer in due_peers if now >= self._snapshot_retry_at_by_peer.get(peer, 0)
-        ]
+        due_peers = [peer for peer in due_peers if now >= self._snapshot_retry_at_by_peer.get(peer, 0)]
         load_by_peer = {}
         for peer in self.link_by_peer:
             last_heartbeat = self.membership.peers[peer].last_heartbeat
-            load_by_peer[peer] = (
-                last_heartbeat.pending_snapshot_count if last_heartbeat is not None else 0
-            )
+            load_by_peer[peer] = last_heartbeat.pending_snapshot_count if last_heartbeat is not None else 0
         source_node = choose_snapshot_source(
-            self.settings.node,
-            due_peers,
-            synced_peers,
-            load_by_peer,
-            self.has_completed_initial_sync,
+            self.settings.node, due_peers, synced_peers, load_by_peer, self.has_completed_initial_sync
         )
         if not source_node:
             return
@@ -260,23 +247,17 @@ class AntiEntropy:
         self._snapshot_request_count += 1
         request_id = now << 16 | self._snapshot_request_count & 0xFFFF
         self.link_by_peer[source_node].receiver.has_missed_changes = False
-        self.incoming_snapshot = IncomingSnapshot(
-            source_node, request_id, is_source_synced, now, now
-        )
+        self.incoming_snapshot = IncomingSnapshot(source_node, request_id, is_source_synced, now, now)
         self._send_snapshot_request(self.incoming_snapshot, now)
 
     def _send_snapshot_request(self, snapshot: IncomingSnapshot, now: int) -> None:
         snapshot.requested_at = now
-        request = SnapshotRequest(
-            snapshot.request_id, self.replication.checksums_of_records.bucket_checksums
-        )
+        request = SnapshotRequest(snapshot.request_id, self.replication.checksums_of_records.bucket_checksums)
         link = self.link_by_peer[snapshot.source_node]
         link.unanswered_request_count += 1
         self.outbox.send_frame(link, FrameKind.SNAPSHOT_REQUEST, 0, request.encode())
 
-    def on_snapshot_deferred(
-        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
-    ) -> None:
+    def on_snapshot_deferred(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Handle a peer's reply that it is too busy to send a snapshot (a SNAPSHOT_DEFERRED frame).
 
         The snapshot is requested again after a delay.
@@ -334,10 +315,7 @@ class AntiEntropy:
             snapshot.is_ack_pending = False
             snapshot.has_missing_frames = False
             self._send_snapshot_ack(
-                self.link_by_peer[snapshot.source_node],
-                snapshot.request_id,
-                snapshot.next_frame_number,
-                has_gap,
+                self.link_by_peer[snapshot.source_node], snapshot.request_id, snapshot.next_frame_number, has_gap
             )
 
     def _send_snapshot_ack(
@@ -356,23 +334,16 @@ class AntiEntropy:
         snapshot = self._find_incoming_snapshot(link, end.request_id)
         if snapshot is None:
             # our final SNAPSHOT_ACK was lost
-            if self._last_snapshot_source_and_id == (
-                link.peer_node_id,
-                end.request_id,
-            ):
+            if self._last_snapshot_source_and_id == (link.peer_node_id, end.request_id):
                 self._send_snapshot_ack(link, end.request_id, frame.sequence)
             return
         if not snapshot.is_complete(frame.sequence, end):
-            self._abort_incoming_snapshot(
-                now, "its record count or digest does not match the received data"
-            )
+            self._abort_incoming_snapshot(now, "its record count or digest does not match the received data")
         else:
             self._send_snapshot_ack(link, end.request_id, frame.sequence)
             self._finish_incoming_snapshot(link, snapshot, now)
 
-    def _finish_incoming_snapshot(
-        self, link: PeerLink, snapshot: IncomingSnapshot, now: int
-    ) -> None:
+    def _finish_incoming_snapshot(self, link: PeerLink, snapshot: IncomingSnapshot, now: int) -> None:
         self.incoming_snapshot = None
         self._last_snapshot_source_and_id = (snapshot.source_node, snapshot.request_id)
         # a change missed during the snapshot may not have been included in it
@@ -415,9 +386,7 @@ class AntiEntropy:
 
     # -- serving snapshots -------------------------------------------------------------------------
 
-    def on_snapshot_request(
-        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
-    ) -> None:
+    def on_snapshot_request(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Handle a peer's request for a snapshot of this node's data (a SNAPSHOT_REQUEST frame).
 
         The snapshot is queued to start in the next event loop iteration. If this node is busy, it
@@ -431,18 +400,9 @@ class AntiEntropy:
                 return
             if request.request_id > snapshot.request_id:
                 self.outgoing_snapshot = None  # the peer abandoned its previous request
-        is_busy = (
-            self._queued_snapshot_request is not None
-            and self._queued_snapshot_request[0] != link.peer_node_id
-        )
-        if (
-            self.outgoing_snapshot is not None
-            or is_busy
-            or not self.replication.is_checksum_scan_complete
-        ):
-            self.snapshot_deferred_until_by_peer[link.peer_node_id] = (
-                now + 2 * self.settings.timers.hello_retry_ms
-            )
+        is_busy = self._queued_snapshot_request is not None and self._queued_snapshot_request[0] != link.peer_node_id
+        if self.outgoing_snapshot is not None or is_busy or not self.replication.is_checksum_scan_complete:
+            self.snapshot_deferred_until_by_peer[link.peer_node_id] = now + 2 * self.settings.timers.hello_retry_ms
             body = SNAPSHOT_HEADER_STRUCT.pack(request.request_id)
             self.outbox.send_frame(link, FrameKind.SNAPSHOT_DEFERRED, 0, body)
             return
@@ -459,9 +419,7 @@ class AntiEntropy:
             return
         peer, request = self._queued_snapshot_request
         self._queued_snapshot_request = None
-        bucket_mask = self.replication.checksums_of_records.differing_buckets(
-            request.bucket_checksums
-        )
+        bucket_mask = self.replication.checksums_of_records.differing_buckets(request.bucket_checksums)
         self.outgoing_snapshot = OutgoingSnapshot(
             peer, request.request_id, bucket_mask, self.replication.disabled_tables, now
         )
@@ -475,24 +433,13 @@ class AntiEntropy:
         """
         ack = SnapshotAck.decode(frame.body)
         snapshot = self.outgoing_snapshot
-        if (
-            snapshot is None
-            or snapshot.peer != link.peer_node_id
-            or snapshot.request_id != ack.request_id
-        ):
+        if snapshot is None or snapshot.peer != link.peer_node_id or snapshot.request_id != ack.request_id:
             return
         snapshot.on_ack(frame.sequence, now)
-        if (
-            ack.has_missing_frames
-            and now - snapshot.last_sent_at >= self.settings.timers.retransmit_timeout_ms // 4
-        ):
+        if ack.has_missing_frames and now - snapshot.last_sent_at >= self.settings.timers.retransmit_timeout_ms // 4:
             snapshot.last_sent_at = now
             self._retransmit_snapshot_frames(link, snapshot)
-        elif (
-            snapshot.are_records_acked
-            and frame.sequence >= snapshot.next_frame_number
-            and not ack.has_missing_frames
-        ):
+        elif snapshot.are_records_acked and frame.sequence >= snapshot.next_frame_number and not ack.has_missing_frames:
             snapshot.is_end_message_acked = snapshot.is_end_message_sent
 
     def _serve_snapshot(self, now: int) -> bool:
@@ -501,20 +448,12 @@ class AntiEntropy:
         if snapshot is None:
             return False
         link = self.link_by_peer[snapshot.peer]
-        if (
-            not link.next_hop_node_id
-            or now - snapshot.last_progress_at >= self.settings.timers.snapshot_timeout_ms
-        ):
+        if not link.next_hop_node_id or now - snapshot.last_progress_at >= self.settings.timers.snapshot_timeout_ms:
             self.outgoing_snapshot = None
             return False
-        frames = snapshot.next_frames(
-            self.replication.replicated_tables, self.settings.snapshot_window_frames
-        )
+        frames = snapshot.next_frames(self.replication.replicated_tables, self.settings.snapshot_window_frames)
         is_scanning = snapshot.end_message is None and not snapshot.frames_in_flight
-        if (
-            is_scanning
-            and now - snapshot.last_progress_at >= self.settings.timers.snapshot_timeout_ms // 5
-        ):
+        if is_scanning and now - snapshot.last_progress_at >= self.settings.timers.snapshot_timeout_ms // 5:
             # send a frame even if it is empty, so that a long scan does not time out
             frames.append(snapshot.build_frame())
         for frame_number, body in frames:
@@ -529,10 +468,7 @@ class AntiEntropy:
         elif now - snapshot.last_sent_at >= self.settings.timers.retransmit_timeout_ms:
             snapshot.last_sent_at = now
             self._retransmit_snapshot_frames(link, snapshot)
-        return (
-            snapshot.end_message is None
-            and len(snapshot.frames_in_flight) < self.settings.snapshot_window_frames
-        )
+        return snapshot.end_message is None and len(snapshot.frames_in_flight) < self.settings.snapshot_window_frames
 
     def _retransmit_snapshot_frames(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
         for frame_number, body in snapshot.frames_in_flight:
@@ -542,9 +478,7 @@ class AntiEntropy:
 
     def _send_snapshot_end(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
         assert snapshot.end_message is not None
-        self.outbox.send_frame(
-            link, FrameKind.SNAPSHOT_END, snapshot.next_frame_number, snapshot.end_message.encode()
-        )
+        self.outbox.send_frame(link, FrameKind.SNAPSHOT_END, snapshot.next_frame_number, snapshot.end_message.encode())
 
     def count_peers_awaiting_snapshot(self, now: int) -> int:
         """Return how many peers are receiving or waiting for a snapshot of this node's data.

@@ -47,21 +47,13 @@ class ReplicationBacklog:
 
         The oldest entries are discarded when the capacity is exceeded.
         """
-        if (
-            not self._entry_chunks
-            or self.next_change_position - self._chunk_start_positions[-1] >= _ENTRIES_PER_CHUNK
-        ):
+        if not self._entry_chunks or self.next_change_position - self._chunk_start_positions[-1] >= _ENTRIES_PER_CHUNK:
             self._entry_chunks.append(bytearray())
             self._chunk_start_positions.append(self.next_change_position)
         self._entry_chunks[-1] += encoded_entries
         self.next_change_position += count
-        self.oldest_change_position = max(
-            self.oldest_change_position, self.next_change_position - self.capacity
-        )
-        while (
-            len(self._chunk_start_positions) > 1
-            and self._chunk_start_positions[1] <= self.oldest_change_position
-        ):
+        self.oldest_change_position = max(self.oldest_change_position, self.next_change_position - self.capacity)
+        while len(self._chunk_start_positions) > 1 and self._chunk_start_positions[1] <= self.oldest_change_position:
             self._chunk_start_positions.popleft()
             self._entry_chunks.popleft()
 
@@ -89,9 +81,7 @@ class ReplicationBacklog:
         chunk_index = bisect_right(self._chunk_start_positions, position) - 1
         while len(changes) < limit:
             skipped = max(0, position - self._chunk_start_positions[chunk_index])
-            changes += decode_backlog_entries(
-                bytes(self._entry_chunks[chunk_index]), skipped, limit - len(changes)
-            )
+            changes += decode_backlog_entries(bytes(self._entry_chunks[chunk_index]), skipped, limit - len(changes))
             chunk_index += 1
         return changes
 
@@ -116,9 +106,7 @@ def append_backlog_entry(buffer: BytesBuilder, table: int, key: bytes) -> int:
     return 0
 
 
-def decode_backlog_entries(
-    encoded_entries: bytes, skip_count: int, limit: int
-) -> list[BacklogEntry]:
+def decode_backlog_entries(encoded_entries: bytes, skip_count: int, limit: int) -> list[BacklogEntry]:
     """Decode up to `limit` entries of the replication backlog, the log of recently changed records.
 
     Each entry is the (table ID, key) of one record. The first `skip_count` entries are skipped.

@@ -53,9 +53,7 @@ class ChangeEncoder:
         self._keys_for_replication_backlog = BytesBuilder()
         self._batch_buffer = BytesBuilder()
         # state of the open batch
-        self._backlog_position_of_open_batch = self._batch_record_count = (
-            self._delta_record_count
-        ) = 0
+        self._backlog_position_of_open_batch = self._batch_record_count = self._delta_record_count = 0
         self._current_table_codec: RecordCodec | None = None
         self._current_table_id = 0
         self._current_record_key = b""
@@ -99,17 +97,12 @@ class ChangeEncoder:
         codec = self._current_table_codec
         assert codec is not None
         if encoded_record is None:
-            self.anti_entropy_digests.update_record_hashes_by_key_hash(
-                self._current_key_hash, 0, 0, 0
-            )
+            self.anti_entropy_digests.update_record_hashes_by_key_hash(self._current_key_hash, 0, 0, 0)
             return 0
         codec.compute_anti_entropy_checksums(encoded_record)
         static_fields_hash = codec.hash_static_fields(encoded_record)
         change_kind = self.anti_entropy_digests.update_record_hashes_by_key_hash(
-            self._current_key_hash,
-            codec.live_data_fingerprint,
-            codec.tombstone_fingerprint,
-            static_fields_hash,
+            self._current_key_hash, codec.live_data_fingerprint, codec.tombstone_fingerprint, static_fields_hash
         )
         if change_kind == _UPDATE_RESULT_DELTA_SUFFICES:
             # count it before the batch can be closed
@@ -120,19 +113,13 @@ class ChangeEncoder:
         return 0
 
     def _append_change(self, body: bytes) -> int:
-        append_backlog_entry(
-            self._keys_for_replication_backlog, self._current_table_id, self._current_record_key
-        )
+        append_backlog_entry(self._keys_for_replication_backlog, self._current_table_id, self._current_record_key)
         self.change_count += 1
         if self._current_table_id not in self.unreplicated_table_ids:
-            append_frame_record(
-                self._batch_buffer, self._current_table_id, self._current_record_key, body
-            )
+            append_frame_record(self._batch_buffer, self._current_table_id, self._current_record_key, body)
             self._batch_record_count += 1
         if (
-            self.backlog_position_of_first_change
-            + self.change_count
-            - self._backlog_position_of_open_batch
+            self.backlog_position_of_first_change + self.change_count - self._backlog_position_of_open_batch
             == _MAX_BATCH_RECORDS
             or self._batch_buffer.length >= _MAX_BATCH_BYTES
         ):
@@ -144,17 +131,12 @@ class ChangeEncoder:
 
         Return the encoded keys of all changed records, to be appended to the replication backlog.
         """
-        if (
-            self.backlog_position_of_first_change + self.change_count
-            > self._backlog_position_of_open_batch
-        ):
+        if self.backlog_position_of_first_change + self.change_count > self._backlog_position_of_open_batch:
             self._close_batch()
         return self._keys_for_replication_backlog.to_bytes()
 
     def _open_batch(self) -> int:
-        self._backlog_position_of_open_batch = (
-            self.backlog_position_of_first_change + self.change_count
-        )
+        self._backlog_position_of_open_batch = self.backlog_position_of_first_change + self.change_count
         self._batch_record_count = self._delta_record_count = 0
         self._batch_buffer.reset()
         self._batch_buffer.add(_EMPTY_BATCH_HEADER)

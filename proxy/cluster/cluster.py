@@ -63,32 +63,16 @@ class Cluster:
         self.settings = settings
         self.outbox = ClusterOutbox(settings, epoch)
         self.membership = Membership(
-            settings.node,
-            settings.peers,
-            timers.peer_failure_timeout_ms,
-            settings.allows_relay_via_peers,
+            settings.node, settings.peers, timers.peer_failure_timeout_ms, settings.allows_relay_via_peers
         )
-        self.link_by_peer = {
-            p: PeerLink(p, timers, settings.send_window_frames) for p in sorted(settings.peers)
-        }
+        self.link_by_peer = {p: PeerLink(p, timers, settings.send_window_frames) for p in sorted(settings.peers)}
         self.sharing_tags = SharingTags(settings.node, settings.tags, settings.max_clock_lead_ms)
-        self.profile_and_rate_limit_counts = ClusterCallAndRateCounts(
-            timers.received_limit_count_ttl_ms
-        )
-        self.replication = Replication(
-            settings, store, clock, self.outbox, self.membership, self.link_by_peer
-        )
+        self.profile_and_rate_limit_counts = ClusterCallAndRateCounts(timers.received_limit_count_ttl_ms)
+        self.replication = Replication(settings, store, clock, self.outbox, self.membership, self.link_by_peer)
         self.anti_entropy = AntiEntropy(
-            settings,
-            self.replication,
-            self.outbox,
-            self.membership,
-            self.link_by_peer,
-            has_complete_copy,
+            settings, self.replication, self.outbox, self.membership, self.link_by_peer, has_complete_copy
         )
-        self.quota_coordinator = QuotaCoordinator(
-            settings, self.outbox, self.link_by_peer, channel_counters
-        )
+        self.quota_coordinator = QuotaCoordinator(settings, self.outbox, self.link_by_peer, channel_counters)
         self.replication.this_node_supports_gateway_quotas = channel_counters is not None
         self.enabled = True
         # see proxy/dialog/clock_steps.py; 0 without dialogs
@@ -147,9 +131,7 @@ class Cluster:
     def _dispatch_frame(self, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         link = self.link_by_peer.get(frame.sender_node_id)
         if frame.cluster_id != self.settings.cluster or link is None:
-            raise BadClusterFrame(
-                f"unexpected sender: node {frame.sender_node_id} in cluster {frame.cluster_id}"
-            )
+            raise BadClusterFrame(f"unexpected sender: node {frame.sender_node_id} in cluster {frame.cluster_id}")
         if frame.destination_node_id != self.settings.node:
             self._relay_frame(frame, now)
             return
@@ -249,19 +231,10 @@ class Cluster:
         self.is_idle = self._is_replication_idle()
         if not self.is_idle:
             return now + _LINK_CHECK_INTERVAL_MS
-        peer_deadlines = [
-            p.last_seen_at + self.membership.failure_timeout_ms
-            for p in self.membership.peers.values()
-        ]
+        peer_deadlines = [p.last_seen_at + self.membership.failure_timeout_ms for p in self.membership.peers.values()]
         deadlines = [deadline for deadline in peer_deadlines if deadline > now]
-        deadlines += [
-            link.receiver.next_resync_at
-            for link in self.link_by_peer.values()
-            if link.next_hop_node_id
-        ]
-        return max(
-            now + _LINK_CHECK_INTERVAL_MS, min(deadlines, default=now + _HOUSEKEEPING_INTERVAL_MS)
-        )
+        deadlines += [link.receiver.next_resync_at for link in self.link_by_peer.values() if link.next_hop_node_id]
+        return max(now + _LINK_CHECK_INTERVAL_MS, min(deadlines, default=now + _HOUSEKEEPING_INTERVAL_MS))
 
     def _is_replication_idle(self) -> bool:
         """Return True if replication is idle, so that only heartbeats must be sent for now."""
@@ -291,9 +264,7 @@ class Cluster:
         is_enabled = self.enabled and self.membership.is_peer_enabled(link.peer_node_id)
         hop = self.membership.next_hop_node_id(link.peer_node_id, now) if is_enabled else 0
         if hop != link.next_hop_node_id:
-            self.outbox.log_event(
-                "next hop", f"node {link.peer_node_id} is reached via {hop or 'no route'}"
-            )
+            self.outbox.log_event("next hop", f"node {link.peer_node_id} is reached via {hop or 'no route'}")
             link.hello_wait_started_at = now
         link.next_hop_node_id = hop
         receiver = link.receiver
@@ -315,11 +286,7 @@ class Cluster:
     # -- heartbeats --------------------------------------------------------------------------------
 
     def _send_heartbeat(self, now: int, wall_ms: int) -> None:
-        interval_ms = (
-            self._idle_heartbeat_interval_ms
-            if self.is_idle
-            else self.settings.timers.heartbeat_interval_ms
-        )
+        interval_ms = self._idle_heartbeat_interval_ms if self.is_idle else self.settings.timers.heartbeat_interval_ms
         self._next_heartbeat_at = now + interval_ms + self._delay_to_match_peer_heartbeat_ms
         self._delay_to_match_peer_heartbeat_ms = 0
         self._heartbeat_sequence += 1
@@ -336,17 +303,12 @@ class Cluster:
             tuple(self.sharing_tags.tag_states_for_heartbeat()),
             self.dialog_clock_minus_monotonic_ms and self.dialog_clock_minus_monotonic_ms + now,
         )
-        self.outbox.send_heartbeat(
-            tuple(self.link_by_peer), self._heartbeat_sequence, heartbeat.encode()
-        )
+        self.outbox.send_heartbeat(tuple(self.link_by_peer), self._heartbeat_sequence, heartbeat.encode())
 
     def _on_heartbeat(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         heartbeat = ClusterHeartbeat.decode(frame.body)
         previous = self.membership.peers[link.peer_node_id].last_heartbeat
-        if (
-            previous is None
-            or heartbeat[_HEARTBEAT_NODE_STATE_SLICE] != previous[_HEARTBEAT_NODE_STATE_SLICE]
-        ):
+        if previous is None or heartbeat[_HEARTBEAT_NODE_STATE_SLICE] != previous[_HEARTBEAT_NODE_STATE_SLICE]:
             self._next_link_check_at = -1
         if not self.membership.is_peer_alive(link.peer_node_id, now):
             # the peer may not have noticed the outage, so its state can be unchanged
@@ -366,17 +328,13 @@ class Cluster:
         if self.is_idle and self._next_link_check_at > now:
             # restart the failure timeout
             self._next_link_check_at = self._next_link_check_time(now)
-        lead_ms = self.membership.future_timestamp_tolerance_ms(
-            link.peer_node_id, self.settings.max_clock_lead_ms
-        )
+        lead_ms = self.membership.future_timestamp_tolerance_ms(link.peer_node_id, self.settings.max_clock_lead_ms)
         for name, epoch, active_node in heartbeat.sharing_tags:
             if self.sharing_tags.on_peer_tag_state(name, epoch, active_node, wall_ms, lead_ms):
                 text = f"{name} is held by {active_node or 'no node'} since {epoch}"
                 self.outbox.log_event("sharing tag changed", text)
 
-    def _on_peer_shutdown(
-        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
-    ) -> None:
+    def _on_peer_shutdown(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         self.membership.mark_down(link.peer_node_id)
         self.profile_and_rate_limit_counts.drop_node_counts(link.peer_node_id)
         if frame.body[:1] == b"\1":
@@ -388,9 +346,7 @@ class Cluster:
         The peers then need not wait for the heartbeat timeout. `has_stopped_routing_calls` is True
         if no worker is left that could route a call to a gateway.
         """
-        self.outbox.send_shutdown_notice(
-            tuple(self.link_by_peer), bytes((has_stopped_routing_calls,))
-        )
+        self.outbox.send_shutdown_notice(tuple(self.link_by_peer), bytes((has_stopped_routing_calls,)))
 
     # -- tags, counts, administration --------------------------------------------------------------
 
@@ -435,9 +391,7 @@ class Cluster:
             for link in self.link_by_peer.values():
                 self.outbox.send_frame(link, FrameKind.COUNTS, self._usage_report_sequence, body)
 
-    def _on_usage_counts_report(
-        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
-    ) -> None:
+    def _on_usage_counts_report(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         counts_report = CallAndRateCountsMessage.decode(frame.body)
         rejected_count = self.profile_and_rate_limit_counts.on_counts_from_peer(
             link.peer_node_id,
@@ -462,9 +416,7 @@ class Cluster:
         self.membership.set_peers(peers, priorities)
         for peer in peers:
             if peer not in self.link_by_peer:
-                self.link_by_peer[peer] = PeerLink(
-                    peer, self.settings.timers, self.settings.send_window_frames
-                )
+                self.link_by_peer[peer] = PeerLink(peer, self.settings.timers, self.settings.send_window_frames)
         self._next_link_check_at = self._next_heartbeat_at = -1
 
     def resync_now(self, now: int) -> bool:

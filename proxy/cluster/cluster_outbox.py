@@ -30,24 +30,14 @@ class ClusterOutbox:
         self.events_to_log: list[tuple[str, str]] = []
         self.counters: Counter[str] = Counter()
 
-    def send_frame(
-        self, link: PeerLink, kind: FrameKind, sequence: int, body: bytes, body_crc: int = -1
-    ) -> None:
+    def send_frame(self, link: PeerLink, kind: FrameKind, sequence: int, body: bytes, body_crc: int = -1) -> None:
         """Queue a cluster frame for the peer of `link`; drop it if there is no route to that peer.
 
         The meaning of `sequence` depends on the frame type `kind`. Pass `body_crc` if the body's
         CRC-32 is already known.
         """
         if link.next_hop_node_id:
-            self._queue_frame(
-                link.next_hop_node_id,
-                DATA_SOCKET_ID,
-                kind,
-                link.peer_node_id,
-                sequence,
-                body,
-                body_crc,
-            )
+            self._queue_frame(link.next_hop_node_id, DATA_SOCKET_ID, kind, link.peer_node_id, sequence, body, body_crc)
 
     def send_heartbeat(self, peers: tuple[int, ...], sequence: int, body: bytes) -> None:
         """Queue a heartbeat frame for each of the `peers`. It goes over the direct link and is not
@@ -55,9 +45,7 @@ class ClusterOutbox:
         """
         body_sum = crc32(body)
         for peer in peers:
-            self._queue_frame(
-                peer, HEARTBEAT_SOCKET_ID, FrameKind.HEARTBEAT, peer, sequence, body, body_sum
-            )
+            self._queue_frame(peer, HEARTBEAT_SOCKET_ID, FrameKind.HEARTBEAT, peer, sequence, body, body_sum)
 
     def send_shutdown_notice(self, peers: tuple[int, ...], body: bytes) -> None:
         """Queue a cluster BYE frame to every peer, announcing this node's shutdown."""
@@ -71,19 +59,10 @@ class ClusterOutbox:
         self.counters["relayed"] += 1
 
     def _queue_frame(
-        self,
-        next_hop: int,
-        channel: int,
-        kind: FrameKind,
-        peer: int,
-        sequence: int,
-        body: bytes,
-        body_crc: int,
+        self, next_hop: int, channel: int, kind: FrameKind, peer: int, sequence: int, body: bytes, body_crc: int
     ) -> None:
         settings = self.settings
-        frame = ClusterFrame(
-            kind, settings.cluster, settings.node, peer, self.node_start_epoch, sequence, body
-        )
+        frame = ClusterFrame(kind, settings.cluster, settings.node, peer, self.node_start_epoch, sequence, body)
         self.frames_to_send.append((next_hop, channel, encode_frame(frame, body_crc)))
 
     def log_event(self, event: str, detail: str) -> None:

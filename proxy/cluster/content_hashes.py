@@ -31,17 +31,13 @@ class RecordContentHashTable:
         """Return the fingerprint (content hash) of the record with this key hash; 0 if absent."""
         return self.content_hash_at_offset(self.find_entry_offset(key_hash))
 
-    def set_content_hash(
-        self, key_hash: int, content_hash: int, static_fields_hash: int = 0
-    ) -> None:
+    def set_content_hash(self, key_hash: int, content_hash: int, static_fields_hash: int = 0) -> None:
         """Store the fingerprint (content hash) of the record with this key hash.
 
         `static_fields_hash` is the hash of the record's fields that rarely change. A fingerprint of
         0 deletes the entry.
         """
-        self.write_entry(
-            self.find_entry_offset(key_hash), key_hash, content_hash, static_fields_hash
-        )
+        self.write_entry(self.find_entry_offset(key_hash), key_hash, content_hash, static_fields_hash)
 
     def content_hash_at_offset(self, offset: int) -> int:
         """Return the record fingerprint (content hash) in the table entry at `offset`."""
@@ -56,9 +52,7 @@ class RecordContentHashTable:
         p = self._entries
         return get_u64(p, offset + 16)
 
-    def write_entry(
-        self, offset: int, key_hash: int, content_hash: int, static_fields_hash: int
-    ) -> None:
+    def write_entry(self, offset: int, key_hash: int, content_hash: int, static_fields_hash: int) -> None:
         """Store a record's fingerprint (content hash) in the table entry at `offset`.
 
         `offset` comes from `find_entry_offset`. `static_fields_hash` is the hash of the record's
@@ -129,14 +123,10 @@ class RecordContentHashTable:
         for entry_index in range(size):
             key_hash = get_u64(p, _FINGERPRINT_ENTRY_BYTES * entry_index)
             if key_hash:
-                _copy_entry(
-                    q, self.find_entry_offset(key_hash), p, _FINGERPRINT_ENTRY_BYTES * entry_index
-                )
+                _copy_entry(q, self.find_entry_offset(key_hash), p, _FINGERPRINT_ENTRY_BYTES * entry_index)
 
 
-def _copy_entry(
-    target: bytearray, target_offset: int, source: bytearray, source_offset: int
-) -> None:
+def _copy_entry(target: bytearray, target_offset: int, source: bytearray, source_offset: int) -> None:
     """Copy one hash table entry from the buffer `source` to the buffer `target`."""
     for word_offset in range(0, _FINGERPRINT_ENTRY_BYTES, 8):
         put_u64(target, target_offset + word_offset, get_u64(source, source_offset + word_offset))

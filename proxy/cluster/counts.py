@@ -68,9 +68,7 @@ class ClusterCallAndRateCounts:
 
         Each entry is (kind, name, count). A change is returned only once.
         """
-        changes = [
-            (kind, name, count) for (kind, name), count in self._changed_local_counts.items()
-        ]
+        changes = [(kind, name, count) for (kind, name), count in self._changed_local_counts.items()]
         self._changed_local_counts.clear()
         return changes
 
@@ -111,9 +109,7 @@ class ClusterCallAndRateCounts:
                 continue
             peer_counts.counts[kind, name] = (count, sequence, now)
             is_unchanged = previous is not None and previous[0] == count
-            (self._peer_counts_only_refreshed if is_unchanged else self._changed_peer_counts)[
-                node, kind, name
-            ] = None
+            (self._peer_counts_only_refreshed if is_unchanged else self._changed_peer_counts)[node, kind, name] = None
         return rejected_count
 
     def set_replication_enabled(self, count_type: int, enabled: bool) -> None:
@@ -128,9 +124,7 @@ class ClusterCallAndRateCounts:
         for count_kind, name in list(self.local_counts):
             self.set_local_count(count_kind, name, self.local_counts[count_kind, name])
         for node, peer_counts in self._counts_by_peer.items():
-            self._drop_peer_counts(
-                node, [key for key in peer_counts.counts if key[0] == count_type]
-            )
+            self._drop_peer_counts(node, [key for key in peer_counts.counts if key[0] == count_type])
 
     def drop_node_counts(self, node: int) -> None:
         """Discard a peer's dialog profile and rate-limit counts, because the peer has left the
@@ -144,11 +138,7 @@ class ClusterCallAndRateCounts:
         time.
         """
         for node, peer_counts in self._counts_by_peer.items():
-            expired = [
-                key
-                for key, entry in peer_counts.counts.items()
-                if now - entry[2] >= self.peer_count_ttl_ms
-            ]
+            expired = [key for key, entry in peer_counts.counts.items() if now - entry[2] >= self.peer_count_ttl_ms]
             self._drop_peer_counts(node, expired)
 
     def _drop_peer_counts(self, node: int, count_keys: list[CountKindAndName]) -> None:
@@ -179,7 +169,5 @@ class ClusterCallAndRateCounts:
 
     def sum_over_all_nodes(self, count_type: int, name: bytes, now: int) -> int:
         """Return the sum of a dialog profile or rate-limit count over this node and all peers."""
-        peers = sum(
-            self.get_count_of_peer(node, count_type, name, now) for node in self._counts_by_peer
-        )
+        peers = sum(self.get_count_of_peer(node, count_type, name, now) for node in self._counts_by_peer)
         return self.local_counts.get((count_type, name), 0) + peers

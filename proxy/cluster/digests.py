@@ -46,9 +46,7 @@ if not cython.compiled:
 
 CHECKSUM_BUCKET_COUNT = 4096
 BUCKET_CHECKSUM_ARRAY_BYTES = 8 * CHECKSUM_BUCKET_COUNT
-UPDATE_RESULT_CHANGED = (
-    1  # result of `AntiEntropyDigests.update_record_hashes`: the record has changed
-)
+UPDATE_RESULT_CHANGED = 1  # result of `AntiEntropyDigests.update_record_hashes`: the record has changed
 # the record has changed, but its static part is the same as when it was last sent
 UPDATE_RESULT_DELTA_SUFFICES = 2
 _UPDATE_RESULT_CHANGED = UPDATE_RESULT_CHANGED
@@ -84,11 +82,7 @@ def _record_checksum(key_hash: int, live_data_hash: int, tombstone_hash: int) ->
     """Return the checksum of one replicated record, or 0 if the record does not exist. The checksum
     of a bucket of records is the sum of these values.
     """
-    return (
-        mix64(key_hash ^ live_data_hash ^ mix64(tombstone_hash))
-        if live_data_hash or tombstone_hash
-        else 0
-    )
+    return mix64(key_hash ^ live_data_hash ^ mix64(tombstone_hash)) if live_data_hash or tombstone_hash else 0
 
 
 class AntiEntropyDigests:
@@ -105,12 +99,7 @@ class AntiEntropyDigests:
         self._tombstone_fingerprints: dict[int, int] = {}  # only of records with tombstones
 
     def update_record_hashes(
-        self,
-        table: int,
-        key: bytes,
-        live_data_hash: int,
-        tombstone_hash: int,
-        static_fields_hash: int = 0,
+        self, table: int, key: bytes, live_data_hash: int, tombstone_hash: int, static_fields_hash: int = 0
     ) -> int:
         """Store the hashes of a replicated record's content and update the checksum of its bucket.
 
@@ -153,15 +142,12 @@ class AntiEntropyDigests:
         live_table = self._live_record_fingerprints
         offset = live_table.find_entry_offset(key_hash)
         old_live = live_table.content_hash_at_offset(offset)
-        old_tombstones = (
-            self._tombstone_fingerprints.get(key_hash, 0) if self._tombstone_fingerprints else 0
-        )
+        old_tombstones = self._tombstone_fingerprints.get(key_hash, 0) if self._tombstone_fingerprints else 0
         if old_live == live_data_hash and old_tombstones == tombstone_hash:
             return 0
         change_kind = (
             _UPDATE_RESULT_DELTA_SUFFICES
-            if static_fields_hash
-            and live_table.static_fields_hash_at_offset(offset) == static_fields_hash
+            if static_fields_hash and live_table.static_fields_hash_at_offset(offset) == static_fields_hash
             else _UPDATE_RESULT_CHANGED
         )
         live_table.write_entry(offset, key_hash, live_data_hash, static_fields_hash)
@@ -179,9 +165,7 @@ class AntiEntropyDigests:
         self.root_digest = (self.root_digest + change) & _U64_MASK
         return change_kind
 
-    def is_record_unchanged(
-        self, table: int, key: bytes, live_data_hash: int, tombstone_hash: int
-    ) -> bool:
+    def is_record_unchanged(self, table: int, key: bytes, live_data_hash: int, tombstone_hash: int) -> bool:
         """Return True if a record's content is the same as when its checksum was last updated.
 
         `live_data_hash` and `tombstone_hash` are the current hashes of the record's live data and
@@ -207,9 +191,7 @@ class AntiEntropyDigests:
             table, key, body = record
             codec = codecs[table]
             codec.compute_anti_entropy_checksums(body)
-            self.update_record_hashes(
-                table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint
-            )
+            self.update_record_hashes(table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint)
 
     @property
     def bucket_checksums(self) -> bytes:

@@ -111,10 +111,7 @@ class ClusterFrame:
 
     def __repr__(self) -> str:
         route = f"{self.sender_node_id}>{self.destination_node_id}"
-        return (
-            f"<Frame {self.kind} {route} {self.sender_start_epoch}.{self.sequence} "
-            f"{len(self.body)} bytes>"
-        )
+        return f"<Frame {self.kind} {route} {self.sender_start_epoch}.{self.sequence} {len(self.body)} bytes>"
 
 
 def encode_frame(frame: ClusterFrame, body_crc: int = -1) -> bytes:
@@ -149,14 +146,8 @@ def decode_frame(data: bytes) -> ClusterFrame:
     length, epoch, sequence, body_sum, head_sum = fields[10:]
     if magic != FRAME_MAGIC:
         raise BadClusterFrame("not a frame of this protocol")
-    if (
-        version < PROTOCOL_VERSION
-        or not FRAME_HEADER_BYTES <= header <= size
-        or header + length != size
-    ):
-        raise BadClusterFrame(
-            f"invalid frame: version {version}, header size {header}, body size {length}"
-        )
+    if version < PROTOCOL_VERSION or not FRAME_HEADER_BYTES <= header <= size or header + length != size:
+        raise BadClusterFrame(f"invalid frame: version {version}, header size {header}, body size {length}")
     if crc32(data[: FRAME_HEADER_BYTES - 4]) != head_sum:
         raise BadClusterFrame("the checksum of a frame's header is wrong")
     body = data[header:]

@@ -49,25 +49,19 @@ class GatewayStateStore:
     to the other cluster nodes. Each process has its own instance.
     """
 
-    def __init__(
-        self, table: DestinationHealthTable, local_node_id: int, record_version_clock: HybridClock
-    ) -> None:
+    def __init__(self, table: DestinationHealthTable, local_node_id: int, record_version_clock: HybridClock) -> None:
         self.table = table
         self.local_node_id = local_node_id
         self.record_version_clock = record_version_clock
 
-    def write_state(
-        self, state_type: bytes, gateway_or_node: bytes, payload: bytes, now_ms: int
-    ) -> bool:
+    def write_state(self, state_type: bytes, gateway_or_node: bytes, payload: bytes, now_ms: int) -> bool:
         """Write a piece of replicated gateway state, such as a gateway's health.
 
         `gateway_or_node` names the gateway or node that it describes. Return False if the record
         already had this value. If `TableFull` is raised, nothing has changed.
         """
         return self._write_record(
-            gateway_state_key(state_type, gateway_or_node),
-            payload[: bounds.MAX_GATEWAY_DOWN_REASON_BYTES],
-            now_ms,
+            gateway_state_key(state_type, gateway_or_node), payload[: bounds.MAX_GATEWAY_DOWN_REASON_BYTES], now_ms
         )
 
     def remove_state(self, state_type: bytes, gateway_or_node: bytes, now_ms: int) -> bool:
@@ -91,9 +85,7 @@ class GatewayStateStore:
         """Yield all replicated gateway state records of one type, such as gateway health."""
         for records in iter_batches(self.table.scan, RECORDS_PER_SCAN_BATCH):
             for key, body in records:
-                state = (
-                    decode_state_record(key, body) if key.startswith(state_type + b"\0") else None
-                )
+                state = decode_state_record(key, body) if key.startswith(state_type + b"\0") else None
                 if state is not None:
                     yield state
 
@@ -149,9 +141,7 @@ def write_gateway_state_if_unchanged(
         return table.commit(key, cas_token, None, 0, 0)
     if merge.strip_version_header(body) is not None:
         return table.commit(key, cas_token, body, NEVER_EXPIRES, 1)
-    expires_at = (
-        _GATEWAY_STATE_CODEC.highest_replication_version(body) >> 16
-    ) // 1_000 + MIN_TOMBSTONE_AGE_S
+    expires_at = (_GATEWAY_STATE_CODEC.highest_replication_version(body) >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S
     return table.commit(key, cas_token, body, expires_at, 0)
 
 
@@ -165,10 +155,7 @@ def sweep_tombstones(table: DestinationHealthTable, now_s: int, cutoff_version: 
             body, cas_token = table.read_with_cas_token(key)
             if (
                 body is not None
-                and _GATEWAY_STATE_CODEC.copy_without_expired_entries(
-                    body, 0, now_s, 0, cutoff_version
-                )
-                is None
+                and _GATEWAY_STATE_CODEC.copy_without_expired_entries(body, 0, now_s, 0, cutoff_version) is None
             ):
                 dropped += write_gateway_state_if_unchanged(table, key, cas_token, None)
     return dropped

@@ -203,21 +203,13 @@ class ReplicationSender:
         self.sent_backlog_position = max(self.sent_backlog_position, position)
         self.last_progress_at = now
         self.retransmit_timeout_ms = self.timers.retransmit_timeout_ms
-        while (
-            self._unacked_batch_end_positions and self._unacked_batch_end_positions[0] <= position
-        ):
+        while self._unacked_batch_end_positions and self._unacked_batch_end_positions[0] <= position:
             self._unacked_batch_end_positions.popleft()
-        self.ack_wait_started_at = (
-            now if self._unacked_batch_end_positions else _NOT_WAITING_FOR_ACK
-        )
+        self.ack_wait_started_at = now if self._unacked_batch_end_positions else _NOT_WAITING_FOR_ACK
 
     def time_waiting_for_ack_ms(self, now: int) -> int:
         """Return how many ms the peer's acknowledgement has been pending; 0 if none is."""
-        return (
-            0
-            if self.ack_wait_started_at == _NOT_WAITING_FOR_ACK
-            else max(0, now - self.ack_wait_started_at)
-        )
+        return 0 if self.ack_wait_started_at == _NOT_WAITING_FOR_ACK else max(0, now - self.ack_wait_started_at)
 
     def rewind_for_retransmit(self, position: int, now: int) -> bool:
         """Arrange to retransmit record changes to the peer.
@@ -242,14 +234,9 @@ class ReplicationSender:
         """Return True if the peer has not acknowledged replicated changes in time, so that they
         must be sent again. In that case the timeout is doubled for the next attempt.
         """
-        if (
-            not self._unacked_batch_end_positions
-            or now - self.last_progress_at < self.retransmit_timeout_ms
-        ):
+        if not self._unacked_batch_end_positions or now - self.last_progress_at < self.retransmit_timeout_ms:
             return False
-        self.retransmit_timeout_ms = min(
-            2 * self.retransmit_timeout_ms, self.timers.max_retransmit_timeout_ms
-        )
+        self.retransmit_timeout_ms = min(2 * self.retransmit_timeout_ms, self.timers.max_retransmit_timeout_ms)
         return True
 
 
@@ -292,7 +279,6 @@ class PeerLink:
         if not self.next_hop_node_id:
             return self.receiver.state == ReplicationLinkState.DOWN
         is_following = (
-            self.receiver.state == ReplicationLinkState.FOLLOWING
-            and not self.receiver.rejected_future_record_version
+            self.receiver.state == ReplicationLinkState.FOLLOWING and not self.receiver.rejected_future_record_version
         )
         return is_following and self.sender.is_peer_synced and not self.sender.frames_in_flight

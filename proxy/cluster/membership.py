@@ -35,11 +35,7 @@ class Membership:
     """
 
     def __init__(
-        self,
-        local_node_id: int,
-        peers: tuple[int, ...],
-        failure_timeout_ms: int,
-        allows_relay_via_peers: bool,
+        self, local_node_id: int, peers: tuple[int, ...], failure_timeout_ms: int, allows_relay_via_peers: bool
     ) -> None:
         self.local_node_id = local_node_id
         self.failure_timeout_ms = failure_timeout_ms
@@ -74,9 +70,7 @@ class Membership:
     def has_two_way_link(self, node: int, now: int) -> bool:
         """Return True if this node and the peer receive each other's heartbeats."""
         heartbeat = self.peers[node].last_heartbeat if self.is_peer_alive(node, now) else None
-        return heartbeat is not None and any(
-            peer == self.local_node_id for peer, _ in heartbeat.live_peers
-        )
+        return heartbeat is not None and any(peer == self.local_node_id for peer, _ in heartbeat.live_peers)
 
     def list_live_peers(self, now: int) -> tuple[tuple[int, bool], ...]:
         """Return the peers whose heartbeats this node receives, for inclusion in its own heartbeat.
@@ -84,11 +78,7 @@ class Membership:
         Each entry is the peer's node ID and a flag that is True if the peer also receives this
         node's heartbeats.
         """
-        return tuple(
-            (node, self.has_two_way_link(node, now))
-            for node in self.peers
-            if self.is_peer_alive(node, now)
-        )
+        return tuple((node, self.has_two_way_link(node, now)) for node in self.peers if self.is_peer_alive(node, now))
 
     def next_hop_node_id(self, node: int, now: int) -> int:
         """Return the ID of the node to which a frame for `node` is sent: `node` itself or a
@@ -123,9 +113,7 @@ class Membership:
         them would block all later changes from that peer.
         """
         peer = self.peers[node]
-        is_clock_plausible = (
-            peer.last_heartbeat is not None and peer.clock_offset_ms <= default_tolerance_ms
-        )
+        is_clock_plausible = peer.last_heartbeat is not None and peer.clock_offset_ms <= default_tolerance_ms
         return (
             max(default_tolerance_ms, _MAX_LEAD_BEFORE_CLOCK_CORRECTION_MS)
             if is_clock_plausible

@@ -22,9 +22,7 @@ RECORD_HEADER_BYTES = 16
 TOMBSTONE_FLAG = 1
 
 
-def encode_non_tombstone_record(
-    version: int, origin_node_id: int, payload: bytes, expires_at_s: int = 0
-) -> bytes:
+def encode_non_tombstone_record(version: int, origin_node_id: int, payload: bytes, expires_at_s: int = 0) -> bytes:
     """Encode a replicated record that holds data, as opposed to a deletion marker. `origin_node_id`
     is the ID of the writing node. `expires_at_s` is the expiry time in Unix seconds, or 0 for
     never.
@@ -58,11 +56,7 @@ class LastWriterWinsCodec(RecordCodec):
         if len(encoded_record) < RECORD_HEADER_BYTES:
             return False
         version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(encoded_record)
-        return (
-            version > 0
-            and origin > 0
-            and (not flags & TOMBSTONE_FLAG or len(encoded_record) == RECORD_HEADER_BYTES)
-        )
+        return version > 0 and origin > 0 and (not flags & TOMBSTONE_FLAG or len(encoded_record) == RECORD_HEADER_BYTES)
 
     def highest_replication_version(self, encoded_record: bytes) -> int:
         """Return the version stamp in the header of a replicated record's body."""
@@ -91,12 +85,7 @@ class LastWriterWinsCodec(RecordCodec):
         return remote if _merge_sort_key(remote) > _merge_sort_key(local) else local
 
     def copy_without_expired_entries(
-        self,
-        encoded_record: bytes,
-        local_node_id: int,
-        now_s: int,
-        grace_s: int,
-        tombstone_cutoff: int,
+        self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return None if a replicated record can be deleted; otherwise return `encoded_record`
         unchanged.

@@ -178,9 +178,7 @@ class HelloMessage(NamedTuple):
     """
 
     hello_id: int
-    epoch_of_received_changes: (
-        int  # the recipient's epoch for which the sender has all changes, or 0
-    )
+    epoch_of_received_changes: int  # the recipient's epoch for which the sender has all changes, or 0
     received_change_position: int
     wall_clock_ms: int
     replicated_tables: tuple[int, ...]
@@ -222,9 +220,7 @@ class HelloMessage(NamedTuple):
         hello_id, epoch, position, wall_ms, count = unpack_integers(_HELLO_STRUCT, body, 0)
         tables = read_bytes(body, _HELLO_STRUCT.size, count)
         offset = _HELLO_STRUCT.size + count
-        fingerprint = (
-            read_bytes(body, offset, SECRET_FINGERPRINT_BYTES) if len(body) > offset else b""
-        )
+        fingerprint = read_bytes(body, offset, SECRET_FINGERPRINT_BYTES) if len(body) > offset else b""
         flags = body[offset + SECRET_FINGERPRINT_BYTES :].ljust(3, b"\0")
         capabilities = flags[0] > 0, flags[1] > 0, tuple(flags[3 : 3 + flags[2]])
         return cls(hello_id, epoch, position, wall_ms, tuple(tables), fingerprint, *capabilities)
@@ -244,9 +240,7 @@ class WelcomeMessage(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize this WELCOME message into the body of a cluster frame."""
-        return _WELCOME_STRUCT.pack(
-            self.hello_id, self.change_stream_start_position, self.is_replication_resumed
-        )
+        return _WELCOME_STRUCT.pack(self.hello_id, self.change_stream_start_position, self.is_replication_resumed)
 
     @classmethod
     def decode(cls, body: bytes) -> WelcomeMessage:
@@ -299,10 +293,7 @@ class SnapshotRequest(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize this snapshot request into the body of a cluster frame."""
-        return (
-            _SNAPSHOT_REQUEST_STRUCT.pack(self.request_id, CHECKSUM_BUCKET_COUNT)
-            + self.bucket_checksums
-        )
+        return _SNAPSHOT_REQUEST_STRUCT.pack(self.request_id, CHECKSUM_BUCKET_COUNT) + self.bucket_checksums
 
     @classmethod
     def decode(cls, body: bytes) -> SnapshotRequest:
@@ -311,12 +302,8 @@ class SnapshotRequest(NamedTuple):
         """
         request_id, buckets = unpack_integers(_SNAPSHOT_REQUEST_STRUCT, body, 0)
         if buckets != CHECKSUM_BUCKET_COUNT:
-            raise BadClusterFrame(
-                f"checksums for {buckets} buckets instead of {CHECKSUM_BUCKET_COUNT}"
-            )
-        return cls(
-            request_id, read_bytes(body, _SNAPSHOT_REQUEST_STRUCT.size, BUCKET_CHECKSUM_ARRAY_BYTES)
-        )
+            raise BadClusterFrame(f"checksums for {buckets} buckets instead of {CHECKSUM_BUCKET_COUNT}")
+        return cls(request_id, read_bytes(body, _SNAPSHOT_REQUEST_STRUCT.size, BUCKET_CHECKSUM_ARRAY_BYTES))
 
 
 class SnapshotEnd(NamedTuple):
@@ -391,9 +378,7 @@ class ClusterHeartbeat(NamedTuple):
                 len(self.live_peers),
             )
         ]
-        pieces += [
-            _HEARTBEAT_PEER_STRUCT.pack(node, is_two_way) for node, is_two_way in self.live_peers
-        ]
+        pieces += [_HEARTBEAT_PEER_STRUCT.pack(node, is_two_way) for node, is_two_way in self.live_peers]
         pieces.append(len(self.sharing_tags).to_bytes(2, "little"))
         for name, epoch, active_node in self.sharing_tags:
             text = name.encode()
@@ -404,17 +389,9 @@ class ClusterHeartbeat(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> ClusterHeartbeat:
         """Parse a heartbeat frame body."""
-        (
-            wall_ms,
-            replicated_until_ms,
-            root,
-            position,
-            is_synced,
-            seed,
-            snapshot_count,
-            enabled,
-            count,
-        ) = unpack_integers(_HEARTBEAT_STRUCT, body, 0)
+        (wall_ms, replicated_until_ms, root, position, is_synced, seed, snapshot_count, enabled, count) = (
+            unpack_integers(_HEARTBEAT_STRUCT, body, 0)
+        )
         if count > bounds.MAX_CLUSTER_NODES:
             raise BadClusterFrame(f"too many neighbours: {count}")
         offset = _HEARTBEAT_STRUCT.size
@@ -424,9 +401,7 @@ class ClusterHeartbeat(NamedTuple):
             neighbours.append((node, bool(is_two_way)))
             offset += _HEARTBEAT_PEER_STRUCT.size
         tags, offset = cls._decode_sharing_tags(body, offset)
-        steady_ms = (
-            int.from_bytes(body[offset : offset + 8], "little") if len(body) >= offset + 8 else 0
-        )
+        steady_ms = int.from_bytes(body[offset : offset + 8], "little") if len(body) >= offset + 8 else 0
         return cls(
             wall_ms,
             replicated_until_ms,
@@ -442,9 +417,7 @@ class ClusterHeartbeat(NamedTuple):
         )
 
     @classmethod
-    def _decode_sharing_tags(
-        cls, body: bytes, offset: int
-    ) -> tuple[tuple[tuple[str, int, int], ...], int]:
+    def _decode_sharing_tags(cls, body: bytes, offset: int) -> tuple[tuple[tuple[str, int, int], ...], int]:
         """Decode the sharing tags at `offset` in a heartbeat body; return them and the next
         offset.
         """
@@ -454,13 +427,9 @@ class ClusterHeartbeat(NamedTuple):
         offset += 2
         tags = []
         for _ in range(count):
-            epoch, active_node, length = unpack_integers(
-                _HEARTBEAT_SHARING_TAG_STRUCT, body, offset
-            )
+            epoch, active_node, length = unpack_integers(_HEARTBEAT_SHARING_TAG_STRUCT, body, offset)
             offset += _HEARTBEAT_SHARING_TAG_STRUCT.size
-            tags.append(
-                (_decode_sharing_tag_name(read_bytes(body, offset, length)), epoch, active_node)
-            )
+            tags.append((_decode_sharing_tag_name(read_bytes(body, offset, length)), epoch, active_node))
             offset += length
         return tuple(tags), offset
 

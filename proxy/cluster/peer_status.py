@@ -33,16 +33,11 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
     if not membership.is_peer_enabled(link.peer_node_id):
         return "switched off"
     if not link.next_hop_node_id or link.is_unresponsive:
-        return _describe_unreachable_peer(
-            peer.last_seen_at, membership.is_peer_alive(link.peer_node_id, now), now
-        )
+        return _describe_unreachable_peer(peer.last_seen_at, membership.is_peer_alive(link.peer_node_id, now), now)
     if link.replication_stall_reason:
         return link.replication_stall_reason
     ack_wait_ms = sender.time_waiting_for_ack_ms(now)
-    if (
-        ack_wait_ms >= _LAG_WARNING_THRESHOLD_MS
-        or sender.frames_in_flight >= sender.max_frames_in_flight
-    ):
+    if ack_wait_ms >= _LAG_WARNING_THRESHOLD_MS or sender.frames_in_flight >= sender.max_frames_in_flight:
         missing_changes = describe_changes_peer_is_missing(
             cluster.replication.backlog_of_local_changes, sender.acked_backlog_position
         )
@@ -60,11 +55,7 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
 def _describe_unreachable_peer(last_seen_at: int, is_alive: bool, now: int) -> str:
     if is_alive:
         return "does not receive this node's heartbeats"
-    return (
-        "silent"
-        if last_seen_at == NEVER_SEEN_TIMESTAMP
-        else f"silent for {(now - last_seen_at) // 1_000} s"
-    )
+    return "silent" if last_seen_at == NEVER_SEEN_TIMESTAMP else f"silent for {(now - last_seen_at) // 1_000} s"
 
 
 def describe_changes_peer_is_missing(backlog: ReplicationBacklog, peer_position: int) -> str:
@@ -74,10 +65,7 @@ def describe_changes_peer_is_missing(backlog: ReplicationBacklog, peer_position:
     per table, such as "2 contacts, 1 call", or only a total if there are many changes.
     """
     count = backlog.next_change_position - peer_position
-    if (
-        count > _MAX_MISSING_CHANGES_SHOWN_BY_TABLE
-        or peer_position < backlog.oldest_change_position
-    ):
+    if count > _MAX_MISSING_CHANGES_SHOWN_BY_TABLE or peer_position < backlog.oldest_change_position:
         return f"{count} changes"
     count_by_table = Counter(table for table, _ in {*backlog.changes_since(peer_position, count)})
     return ", ".join(

@@ -16,11 +16,7 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import PeerLink, ReplicationLinkState
 from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.messages import MAX_STEADY_CLOCK_MS
-from proxy.shm.shared_cluster_state import (
-    PEERS_IN_SYNC,
-    PEERS_RESYNC_PENDING,
-    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
-)
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 
 # A peer normally confirms that its changes have reached every node. It cannot while another node is
 # down, so its backlog is assumed to have arrived after this time.
@@ -67,14 +63,10 @@ class DialogReplicationMonitor:
         yet.
         """
         cluster = self.cluster
-        late_before = (
-            now - _INTERVALS_UNTIL_HEARTBEAT_IS_LATE * cluster.settings.timers.heartbeat_interval_ms
-        )
+        late_before = now - _INTERVALS_UNTIL_HEARTBEAT_IS_LATE * cluster.settings.timers.heartbeat_interval_ms
         return self.lost_peer_wait_ms > 0 and any(
             link.next_hop_node_id == link.peer_node_id
-            and NEVER_SEEN_TIMESTAMP
-            < cluster.membership.peers[link.peer_node_id].last_seen_at
-            < late_before
+            and NEVER_SEEN_TIMESTAMP < cluster.membership.peers[link.peer_node_id].last_seen_at < late_before
             for link in cluster.link_by_peer.values()
         )
 
@@ -93,22 +85,16 @@ class DialogReplicationMonitor:
         for link in links:
             self._update_catch_up_state(link, now)
         unreachable = [
-            link.peer_node_id
-            for link in links
-            if not link.next_hop_node_id and not self._has_shut_down_cleanly(link)
+            link.peer_node_id for link in links if not link.next_hop_node_id and not self._has_shut_down_cleanly(link)
         ]
         catching_up = [
-            link.peer_node_id
-            for link in links
-            if link.next_hop_node_id and not self._is_caught_up_with_peer(link)
+            link.peer_node_id for link in links if link.next_hop_node_id and not self._is_caught_up_with_peer(link)
         ]
         if (unreachable, catching_up) != self._unreachable_and_resyncing_peers:
             is_isolated = not any(link.next_hop_node_id for link in links)
             self._unreachable_and_resyncing_peers = unreachable, catching_up
             self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
-            self._sip_message_count_at_peer_loss = (
-                received_message_count if is_isolated and unreachable else None
-            )
+            self._sip_message_count_at_peer_loss = received_message_count if is_isolated and unreachable else None
         if not (unreachable or catching_up) or not self.lost_peer_wait_ms:
             return PEERS_IN_SYNC
         if self._sip_message_count_at_peer_loss == received_message_count:
@@ -120,9 +106,7 @@ class DialogReplicationMonitor:
     def _is_caught_up_with_peer(self, link: PeerLink) -> bool:
         is_following = link.receiver.state == ReplicationLinkState.FOLLOWING
         return (
-            is_following
-            and self._synced_start_epoch_by_peer.get(link.peer_node_id)
-            == link.receiver.peer_start_epoch
+            is_following and self._synced_start_epoch_by_peer.get(link.peer_node_id) == link.receiver.peer_start_epoch
         )
 
     def _has_shut_down_cleanly(self, link: PeerLink) -> bool:
@@ -148,9 +132,7 @@ class DialogReplicationMonitor:
         )
         is_direct = last_heartbeat is not None and link.next_hop_node_id == link.peer_node_id
         is_confirmed = (
-            is_direct
-            and last_heartbeat is not None
-            and last_heartbeat.fully_replicated_until_ms >= peer_since
+            is_direct and last_heartbeat is not None and last_heartbeat.fully_replicated_until_ms >= peer_since
         )
         if is_confirmed or now - reconnected_at >= _PEER_CATCH_UP_TIMEOUT_MS:
             self._synced_start_epoch_by_peer[link.peer_node_id] = link.receiver.peer_start_epoch
@@ -172,27 +154,17 @@ class DialogReplicationMonitor:
         if sharing_tag in cluster.sharing_tags.names:
             leader = cluster.sharing_tags.get(sharing_tag).active_node
         peer = membership.peers[leader] if leader in live_nodes else None
-        if (
-            peer is None
-            or peer.last_heartbeat is None
-            or not cluster.dialog_clock_minus_monotonic_ms
-        ):
+        if peer is None or peer.last_heartbeat is None or not cluster.dialog_clock_minus_monotonic_ms:
             self._clock_lag_samples.clear()
             return 0
         peer_clock_ms = peer.last_heartbeat.steady_clock_ms or min(
             peer.last_heartbeat.wall_clock_ms, MAX_STEADY_CLOCK_MS
         )
-        sample = (
-            peer.last_seen_at,
-            peer_clock_ms - peer.last_seen_at - cluster.dialog_clock_minus_monotonic_ms,
-        )
+        sample = (peer.last_seen_at, peer_clock_ms - peer.last_seen_at - cluster.dialog_clock_minus_monotonic_ms)
         if sample not in self._clock_lag_samples:
             self._clock_lag_samples.append(sample)
         lags = [lag for _, lag in self._clock_lag_samples]
-        is_stable = (
-            len(lags) == _REQUIRED_CLOCK_LAG_SAMPLES
-            and max(lags) - min(lags) <= _MAX_CLOCK_LAG_JITTER_MS
-        )
+        is_stable = len(lags) == _REQUIRED_CLOCK_LAG_SAMPLES and max(lags) - min(lags) <= _MAX_CLOCK_LAG_JITTER_MS
         if not is_stable or abs(max(lags)) < _CLOCK_CORRECTION_THRESHOLD_MS:
             return 0
         self._clock_lag_samples.clear()

@@ -46,21 +46,15 @@ def compute_desired_quotas(channels: int, demands: Sequence[NodeChannelUsage]) -
     return quotas
 
 
-def divide_available_channels_among_nodes(
-    channel_limit: int, demands: Sequence[NodeChannelUsage]
-) -> list[int]:
+def divide_available_channels_among_nodes(channel_limit: int, demands: Sequence[NodeChannelUsage]) -> list[int]:
     """Return the share of a gateway's channels that each node can be given right now.
 
     A node may get less than its target quota until other nodes have released channels. The total
     never grows beyond the gateway's limit.
     """
-    free = max(
-        0, channel_limit - sum(channel_demand.reserved_channels for channel_demand in demands)
-    )
+    free = max(0, channel_limit - sum(channel_demand.reserved_channels for channel_demand in demands))
     quotas = []
-    for channel_demand, desired in zip(
-        demands, compute_desired_quotas(channel_limit, demands), strict=True
-    ):
+    for channel_demand, desired in zip(demands, compute_desired_quotas(channel_limit, demands), strict=True):
         quotas.append(min(desired, channel_demand.reserved_channels + free))
         free -= max(0, quotas[-1] - channel_demand.reserved_channels)
     return quotas
@@ -89,10 +83,7 @@ def _split_evenly(channels: int, demands: Sequence[NodeChannelUsage]) -> list[in
     if calls > channels:  # over the limit: scale down, so that not every ended call is replaced
         return [demand.active_calls * channels // calls for demand in demands]
     quotas = [demand.active_calls for demand in demands]
-    for limits in (
-        [demand.recently_rejected_calls for demand in demands],
-        [channels] * len(demands),
-    ):
+    for limits in ([demand.recently_rejected_calls for demand in demands], [channels] * len(demands)):
         spare = channels - sum(quotas)
         eligible = [item for item, limit in enumerate(limits) if limit]
         eligible.sort(key=lambda item: quotas[item] - demands[item].quota)

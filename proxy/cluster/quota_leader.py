@@ -16,12 +16,7 @@ from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.quota_division import NodeChannelUsage, divide_available_channels_among_nodes
-from proxy.cluster.quota_messages import (
-    GatewayQuotaReport,
-    QuotaAssignment,
-    QuotaAssignmentMessage,
-    QuotaReportMessage,
-)
+from proxy.cluster.quota_messages import GatewayQuotaReport, QuotaAssignment, QuotaAssignmentMessage, QuotaReportMessage
 from proxy.limits import bounds
 
 NO_LEADER = 0
@@ -55,11 +50,7 @@ class LocalGatewayQuota:
         """
         limit, calls, rejected, orphaned = self.gateway_usage
         return GatewayQuotaReport(
-            gateway_name,
-            self.last_assignment_serial,
-            limit,
-            NodeChannelUsage(self.quota, calls, rejected),
-            orphaned,
+            gateway_name, self.last_assignment_serial, limit, NodeChannelUsage(self.quota, calls, rejected), orphaned
         )
 
 
@@ -90,10 +81,7 @@ class PeerQuotaState:
             previous = self.report_by_gateway.get(gateway.gateway_name)
             if previous is None and len(self.report_by_gateway) >= bounds.MAX_GATEWAYS:
                 continue
-            if (
-                previous is None
-                or previous.last_assignment_serial <= gateway.last_assignment_serial
-            ):
+            if previous is None or previous.last_assignment_serial <= gateway.last_assignment_serial:
                 self.report_by_gateway[gateway.gateway_name] = gateway
 
     def follows_leader(self, leader: int, epoch: int) -> bool:
@@ -103,9 +91,7 @@ class PeerQuotaState:
         process run, and must match the epoch that the peer knows.
         """
         is_same_leader = (self.leader_node_id, self.leader_start_epoch) == (leader, epoch)
-        return is_same_leader and len(self.report_by_gateway) >= min(
-            self.gateway_count, bounds.MAX_GATEWAYS
-        )
+        return is_same_leader and len(self.report_by_gateway) >= min(self.gateway_count, bounds.MAX_GATEWAYS)
 
     def has_unconfirmed_quota(self, gateway_name: bytes) -> bool:
         """Return True if the peer has not yet confirmed the channel quota last assigned to it for a
@@ -114,8 +100,7 @@ class PeerQuotaState:
         assignment = self.assignment_by_gateway.get(gateway_name)
         return (
             assignment is not None
-            and self.report_by_gateway[gateway_name].last_assignment_serial
-            < assignment.serial_number
+            and self.report_by_gateway[gateway_name].last_assignment_serial < assignment.serial_number
         )
 
     def reserved_channels(self, gateway_name: bytes) -> int:
@@ -125,9 +110,7 @@ class PeerQuotaState:
             return 0
         return max(
             report.channel_demand.reserved_channels,
-            self.assignment_by_gateway[gateway_name].quota
-            if self.has_unconfirmed_quota(gateway_name)
-            else 0,
+            self.assignment_by_gateway[gateway_name].quota if self.has_unconfirmed_quota(gateway_name) else 0,
         )
 
 
@@ -147,9 +130,7 @@ class QuotaAllocator:
     node.
     """
 
-    def __init__(
-        self, local_node_id: int, outbox: ClusterOutbox, link_by_peer: dict[int, PeerLink]
-    ) -> None:
+    def __init__(self, local_node_id: int, outbox: ClusterOutbox, link_by_peer: dict[int, PeerLink]) -> None:
         self.local_node_id = local_node_id
         self.outbox = outbox
         self.link_by_peer = link_by_peer
@@ -177,12 +158,9 @@ class QuotaAllocator:
             for peer, quota in self._recompute_gateway_quotas(
                 name, peer_groups, local_quotas.get(name), apply_local_quota
             ).items():
-                serial = (
-                    self.quota_state_by_peer[peer].report_by_gateway[name].last_assignment_serial
-                    + 1
-                )
-                assignment = self.quota_state_by_peer[peer].assignment_by_gateway[name] = (
-                    QuotaAssignment(name, serial, quota)
+                serial = self.quota_state_by_peer[peer].report_by_gateway[name].last_assignment_serial + 1
+                assignment = self.quota_state_by_peer[peer].assignment_by_gateway[name] = QuotaAssignment(
+                    name, serial, quota
                 )
                 assignments_by_peer.setdefault(peer, []).append(assignment)
         for peer, assignments in assignments_by_peer.items():
@@ -208,10 +186,7 @@ class QuotaAllocator:
             for p in peer_groups.reachable_peers
             if gateway_name in self.quota_state_by_peer[p].report_by_gateway
         }
-        if any(
-            self.quota_state_by_peer[peer].has_unconfirmed_quota(gateway_name)
-            for peer in peer_reports
-        ):
+        if any(self.quota_state_by_peer[peer].has_unconfirmed_quota(gateway_name) for peer in peer_reports):
             return {}
         reports = (
             peer_reports
@@ -223,21 +198,14 @@ class QuotaAllocator:
         limit = min(report.max_calls for report in reports.values())
         channels = limit - max(report.active_calls_of_down_nodes for report in reports.values())
         channels -= sum(
-            self.quota_state_by_peer[peer].reserved_channels(gateway_name)
-            for peer in peer_groups.unreachable_peers
+            self.quota_state_by_peer[peer].reserved_channels(gateway_name) for peer in peer_groups.unreachable_peers
         )
-        channels -= sum(
-            self._evenly_split_quota(limit, peer) for peer in peer_groups.never_seen_peers
-        )
+        channels -= sum(self._evenly_split_quota(limit, peer) for peer in peer_groups.never_seen_peers)
         quotas = divide_available_channels_among_nodes(
             max(0, channels), [report.channel_demand for report in reports.values()]
         )
         quota_by_peer = dict(zip(reports, quotas, strict=True))
-        changed = {
-            peer: quota
-            for peer, quota in quota_by_peer.items()
-            if quota != reports[peer].channel_demand.quota
-        }
+        changed = {peer: quota for peer, quota in quota_by_peer.items() if quota != reports[peer].channel_demand.quota}
         new_local_quota = changed.pop(self.local_node_id, None)
         if local_quota is None or new_local_quota is None:
             return changed
@@ -245,9 +213,7 @@ class QuotaAllocator:
         apply_local_quota(gateway_name, local_quota, new_local_quota)
         if not releases_channels:
             return changed
-        return self._recompute_gateway_quotas(
-            gateway_name, peer_groups, local_quota, apply_local_quota
-        )
+        return self._recompute_gateway_quotas(gateway_name, peer_groups, local_quota, apply_local_quota)
 
     def _evenly_split_quota(self, limit: int, peer: int) -> int:
         """Return the share of a gateway's concurrent call `limit` that `peer` gets if it is split
@@ -262,9 +228,7 @@ class QuotaAllocator:
             if node_id in self.link_by_peer and (
                 unconfirmed := [*filter(peer.has_unconfirmed_quota, peer.assignment_by_gateway)]
             ):
-                self._send_assignments(
-                    node_id, [peer.assignment_by_gateway[name] for name in unconfirmed]
-                )
+                self._send_assignments(node_id, [peer.assignment_by_gateway[name] for name in unconfirmed])
 
     def _send_assignments(self, peer: int, assignments: list[QuotaAssignment]) -> None:
         session = self.quota_state_by_peer[peer].quota_session_id
@@ -272,6 +236,4 @@ class QuotaAllocator:
             body = QuotaAssignmentMessage(
                 session, tuple(assignments[start : start + bounds.MAX_CLUSTER_COUNTERS_PER_FRAME])
             )
-            self.outbox.send_frame(
-                self.link_by_peer[peer], FrameKind.QUOTA_ASSIGNMENT, 0, body.encode()
-            )
+            self.outbox.send_frame(self.link_by_peer[peer], FrameKind.QUOTA_ASSIGNMENT, 0, body.encode())

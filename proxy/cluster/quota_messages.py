@@ -63,20 +63,13 @@ class QuotaReportMessage(NamedTuple):
         """Serialize this report of gateway quotas and usage into the body of a cluster frame."""
         pieces = [_QUOTA_REPORT_HEADER_STRUCT.pack(*self[:4], len(self.gateway_reports))]
         for name, serial, limit, channel_demand, orphaned in self.gateway_reports:
-            pieces += [
-                _QUOTA_REPORT_ENTRY_STRUCT.pack(
-                    serial, limit, *channel_demand, orphaned, len(name)
-                ),
-                name,
-            ]
+            pieces += [_QUOTA_REPORT_ENTRY_STRUCT.pack(serial, limit, *channel_demand, orphaned, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
     def decode(cls, body: bytes) -> QuotaReportMessage:
         """Parse the body of a gateway quota report (a QUOTA_REPORT frame)."""
-        leader, leader_epoch, session, total, number = unpack_integers(
-            _QUOTA_REPORT_HEADER_STRUCT, body, 0
-        )
+        leader, leader_epoch, session, total, number = unpack_integers(_QUOTA_REPORT_HEADER_STRUCT, body, 0)
         if number > bounds.MAX_CLUSTER_COUNTERS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of gateway quotas: {number}")
         offset = _QUOTA_REPORT_HEADER_STRUCT.size
@@ -87,11 +80,7 @@ class QuotaReportMessage(NamedTuple):
             )
             offset += _QUOTA_REPORT_ENTRY_STRUCT.size
             channel_demand = NodeChannelUsage(quota, calls, rejected)
-            reports.append(
-                GatewayQuotaReport(
-                    read_bytes(body, offset, size), serial, limit, channel_demand, orphaned
-                )
-            )
+            reports.append(GatewayQuotaReport(read_bytes(body, offset, size), serial, limit, channel_demand, orphaned))
             offset += size
         return cls(leader, leader_epoch, session, total, tuple(reports))
 
@@ -119,9 +108,7 @@ class QuotaAssignmentMessage(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize these gateway quota assignments into the body of a cluster frame."""
-        pieces = [
-            _QUOTA_ASSIGNMENT_HEADER_STRUCT.pack(self.leader_choice_serial, len(self.assignments))
-        ]
+        pieces = [_QUOTA_ASSIGNMENT_HEADER_STRUCT.pack(self.leader_choice_serial, len(self.assignments))]
         for name, serial, quota in self.assignments:
             pieces += [_QUOTA_ASSIGNMENT_ENTRY_STRUCT.pack(serial, quota, len(name)), name]
         return b"".join(pieces)

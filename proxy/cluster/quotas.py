@@ -51,9 +51,7 @@ class GatewayCallCounters(Protocol):
     gateway, and sets how many it may have. The workers update the counts.
     """
 
-    def active_calls_by_gateway(
-        self, offline_nodes: frozenset[int]
-    ) -> Mapping[bytes, GatewayUsage] | None:
+    def active_calls_by_gateway(self, offline_nodes: frozenset[int]) -> Mapping[bytes, GatewayUsage] | None:
         """Return this node's call counts for each gateway that has a concurrent call limit, or None
         if they are not known yet.
 
@@ -119,18 +117,12 @@ class QuotaCoordinator:
             return
         is_full_report = now >= self._next_full_usage_report_at
         if is_full_report:
-            self._next_full_usage_report_at = (
-                now + self.settings.timers.gateway_quota_report_interval_ms
-            )
+            self._next_full_usage_report_at = now + self.settings.timers.gateway_quota_report_interval_ms
         if self.leader_node_id == self.settings.node:
             self._assign_quotas(
                 {
                     *self.local_quotas,
-                    *(
-                        name
-                        for p in self._quota_state_by_peer.values()
-                        for name in p.report_by_gateway
-                    ),
+                    *(name for p in self._quota_state_by_peer.values() for name in p.report_by_gateway),
                 },
                 now,
             )
@@ -142,9 +134,7 @@ class QuotaCoordinator:
         """Read how many channels of each gateway this node uses; return False if not known yet."""
         known_peers = {*self._last_reachable_at_by_peer, *self.link_by_peer}
         departed = (
-            peer
-            for peer in known_peers
-            if peer not in self.link_by_peer or self._can_reclaim_peer_quota(peer, now)
+            peer for peer in known_peers if peer not in self.link_by_peer or self._can_reclaim_peer_quota(peer, now)
         )
         usage_by_gateway = counters.active_calls_by_gateway(frozenset(departed))
         if usage_by_gateway is None:
@@ -172,15 +162,9 @@ class QuotaCoordinator:
 
     def _elect_leader(self, now: int) -> None:
         own_node = self.settings.node
-        reachable = {
-            peer: link
-            for peer, link in self.link_by_peer.items()
-            if peer not in self._stopped_peers
-        }
+        reachable = {peer: link for peer, link in self.link_by_peer.items() if peer not in self._stopped_peers}
         direct_peers = [
-            peer
-            for peer, link in reachable.items()
-            if link.next_hop_node_id and link.supports_gateway_quotas
+            peer for peer, link in reachable.items() if link.next_hop_node_id and link.supports_gateway_quotas
         ]
         leaders = [
             p
@@ -190,9 +174,7 @@ class QuotaCoordinator:
         current_leader = min(leaders, default=NO_LEADER)
         if self.leader_node_id not in (NO_LEADER, own_node) and self._has_lost_leader(now):
             self.leader_node_id = NO_LEADER
-        if current_leader and (
-            self.leader_node_id == NO_LEADER or current_leader < self.leader_node_id == own_node
-        ):
+        if current_leader and (self.leader_node_id == NO_LEADER or current_leader < self.leader_node_id == own_node):
             self._set_leader(current_leader)
         elif (
             self.leader_node_id == NO_LEADER
@@ -222,18 +204,14 @@ class QuotaCoordinator:
         That is the case once every peer has sent its HELLO frame or the failure timeout has passed.
         """
         links = self.link_by_peer.values()
-        is_complete = all(
-            link.next_hop_node_id and link.supports_gateway_quotas is not None for link in links
-        )
+        is_complete = all(link.next_hop_node_id and link.supports_gateway_quotas is not None for link in links)
         return is_complete or now - self._started_at >= self.settings.timers.peer_failure_timeout_ms
 
     def _set_leader(self, leader: int) -> None:
         is_leader = leader == self.settings.node
         self.leader_node_id = leader
         self._leader_run_id = (
-            self.outbox.node_start_epoch
-            if is_leader
-            else self.link_by_peer[leader].receiver.peer_start_epoch
+            self.outbox.node_start_epoch if is_leader else self.link_by_peer[leader].receiver.peer_start_epoch
         )
         self._session_id_with_leader += 1
         self._next_full_usage_report_at = -1
@@ -265,18 +243,14 @@ class QuotaCoordinator:
             if link.supports_gateway_quotas is False or self._can_reclaim_peer_quota(node_id, now):
                 continue
             if peer is not None and peer.follows_leader(self.leader_node_id, self._leader_run_id):
-                (
-                    peer_groups.reachable_peers
-                    if link.next_hop_node_id
-                    else peer_groups.unreachable_peers
-                ).append(node_id)
+                (peer_groups.reachable_peers if link.next_hop_node_id else peer_groups.unreachable_peers).append(
+                    node_id
+                )
             elif link.next_hop_node_id or node_id in self._last_reachable_at_by_peer:
                 return
             else:
                 peer_groups.never_seen_peers.append(node_id)
-        self.allocator.assign_quotas(
-            gateway_names, peer_groups, self.local_quotas, self._apply_quota
-        )
+        self.allocator.assign_quotas(gateway_names, peer_groups, self.local_quotas, self._apply_quota)
 
     # -- frames ------------------------------------------------------------------------------------
 
@@ -293,12 +267,8 @@ class QuotaCoordinator:
         ]
         for peer, link in self.link_by_peer.items():
             if peer == self.leader_node_id and (gateway_names or is_full_report):
-                for start in range(
-                    0, max(1, len(gateway_names)), bounds.MAX_CLUSTER_COUNTERS_PER_FRAME
-                ):
-                    self._send_usage_report(
-                        link, gateway_names[start : start + bounds.MAX_CLUSTER_COUNTERS_PER_FRAME]
-                    )
+                for start in range(0, max(1, len(gateway_names)), bounds.MAX_CLUSTER_COUNTERS_PER_FRAME):
+                    self._send_usage_report(link, gateway_names[start : start + bounds.MAX_CLUSTER_COUNTERS_PER_FRAME])
             elif is_full_report:
                 self._send_usage_report(link, [])
         for name in gateway_names:
@@ -322,32 +292,22 @@ class QuotaCoordinator:
         if peer_state is not None and message.leader_choice_serial < peer_state.quota_session_id:
             return
         if peer_state is None or message.leader_choice_serial > peer_state.quota_session_id:
-            peer_state = self._quota_state_by_peer[link.peer_node_id] = PeerQuotaState(
-                message.leader_choice_serial
-            )
+            peer_state = self._quota_state_by_peer[link.peer_node_id] = PeerQuotaState(message.leader_choice_serial)
         peer_state.on_report(message)
         if self.leader_node_id == message.leader_node_id == self.settings.node:
             self._assign_quotas([gateway.gateway_name for gateway in message.gateway_reports], now)
 
-    def on_quota_assignment(
-        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
-    ) -> None:
+    def on_quota_assignment(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Apply this node's new shares of the gateways' concurrent call limits, which the leader
         node has sent in a QUOTA_ASSIGNMENT frame.
         """
         message = QuotaAssignmentMessage.decode(frame.body)
-        is_leader = (link.peer_node_id, frame.sender_start_epoch) == (
-            self.leader_node_id,
-            self._leader_run_id,
-        )
+        is_leader = (link.peer_node_id, frame.sender_start_epoch) == (self.leader_node_id, self._leader_run_id)
         if not is_leader or message.leader_choice_serial != self._session_id_with_leader:
             return
         for assignment in message.assignments:
             local_quota = self.local_quotas.get(assignment.gateway_name)
-            if (
-                local_quota is not None
-                and assignment.serial_number > local_quota.last_assignment_serial
-            ):
+            if local_quota is not None and assignment.serial_number > local_quota.last_assignment_serial:
                 local_quota.last_assignment_serial = assignment.serial_number
                 self._apply_quota(assignment.gateway_name, local_quota, assignment.quota)
         self._send_usage_reports(False)

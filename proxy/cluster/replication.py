@@ -17,12 +17,7 @@ from proxy.cluster.change_encoder import ChangeEncoder, EncodedChangeBatch
 from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import ClusterFrame, ReplicatedRecord, decode_records, encode_records
-from proxy.cluster.link import (
-    REJECTED_PEER_LOG_INTERVAL_MS,
-    PeerLink,
-    ReplicationLinkEvent,
-    ReplicationLinkState,
-)
+from proxy.cluster.link import REJECTED_PEER_LOG_INTERVAL_MS, PeerLink, ReplicationLinkEvent, ReplicationLinkState
 from proxy.cluster.membership import Membership
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
@@ -82,13 +77,9 @@ class Replication:
         self.are_checksums_current = False  # True if the checksums include every local change
         self.fully_replicated_until_ms = 0
         # (backlog position, wall clock time)
-        self._backlog_positions_with_wall_ms: deque[tuple[int, int]] = deque(
-            maxlen=_MAX_BACKLOG_TIMESTAMPS
-        )
+        self._backlog_positions_with_wall_ms: deque[tuple[int, int]] = deque(maxlen=_MAX_BACKLOG_TIMESTAMPS)
         self.change_encoder = ChangeEncoder(
-            self.checksums_of_records,
-            replicated_tables.record_codec_by_table_id,
-            self.disabled_tables,
+            self.checksums_of_records, replicated_tables.record_codec_by_table_id, self.disabled_tables
         )
         self._encoded_batch_cache: dict[tuple[int, bool], EncodedChangeBatch] = {}
         self.this_node_supports_gateway_quotas = False  # takes part in gateway channel quotas
@@ -124,25 +115,18 @@ class Replication:
         records, cursor = self.replicated_tables.scan_records(
             self.checksum_scan_cursor, _RECORDS_PER_CHECKSUM_SCAN_STEP
         )
-        self.checksums_of_records.update_checksums_of_records(
-            self.replicated_tables.record_codec_by_table_id, records
-        )
+        self.checksums_of_records.update_checksums_of_records(self.replicated_tables.record_codec_by_table_id, records)
         self.checksum_scan_cursor = cursor if cursor else -1
 
     def disable_tables_unsupported_by_peers(self, now: int) -> None:
         """Stop replicating the tables that a reachable peer's software version does not support."""
         tables_by_peer = [
-            link.optional_tables_supported_by_peer
-            for link in self.link_by_peer.values()
-            if link.next_hop_node_id
+            link.optional_tables_supported_by_peer for link in self.link_by_peer.values() if link.next_hop_node_id
         ]
         unsupported = {
             table
             for table in self.settings.optional_tables
-            if any(
-                peer_tables is not None and table not in peer_tables
-                for peer_tables in tables_by_peer
-            )
+            if any(peer_tables is not None and table not in peer_tables for peer_tables in tables_by_peer)
         }
         if unsupported == self.tables_unsupported_by_peers:
             return
@@ -165,21 +149,15 @@ class Replication:
     def _read_local_changes_into_backlog(self, now: int) -> bool:
         encoder = self.change_encoder
         encoder.begin_change_batch(self.backlog_of_local_changes.next_change_position)
-        change_count = self.replicated_tables.encode_unread_changes(
-            _MAX_CHANGES_PER_READ, now, encoder
-        )
+        change_count = self.replicated_tables.encode_unread_changes(_MAX_CHANGES_PER_READ, now, encoder)
         if change_count == CHANGES_LOST_SENTINEL:
-            self.frame_and_log_outbox.log_event(
-                "changes lost", "the change ring was overrun: comparing everything"
-            )
+            self.frame_and_log_outbox.log_event("changes lost", "the change ring was overrun: comparing everything")
             self.frame_and_log_outbox.counters["overruns"] += 1
             self._restart_checksum_scan()
             encoder.begin_change_batch(self.backlog_of_local_changes.next_change_position)
             return True
         if encoder.change_count:
-            self.backlog_of_local_changes.extend(
-                encoder.finish_collecting_changes(), encoder.change_count
-            )
+            self.backlog_of_local_changes.extend(encoder.finish_collecting_changes(), encoder.change_count)
         return change_count >= _MAX_CHANGES_PER_READ
 
     def _send_change_batches(self, link: PeerLink, now: int) -> bool:
@@ -191,9 +169,7 @@ class Replication:
             sender.rewind_for_retransmit(sender.acked_backlog_position, now)
             self.frame_and_log_outbox.counters["resends"] += 1
         frames = 0
-        while link.next_hop_node_id and sender.may_send_next_batch(
-            self.backlog_of_local_changes.next_change_position
-        ):
+        while link.next_hop_node_id and sender.may_send_next_batch(self.backlog_of_local_changes.next_change_position):
             if sender.sent_backlog_position < self.backlog_of_local_changes.oldest_change_position:
                 self._skip_unsent_changes_for_peer(link, now)
                 return True
@@ -213,8 +189,7 @@ class Replication:
         """
         head = self.backlog_of_local_changes.next_change_position
         return any(
-            link.next_hop_node_id and link.sender.may_send_next_batch(head)
-            for link in self.link_by_peer.values()
+            link.next_hop_node_id and link.sender.may_send_next_batch(head) for link in self.link_by_peer.values()
         )
 
     def _skip_unsent_changes_for_peer(self, link: PeerLink, now: int) -> None:
@@ -250,9 +225,7 @@ class Replication:
             self.frame_and_log_outbox.counters["briefs"] += batch[4]
         return batch
 
-    def _build_full_record_batch(
-        self, start_position: int, stop_at_encoded_batches: bool
-    ) -> EncodedChangeBatch:
+    def _build_full_record_batch(self, start_position: int, stop_at_encoded_batches: bool) -> EncodedChangeBatch:
         """Build a batch of the changes after `start_position`, with full records instead of deltas.
 
         A record that changed several times appears once, in its current state. With
@@ -260,14 +233,9 @@ class Replication:
         loop iteration begin.
         """
         limit = MAX_REPLICATION_BATCH_RECORDS
-        if (
-            stop_at_encoded_batches
-            and start_position < self.change_encoder.backlog_position_of_first_change
-        ):
+        if stop_at_encoded_batches and start_position < self.change_encoder.backlog_position_of_first_change:
             # the batches of this iteration start at this position
-            limit = min(
-                limit, self.change_encoder.backlog_position_of_first_change - start_position
-            )
+            limit = min(limit, self.change_encoder.backlog_position_of_first_change - start_position)
         records: dict[BacklogEntry, bytes] = {}
         end_position = start_position
         size = 0
@@ -294,10 +262,7 @@ class Replication:
         if not self.are_checksums_current or self.disabled_tables:
             return
         head = self.backlog_of_local_changes.next_change_position
-        if (
-            not self._backlog_positions_with_wall_ms
-            or self._backlog_positions_with_wall_ms[-1][0] < head
-        ):
+        if not self._backlog_positions_with_wall_ms or self._backlog_positions_with_wall_ms[-1][0] < head:
             self._backlog_positions_with_wall_ms.append((head, wall_ms))
         links = self.link_by_peer.values()
         if not all(link.sender.is_sending_changes and link.sender.is_peer_synced for link in links):
@@ -306,10 +271,7 @@ class Replication:
         if min_acked >= head:
             self.fully_replicated_until_ms = max(self.fully_replicated_until_ms, wall_ms)
             return
-        while (
-            len(self._backlog_positions_with_wall_ms) > 1
-            and self._backlog_positions_with_wall_ms[1][0] <= min_acked
-        ):
+        while len(self._backlog_positions_with_wall_ms) > 1 and self._backlog_positions_with_wall_ms[1][0] <= min_acked:
             self._backlog_positions_with_wall_ms.popleft()
         if self._backlog_positions_with_wall_ms[0][0] <= min_acked:
             self.fully_replicated_until_ms = max(
@@ -354,8 +316,7 @@ class Replication:
         """
         sender = link.sender
         if sender.is_sending_changes and (
-            sender.is_peer_synced
-            or sender.acked_backlog_position < self.backlog_of_local_changes.next_change_position
+            sender.is_peer_synced or sender.acked_backlog_position < self.backlog_of_local_changes.next_change_position
         ):
             return
         since = sender.last_progress_at if sender.is_sending_changes else link.hello_wait_started_at
@@ -383,9 +344,7 @@ class Replication:
         backlog = self.backlog_of_local_changes
         is_resumed = (
             hello.epoch_of_received_changes == self.frame_and_log_outbox.node_start_epoch
-            and backlog.oldest_change_position
-            <= hello.received_change_position
-            <= backlog.next_change_position
+            and backlog.oldest_change_position <= hello.received_change_position <= backlog.next_change_position
         )
         start = hello.received_change_position if is_resumed else backlog.next_change_position
         link.sender.start_sending(start, now)
@@ -428,24 +387,15 @@ class Replication:
         welcome = WelcomeMessage.decode(frame.body)
         receiver = link.receiver
         if welcome.hello_id == 0:
-            if (
-                receiver.accepts_changes
-                and welcome.change_stream_start_position > receiver.applied_change_position
-            ):
+            if receiver.accepts_changes and welcome.change_stream_start_position > receiver.applied_change_position:
                 receiver.applied_change_position = welcome.change_stream_start_position
                 receiver.next_resync_at = now
                 receiver.handle_event(ReplicationLinkEvent.CHANGES_MISSED)
                 self.frame_and_log_outbox.counters["skipped"] += 1
-            elif (
-                receiver.accepts_changes
-                and welcome.change_stream_start_position == receiver.applied_change_position
-            ):
+            elif receiver.accepts_changes and welcome.change_stream_start_position == receiver.applied_change_position:
                 link.is_ack_pending = True  # nothing is missing
             return
-        if (
-            receiver.state != ReplicationLinkState.GREETING
-            or welcome.hello_id != receiver.last_hello_id
-        ):
+        if receiver.state != ReplicationLinkState.GREETING or welcome.hello_id != receiver.last_hello_id:
             return
         if welcome.is_replication_resumed and receiver.can_resume_replication:
             receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
@@ -504,18 +454,16 @@ class Replication:
         for table, _, body in records:
             codec = codecs[table]
             version = codec.highest_replication_version(body)
-            if not self.version_clock.observe_peer_version(
-                version, wall_ms
-            ) and not self._is_clock_lead_allowed(link, version, wall_ms):
+            if not self.version_clock.observe_peer_version(version, wall_ms) and not self._is_clock_lead_allowed(
+                link, version, wall_ms
+            ):
                 self._reject_future_record_version(link, version, wall_ms)
                 return 0
         if link.receiver.rejected_future_record_version:
             link.receiver.rejected_future_record_version = 0
             link.replication_stall_reason = ""
         if self.tables_unsupported_by_peers:
-            records = [
-                record for record in records if record[0] not in self.tables_unsupported_by_peers
-            ]
+            records = [record for record in records if record[0] not in self.tables_unsupported_by_peers]
         cutoffs = self.compute_expiry_cutoffs(wall_ms)
         self.replicated_tables.prefetch_into_cpu_cache(records)
         self.checksums_of_records.prefetch_record_hashes(records)
@@ -537,11 +485,7 @@ class Replication:
             if stored is not None:
                 applied_count += 1
                 self._update_checksums_after_merge(
-                    codecs[table],
-                    table,
-                    key,
-                    self.replicated_tables.record_body_before_last_merge,
-                    stored,
+                    codecs[table], table, key, self.replicated_tables.record_body_before_last_merge, stored
                 )
         if outcome != 1:
             return outcome
@@ -578,9 +522,7 @@ class Replication:
         max_lead_ms = self.settings.max_clock_lead_ms
         # on an indirect link, the peer's heartbeats do not reach this node
         if link.next_hop_node_id == link.peer_node_id:
-            max_lead_ms = self.membership.future_timestamp_tolerance_ms(
-                link.peer_node_id, max_lead_ms
-            )
+            max_lead_ms = self.membership.future_timestamp_tolerance_ms(link.peer_node_id, max_lead_ms)
         return (version >> 16) <= wall_ms + max_lead_ms
 
     def _reject_future_record_version(self, link: PeerLink, version: int, wall_ms: int) -> None:
@@ -630,14 +572,9 @@ class Replication:
             and not self.disabled_tables
         )
         ack = ReplicationAck(
-            receiver.peer_start_epoch,
-            self.settings.send_window_frames,
-            link.needs_retransmission,
-            is_complete,
+            receiver.peer_start_epoch, self.settings.send_window_frames, link.needs_retransmission, is_complete
         )
-        self.frame_and_log_outbox.send_frame(
-            link, FrameKind.ACK, receiver.applied_change_position, ack.encode()
-        )
+        self.frame_and_log_outbox.send_frame(link, FrameKind.ACK, receiver.applied_change_position, ack.encode())
         link.is_ack_pending = link.needs_retransmission = False
 
     # -- expiry of records and tombstones ----------------------------------------------------------
@@ -646,12 +583,8 @@ class Replication:
         """Return the current time and version limits below which replicated records and tombstones
         (deletion markers) count as expired.
         """
-        grace_s = max(
-            (self.grace_period_for_expired_records_s(peer) for peer in self.link_by_peer), default=0
-        )
-        return RecordExpiryCutoffs(
-            self.settings.node, wall_ms // 1000, grace_s, self.tombstone_cutoff_version(wall_ms)
-        )
+        grace_s = max((self.grace_period_for_expired_records_s(peer) for peer in self.link_by_peer), default=0)
+        return RecordExpiryCutoffs(self.settings.node, wall_ms // 1000, grace_s, self.tombstone_cutoff_version(wall_ms))
 
     def grace_period_for_expired_records_s(self, origin_node: int) -> int:
         """Return how many seconds a record from `origin_node` is kept after it has expired.
@@ -675,9 +608,7 @@ class Replication:
         cutoffs_ms = [0]
         if timers.max_replicated_record_lifetime_s:
             cutoffs_ms.append(
-                wall_ms
-                - 1000 * (timers.max_replicated_record_lifetime_s + timers.replica_expiry_grace_s)
-                - 2 * lead_ms
+                wall_ms - 1000 * (timers.max_replicated_record_lifetime_s + timers.replica_expiry_grace_s) - 2 * lead_ms
             )
         replicated_ms = self.fully_replicated_version() >> 16
         min_age_s = 0 if self.is_low_on_table_space else timers.min_tombstone_age_s
@@ -694,9 +625,6 @@ class Replication:
         until_ms = self.fully_replicated_until_ms
         for peer in self.membership.peers.values():
             until_ms = min(
-                until_ms,
-                peer.last_heartbeat.fully_replicated_until_ms
-                if peer.last_heartbeat is not None
-                else 0,
+                until_ms, peer.last_heartbeat.fully_replicated_until_ms if peer.last_heartbeat is not None else 0
             )
         return max(until_ms - self.settings.max_clock_lead_ms, 0) << 16

@@ -79,13 +79,9 @@ class ClusterProtocolSettings:
         if self.node in self.peers:
             errors.append(f"cluster {self.cluster}: node {self.node} is its own peer")
         if len(set(self.peers)) < len(self.peers) or len(self.peers) >= bounds.MAX_CLUSTER_NODES:
-            errors.append(
-                f"cluster {self.cluster}: at most {bounds.MAX_CLUSTER_NODES - 1} peers, each once"
-            )
+            errors.append(f"cluster {self.cluster}: at most {bounds.MAX_CLUSTER_NODES - 1} peers, each once")
         if len(self.tags) > bounds.MAX_SHARING_TAGS:
-            errors.append(
-                f"cluster {self.cluster}: more than {bounds.MAX_SHARING_TAGS} sharing tags"
-            )
+            errors.append(f"cluster {self.cluster}: more than {bounds.MAX_SHARING_TAGS} sharing tags")
         if any(not 0 < len(tag.encode()) <= bounds.MAX_SHARING_TAG_BYTES for tag in self.tags):
             errors.append(f"cluster {self.cluster}: a sharing tag's name is too long or empty")
         return errors

@@ -86,19 +86,11 @@ class SharingTags:
 
         No node is active until one is activated. Nothing changes if this node was not active.
         """
-        return (
-            self._set_active_node(name, wall_ms, 0)
-            if self.is_active(name)
-            else self._tags[name].activation_epoch
-        )
+        return self._set_active_node(name, wall_ms, 0) if self.is_active(name) else self._tags[name].activation_epoch
 
     def _set_active_node(self, name: str, wall_ms: int, active_node: int) -> int:
-        epoch_ms = max(
-            wall_ms, (self._tags[name].activation_epoch >> NODE_ID_BITS_IN_TAG_EPOCH) + 1
-        )
-        self._tags[name] = SharingTagState(
-            epoch_ms << NODE_ID_BITS_IN_TAG_EPOCH | self.local_node_id, active_node
-        )
+        epoch_ms = max(wall_ms, (self._tags[name].activation_epoch >> NODE_ID_BITS_IN_TAG_EPOCH) + 1)
+        self._tags[name] = SharingTagState(epoch_ms << NODE_ID_BITS_IN_TAG_EPOCH | self.local_node_id, active_node)
         return self._tags[name].activation_epoch
 
     def on_peer_tag_state(
@@ -140,7 +132,5 @@ class SharingTags:
         Each entry is (name, epoch, active node). Tags that were never activated are omitted.
         """
         return [
-            (name, tag.activation_epoch, tag.active_node)
-            for name, tag in self._tags.items()
-            if tag.activation_epoch
+            (name, tag.activation_epoch, tag.active_node) for name, tag in self._tags.items() if tag.activation_epoch
         ]

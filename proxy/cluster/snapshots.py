@@ -67,9 +67,7 @@ def snapshot_checksum(records: list[ReplicatedRecord]) -> int:
     return total
 
 
-def _filter_by_bucket(
-    records: list[ReplicatedRecord], bucket_mask: bytes
-) -> list[ReplicatedRecord]:
+def _filter_by_bucket(records: list[ReplicatedRecord], bucket_mask: bytes) -> list[ReplicatedRecord]:
     """Return the records that belong in a snapshot because their checksum bucket differs.
 
     `bucket_mask` has one byte per bucket, which is 1 if the peer's checksum differs from the local
@@ -113,9 +111,7 @@ class IncomingSnapshot:
     is_ack_pending: bool = False
     has_missing_frames: bool = False  # the pending SNAPSHOT_ACK requests a retransmission
 
-    def add_frame_if_in_order(
-        self, frame_number: int, records: list[ReplicatedRecord], now: int
-    ) -> bool:
+    def add_frame_if_in_order(self, frame_number: int, records: list[ReplicatedRecord], now: int) -> bool:
         """Add a received snapshot frame to the running record count and checksum.
 
         Return False if the frame is out of order and must be ignored.
@@ -178,17 +174,15 @@ class OutgoingSnapshot:
             and len(frames) < _MAX_FRAMES_PER_LOOP_PASS
             and scans < _MAX_SCANS_PER_LOOP_PASS
         ):
-            if not self.is_scan_finished and count_records_fitting_frame(
+            if not self.is_scan_finished and count_records_fitting_frame(self.unsent_records) == len(
                 self.unsent_records
-            ) == len(self.unsent_records):
+            ):
                 self._scan_next_records(store)
                 scans += 1
             elif self.unsent_records:
                 frames.append(self.build_frame())
             else:
-                self.end_message = SnapshotEnd(
-                    self.request_id, self.record_count, self.records_checksum
-                )
+                self.end_message = SnapshotEnd(self.request_id, self.record_count, self.records_checksum)
         return frames
 
     def _scan_next_records(self, store: ReplicatedTables) -> None:
@@ -203,10 +197,7 @@ class OutgoingSnapshot:
         count = count_records_fitting_frame(self.unsent_records)
         records = self.unsent_records[:count]
         del self.unsent_records[:count]
-        frame = (
-            self.next_frame_number,
-            encode_records(SNAPSHOT_HEADER_STRUCT.pack(self.request_id), records),
-        )
+        frame = (self.next_frame_number, encode_records(SNAPSHOT_HEADER_STRUCT.pack(self.request_id), records))
         self.next_frame_number += 1
         self.record_count += count
         self.records_checksum = (self.records_checksum + snapshot_checksum(records)) & _U64_MASK
@@ -246,11 +237,7 @@ def choose_snapshot_source(
     The candidate with the fewest snapshots to serve is chosen. Ties are broken by this node's ID,
     `node`, so that nodes that join together choose different peers.
     """
-    candidates = (
-        sorted(synced_peers)
-        if not has_complete_copy and synced_peers
-        else sorted(peers_due_for_sync)
-    )
+    candidates = sorted(synced_peers) if not has_complete_copy and synced_peers else sorted(peers_due_for_sync)
     if not candidates:
         return 0
     start = node % len(candidates)

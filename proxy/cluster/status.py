@@ -43,9 +43,7 @@ def node_neighbours_report(cluster: Cluster, now: int) -> StatusDict:
     nodes: list[StatusDict] = [
         {
             "node_id": cluster.settings.node,
-            "Neighbours": [
-                node for node, is_two_way in cluster.membership.list_live_peers(now) if is_two_way
-            ],
+            "Neighbours": [node for node, is_two_way in cluster.membership.list_live_peers(now) if is_two_way],
         }
     ]
     for peer, peer_state in cluster.membership.peers.items():
@@ -54,9 +52,7 @@ def node_neighbours_report(cluster: Cluster, now: int) -> StatusDict:
             if peer_state.last_heartbeat and cluster.membership.is_peer_alive(peer, now)
             else ()
         )
-        nodes.append(
-            {"node_id": peer, "Neighbours": [node for node, is_two_way in neighbours if is_two_way]}
-        )
+        nodes.append({"node_id": peer, "Neighbours": [node for node, is_two_way in neighbours if is_two_way]})
     return {"cluster_id": cluster.settings.cluster, "Nodes": nodes}
 
 
@@ -86,11 +82,7 @@ def sharing_tags_report(cluster: Cluster) -> list[StatusDict]:
     command.
     """
     return [
-        {
-            "Tag": name,
-            "Cluster": cluster.settings.cluster,
-            "State": cluster.sharing_tags.state(name),
-        }
+        {"Tag": name, "Cluster": cluster.settings.cluster, "State": cluster.sharing_tags.state(name)}
         for name in cluster.sharing_tags.names
     ]
 
@@ -111,9 +103,7 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
         "enabled": cluster.enabled,
         "synced": cluster.anti_entropy.is_synced(),
         "why": cluster.anti_entropy.describe_sync_state(),
-        "nodes": {
-            f"node {peer}": describe_peer_status(cluster, link, now) for peer, link in links.items()
-        },
+        "nodes": {f"node {peer}": describe_peer_status(cluster, link, now) for peer, link in links.items()},
         "records": replication.checksums_of_records.live_record_count,
         "tombstones": replication.checksums_of_records.tombstone_record_count,
         "digest": f"{replication.checksums_of_records.root_digest:016x}",
@@ -127,9 +117,7 @@ def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
     peer_state = cluster.membership.peers[link.peer_node_id]
     receiver = link.receiver
     sender = link.sender
-    peer_position = (
-        peer_state.last_heartbeat.change_stream_end_position if peer_state.last_heartbeat else 0
-    )
+    peer_position = peer_state.last_heartbeat.change_stream_end_position if peer_state.last_heartbeat else 0
     return {
         "node_id": link.peer_node_id,
         "state": receiver.state.name.lower(),

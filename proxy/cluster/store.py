@@ -10,9 +10,7 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import ReplicatedRecord
 from proxy.versions.record_codec import RecordCodec
 
-CHANGES_LOST_SENTINEL = (
-    -1
-)  # result of `ReplicatedTables.encode_unread_changes` when a full rescan is needed
+CHANGES_LOST_SENTINEL = -1  # result of `ReplicatedTables.encode_unread_changes` when a full rescan is needed
 
 
 class RecordExpiryCutoffs(NamedTuple):

@@ -56,9 +56,7 @@ class BranchEventHandler:
     dialog_id: bytes
     response_rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
     forwarding_attempt_number: int  # counts the `relay()` calls that have used this fork
-    final_response_deadline_ms: (
-        int  # wall-clock time at which the latest `relay()` times out; 0 for never
-    )
+    final_response_deadline_ms: int  # wall-clock time at which the latest `relay()` times out; 0 for never
 
     def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
         """Handle a response received on a branch.
@@ -67,9 +65,7 @@ class BranchEventHandler:
         server's is removed.
         """
 
-    def on_unusable_response(
-        self, branch: Branch, message: Message, error: BadMessage, now: float
-    ) -> None:
+    def on_unusable_response(self, branch: Branch, message: Message, error: BadMessage, now: float) -> None:
         """Handle a response that cannot be forwarded upstream, for example because it has no Via
         below this server's.
         """
@@ -196,9 +192,7 @@ class Branch(TransactionUser):
         """
         fork = self.fork
         if transaction is self.client_transaction and fork is not None:
-            fork.on_branch_failed(
-                self, STATUS_FLOW_FAILED if transaction.address.flow else 503, now
-            )
+            fork.on_branch_failed(self, STATUS_FLOW_FAILED if transaction.address.flow else 503, now)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the expiry of one of the branch's timers: the wait for a first response, the wait
@@ -305,15 +299,9 @@ def responder_nat_address(response: Message, target: Target, destination: Addres
     the response is reachable as it is.
     """
     value = response.header(CONTACT)
-    if (
-        value is None
-        or target.path
-        or (not target.received and uri_has_host(value, destination.host))
-    ):
+    if value is None or target.path or (not target.received and uri_has_host(value, destination.host)):
         return b""
-    return nat_address_for_contact(
-        contact_uri(value), target.uri if target.received else b"", destination
-    )
+    return nat_address_for_contact(contact_uri(value), target.uri if target.received else b"", destination)
 
 
 def address_after_nat_rebinding(response: Message, target: Target, destination: Address) -> bytes:
@@ -324,15 +312,9 @@ def address_after_nat_rebinding(response: Message, target: Target, destination: 
     returned as URI text.
     """
     contact = remote_target(response)
-    if (
-        not contact
-        or parse_uri(contact).host != destination.host
-        or not _uri_matches_address(target.uri, destination)
-    ):
+    if not contact or parse_uri(contact).host != destination.host or not _uri_matches_address(target.uri, destination):
         return b""
-    return (
-        b"" if _uri_matches_address(contact, destination) else destination.hostport_with_uri_params
-    )
+    return b"" if _uri_matches_address(contact, destination) else destination.hostport_with_uri_params
 
 
 def _uri_matches_address(uri: bytes, address: Address) -> bool:

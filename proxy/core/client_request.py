@@ -76,10 +76,7 @@ class UacRequest(TransactionUser):
     @property
     def is_in_flight(self) -> bool:
         """True if this request has already been sent, and its client transaction still exists."""
-        return (
-            self.worker.transaction_layer.find_client_transaction(self.via_branch, self.method)
-            is not None
-        )
+        return self.worker.transaction_layer.find_client_transaction(self.via_branch, self.method) is not None
 
     def send_to(self, uri: bytes, socket: bytes, advertised_name: bytes = b"") -> None:
         """Send the request to the next hop `uri`.
@@ -130,17 +127,13 @@ class UacRequest(TransactionUser):
             self.report_final_status(STATUS_UNREACHABLE)
             return
         local_hostport = worker.server_identity.contact_address(listener, self.advertised_name)
-        datagram = self.request_builder(
-            self.method, self._build_via_line(listener, b""), local_hostport
-        )
+        datagram = self.request_builder(self.method, self._build_via_line(listener, b""), local_hostport)
         self.client_transaction = layer.send_request(
             self.via_branch, self.method, datagram, address, listener, self, worker.now
         )
         worker.counters.add(CLIENT_TRANSACTIONS_CREATED, 1)
         if self.method == "INVITE":
-            self.ack_datagram = self.request_builder(
-                "ACK", self._build_via_line(listener, b"ACK"), local_hostport
-            )
+            self.ack_datagram = self.request_builder("ACK", self._build_via_line(listener, b"ACK"), local_hostport)
             layer.timers.start(worker.now, layer.transaction_timeout_s, self, 0)
 
     def _build_via_line(self, listener: int, branch_suffix: bytes) -> bytes:
@@ -158,9 +151,7 @@ class UacRequest(TransactionUser):
         """
         status = response.status
         if self.ack_datagram and 200 <= status < 300:
-            self.worker.transaction_layer.send_stateless(
-                self.ack_datagram, client.address, client.listener
-            )
+            self.worker.transaction_layer.send_stateless(self.ack_datagram, client.address, client.listener)
         if status >= 200:
             self.report_final_status(status)
 
@@ -181,11 +172,7 @@ class UacRequest(TransactionUser):
     def on_timer(self, timer: int, now: float) -> None:
         """Cancel an INVITE that has been ringing too long; abandon it if the CANCEL fails."""
         client, layer = self.client_transaction, self.worker.transaction_layer
-        if (
-            client is not None
-            and timer == _SEND_CANCEL_TIMER_ID
-            and client.state == TransactionState.PROCEEDING
-        ):
+        if client is not None and timer == _SEND_CANCEL_TIMER_ID and client.state == TransactionState.PROCEEDING:
             layer.abandon_transaction(client)  # no transaction timer would ever end it (§9.1)
         if self.is_finished or client is None:
             return

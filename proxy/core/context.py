@@ -116,11 +116,7 @@ class WorkerContext:
         # registrar and reachability of phones
         self.record_version_clock = HybridClock()
         self.registrar = Registrar(
-            location,
-            rules,
-            self.record_version_clock,
-            LocationErrorCounts(),
-            RegistrationEventLogger(log).log_change,
+            location, rules, self.record_version_clock, LocationErrorCounts(), RegistrationEventLogger(log).log_change
         )
         self.nat_ping_scheduler: NatPingScheduler | None = None  # set if NAT keepalives are sent
         self.open_connection_tables: FlowTables | None = None  # open connections; None: UDP only

@@ -28,9 +28,7 @@ def increase_cseq(forwarding_state: ForwardingState, increment: int) -> None:
     value = b"%d %b" % (message.cseq + increment, message.method.encode())
     forwarding_state.header_changes().set_line_value(message.first_header_index(CSEQ), value)
     if forwarding_state.is_invite and forwarding_state.dialog is not None and not message.to_tag:
-        forwarding_state.extra_route_params = (
-            b"%b%d" % (CSEQ_OFFSET_ROUTE_PARAM, increment) if increment > 0 else b""
-        )
+        forwarding_state.extra_route_params = b"%b%d" % (CSEQ_OFFSET_ROUTE_PARAM, increment) if increment > 0 else b""
 
 
 def read_cseq_offset(route: bytes) -> int:

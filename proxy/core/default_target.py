@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop
-from proxy.core.privacy import (
-    IDENTITY_HEADERS,
-    asks_for_identity_privacy,
-    has_privacy_header,
-    is_trusted_address,
-)
+from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, has_privacy_header, is_trusted_address
 from proxy.core.targets import target_for_request_uri
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.registrar.lookup import Target
@@ -30,15 +25,11 @@ def find_default_target(forwarding_state: ForwardingState, has_own_route: bool) 
     return target
 
 
-def _strip_asserted_identity_if_untrusted(
-    forwarding_state: ForwardingState, target: Target
-) -> None:
+def _strip_asserted_identity_if_untrusted(forwarding_state: ForwardingState, target: Target) -> None:
     """Remove P-Asserted-Identity and similar headers from an in-dialog request that asks for
     privacy, unless its next hop is trusted (RFC 3325).
     """
-    if not asks_for_identity_privacy(
-        forwarding_state.message, forwarding_state.pending_header_changes
-    ):
+    if not asks_for_identity_privacy(forwarding_state.message, forwarding_state.pending_header_changes):
         return
     worker = forwarding_state.worker
     try:

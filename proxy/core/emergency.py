@@ -36,9 +36,7 @@ class EmergencyMatcher:
         uri_patterns += [rb"%b(?=[.;>\s]|$)" % re.escape(urn) for urn in urns]
         self._uri_pattern = re.compile(b"|".join(uri_patterns) or b"(?!)", re.IGNORECASE)
         namespace_pattern = b"|".join(re.escape(namespace) for namespace in namespaces) or b"(?!)"
-        self._resource_priority_pattern = re.compile(
-            rb"(?:^|[\s,])(?:%b)\." % namespace_pattern, re.IGNORECASE
-        )
+        self._resource_priority_pattern = re.compile(rb"(?:^|[\s,])(?:%b)\." % namespace_pattern, re.IGNORECASE)
         priority_pattern = rb"\nResource-Priority[ \t]*:[^\r\n]*?(?:%b)\." % namespace_pattern
         to_pattern = rb"\n(?:To|t)[ \t]*:[^\r\n]*?(?:%b)" % (b"|".join(uri_patterns) or b"(?!)")
         start_line_pattern = rb"^\S+ (?:%b)" % (b"|".join(uri_patterns) or b"(?!)")
@@ -77,9 +75,7 @@ class EmergencyMatcher:
         That is the user part of `uri`. A service URN has none, so it gets the first configured
         emergency number.
         """
-        is_sos = uri.scheme == b"urn" and (
-            _SOS_URN_PATTERN.match(uri.raw) or self._uri_pattern.match(uri.raw)
-        )
+        is_sos = uri.scheme == b"urn" and (_SOS_URN_PATTERN.match(uri.raw) or self._uri_pattern.match(uri.raw))
         return self.numbers[0] if is_sos and self.numbers else uri.user
 
     def is_emergency_number(self, user: bytes) -> bool:
@@ -97,7 +93,4 @@ class EmergencyMatcher:
 
     def matches_datagram(self, datagram: bytes) -> bool:
         """Return True if an unparsed datagram appears to belong to an emergency call."""
-        return (
-            self._emergency_datagram_pattern.search(datagram[:MAX_DATAGRAM_BYTES_SEARCHED])
-            is not None
-        )
+        return self._emergency_datagram_pattern.search(datagram[:MAX_DATAGRAM_BYTES_SEARCHED]) is not None

@@ -11,11 +11,7 @@ from typing import cast
 
 from proxy.constants import reason_phrase
 from proxy.core.async_operations import rounded_timeout_s
-from proxy.core.branch import (
-    STATUS_FLOW_FAILED,
-    Branch,
-    group_by_q,
-)
+from proxy.core.branch import STATUS_FLOW_FAILED, Branch, group_by_q
 from proxy.core.branch_states import (
     CALLING,
     CANCEL_TIMEOUT_TIMER_ID,
@@ -133,14 +129,9 @@ class Fork(ResponseContext):
         if len(targets) > MAX_BRANCHES:
             excess = len(targets) - MAX_BRANCHES
             self.worker.log.warning(
-                "too many targets",
-                to=self.forwarding.request_uri,
-                tried=MAX_BRANCHES,
-                left_out=excess,
+                "too many targets", to=self.forwarding.request_uri, tried=MAX_BRANCHES, left_out=excess
             )
-        self.untried_q_value_groups = (
-            self.untried_q_value_groups + groups if self.untried_q_value_groups else groups
-        )
+        self.untried_q_value_groups = self.untried_q_value_groups + groups if self.untried_q_value_groups else groups
         if len(groups) > 1 and spiral_count(self.forwarding):
             self.q_groups_sharing_max_breadth = len(groups)
         self._start_next_q_value_group(now)
@@ -238,9 +229,7 @@ class Fork(ResponseContext):
         if seconds > 0:
             seconds = rounded_timeout_s(seconds)
             branch.response_deadline = now + seconds
-            self.worker.transaction_layer.timers.start(
-                now, seconds, branch, RESPONSE_TIMEOUT_TIMER_ID
-            )
+            self.worker.transaction_layer.timers.start(now, seconds, branch, RESPONSE_TIMEOUT_TIMER_ID)
 
     def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Send a branch once its DNS lookup completes, or fail it with 503."""
@@ -287,24 +276,17 @@ class Fork(ResponseContext):
             attempt += MAX_RESOLVED_TARGETS * self.count_earlier_branches_to_target(branch)
         via_branch = forwarding.make_via_branch(branch.target, attempt)
         worker.transaction_layer.client_transactions.prefetch(via_branch)
-        datagram = forwarding.build_branch_request(
-            branch.target, via_branch, listener, branch.max_breadth
-        )
+        datagram = forwarding.build_branch_request(branch.target, via_branch, listener, branch.max_breadth)
         tcp_selector = worker.tcp_selector_for_large_requests
         if tcp_selector is not None and len(datagram) > tcp_selector.max_udp_bytes:
-            if (
-                branch.resolved_address_index == 1
-                and branch.resolved_addresses[0].transport != address.transport
-            ):
+            if branch.resolved_address_index == 1 and branch.resolved_addresses[0].transport != address.transport:
                 tcp_selector.mark_tcp_unavailable(address, now)
             elif branch.resolved_address_index == 0 and self._try_tcp_first(branch, address, now):
                 return
         branch.state = CALLING
         method = forwarding.message.method
         # topology hiding may change the Call-ID
-        call = (
-            self.server_transaction.call_id_hash if forwarding.topology_hiding_state is None else 0
-        )
+        call = self.server_transaction.call_id_hash if forwarding.topology_hiding_state is None else 0
         branch.client_transaction = worker.transaction_layer.send_request(
             via_branch, method, datagram, address, listener, branch, now, call
         )
@@ -339,9 +321,7 @@ class Fork(ResponseContext):
         """
         large_requests = self.worker.tcp_selector_for_large_requests
         assert large_requests is not None
-        tcp_address = large_requests.tcp_address_if_large(
-            self.forwarding.message, branch.target, address, now
-        )
+        tcp_address = large_requests.tcp_address_if_large(self.forwarding.message, branch.target, address, now)
         if tcp_address is None:
             return False
         branch.resolved_addresses = (tcp_address, *(branch.resolved_addresses or (address,)))
@@ -369,13 +349,9 @@ class Fork(ResponseContext):
             if status < 300 and client is not None and message.has(CONTACT):
                 self.store_callee_nat_address(message, branch, client)
             if has_privacy_header(message):
-                privacy_edits = edits_to_remove_asserted_identity(
-                    self.worker, message, self.server_transaction.address
-                )
+                privacy_edits = edits_to_remove_asserted_identity(self.worker, message, self.server_transaction.address)
                 branch.response_header_edits = (*branch.response_header_edits, *privacy_edits)
-            branch.forwarded_response = build_forwarded_response(
-                message, branch.response_header_edits
-            )
+            branch.forwarded_response = build_forwarded_response(message, branch.response_header_edits)
         if status < 200:
             self.on_provisional_response(branch, status, message, now)
         elif status < 300:
@@ -390,9 +366,7 @@ class Fork(ResponseContext):
             else:
                 self.close_branch(branch, status, message, now)
 
-    def on_unusable_response(
-        self, branch: Branch, message: Message, error: BadMessage, now: float
-    ) -> None:
+    def on_unusable_response(self, branch: Branch, message: Message, error: BadMessage, now: float) -> None:
         """Drop a response that cannot be forwarded, for example because this server's Via is its
         only one. If it is a final response, its branch fails with 502.
         """
@@ -401,9 +375,7 @@ class Fork(ResponseContext):
         if message.status >= 200 and branch.state != FINAL_RESPONSE_RECEIVED:
             self.close_branch(branch, 502, None, now)
 
-    def on_provisional_response(
-        self, branch: Branch, status: int, message: Message | None, now: float
-    ) -> None:
+    def on_provisional_response(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
         """Handle a provisional response: forward it, reset timer C, send any pending CANCEL."""
         if branch.state == FINAL_RESPONSE_RECEIVED:
             return
@@ -479,9 +451,7 @@ class Fork(ResponseContext):
             self.open_branch_count += 1
             self.start_branch(next_flow, branch.max_breadth, now)
 
-    def close_branch(
-        self, branch: Branch, status: int, message: Message | None, now: float
-    ) -> None:
+    def close_branch(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
         """Record that a branch has ended with the failure `status`; `message` is the response, or
         None if none was received.
         """
@@ -505,16 +475,10 @@ class Fork(ResponseContext):
         if status >= 600 and not self.continues_after_6xx and not self.final_status:
             self.untried_q_value_groups = None
             if self.open_branch_count > 0:
-                self.cancel_reason_headers = _CANCEL_REASON_AFTER_6XX_FORMAT % (
-                    status,
-                    reason_phrase(status),
-                )
+                self.cancel_reason_headers = _CANCEL_REASON_AFTER_6XX_FORMAT % (status, reason_phrase(status))
                 self._cancel_open_branches(now)
         if self.open_branch_count == 0 and not self.final_status:
-            if (
-                self.dialog_observer is not None
-                and self.dialog_observer.has_peer_node_sent_final_response(self)
-            ):
+            if self.dialog_observer is not None and self.dialog_observer.has_peer_node_sent_final_response(self):
                 self.discard_without_sending()
                 return
             if self._branches_without_response():
@@ -557,13 +521,9 @@ class Fork(ResponseContext):
             self._end_if_other_worker_has_call(now)
         elif not self.final_status and not self.server_transaction.datagram:
             forwarding = self.forwarding
-            trying = build_response(
-                forwarding.message, 100, b"Trying", b"", b"", b"", forwarding.top_via, False
-            )
+            trying = build_response(forwarding.message, 100, b"Trying", b"", b"", b"", forwarding.top_via, False)
             if forwarding.topology_hiding_state is not None:
-                trying = get_topology_hiding_hooks(self.worker).hide_topology_in_generated_response(
-                    forwarding, trying
-                )
+                trying = get_topology_hiding_hooks(self.worker).hide_topology_in_generated_response(forwarding, trying)
             self.server_transaction.send_response(100, trying, now)
 
     def forward_best_response(self, now: float) -> None:
@@ -605,9 +565,7 @@ class Fork(ResponseContext):
             if status < 300:
                 self.cancel_reason_headers = _COMPLETED_ELSEWHERE_REASON_HEADER
             if self.dialog_observer is not None:
-                self.dialog_observer.on_all_branches_failed(
-                    self, self.best_failed_branch() if self.branches else None
-                )
+                self.dialog_observer.on_all_branches_failed(self, self.best_failed_branch() if self.branches else None)
             self.discard_failure_responses()
             self.untried_q_value_groups = None
             self._cancel_open_branches(now)
@@ -631,9 +589,7 @@ class Fork(ResponseContext):
         if self.final_status:
             return
         owner, layer = self.owner, self.worker.transaction_layer
-        self.owner = self.dialog_observer = self.response_rewriter = self.untried_q_value_groups = (
-            None
-        )
+        self.owner = self.dialog_observer = self.response_rewriter = self.untried_q_value_groups = None
         self.final_status = _FINAL_STATUS_AFTER_PEER_TAKEOVER
         self.discard_failure_responses()
         for branch in self.branches:
@@ -684,18 +640,12 @@ class Fork(ResponseContext):
         empty.
         """
         tracker = self.worker.dialog_tracker
-        if (
-            self.dialog_observer is None
-            or tracker is None
-            or not tracker.store.rules.is_anycast_cluster
-        ):
+        if self.dialog_observer is None or tracker is None or not tracker.store.rules.is_anycast_cluster:
             return []
         return [
             branch
             for branch in self.branches
-            if branch.client_transaction is not None
-            and not branch.has_provisional_response
-            and branch.response is None
+            if branch.client_transaction is not None and not branch.has_provisional_response and branch.response is None
         ]
 
     def end_without_responding_upstream(self, status: int, now: float) -> None:
@@ -720,8 +670,7 @@ class Fork(ResponseContext):
         expired.
         """
         if self.final_status or (
-            self.dialog_observer is not None
-            and self.dialog_observer.should_delay_ring_timeout(self)
+            self.dialog_observer is not None and self.dialog_observer.should_delay_ring_timeout(self)
         ):
             return
         if not self._end_if_other_worker_has_call(now):
@@ -805,9 +754,7 @@ class Fork(ResponseContext):
                     is_any_pending = is_any_pending or branch.is_cancel_pending
             # another node may have received the 1xx
             if is_any_pending and self.worker.send_to_anycast_peers is not None:
-                cancel = build_cancel(
-                    self.forwarding.message, _LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers
-                )
+                cancel = build_cancel(self.forwarding.message, _LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers)
                 self.worker.send_to_anycast_peers(cancel)
         else:
             for branch in self.branches:
@@ -843,12 +790,7 @@ class Fork(ResponseContext):
             self.abandon_branch(branch, now)
 
     def _send_cancel(
-        self,
-        invite_transaction: Transaction,
-        request: Message,
-        address: Address,
-        timer_owner: TimerOwner,
-        now: float,
+        self, invite_transaction: Transaction, request: Message, address: Address, timer_owner: TimerOwner, now: float
     ) -> None:
         """Send a CANCEL for a client transaction, unless one was already sent (RFC 3261 §9.1).
 
@@ -857,22 +799,9 @@ class Fork(ResponseContext):
         layer = self.worker.transaction_layer
         key = invite_transaction.key
         if layer.find_client_transaction(key, "CANCEL") is None:
-            datagram = build_cancel(
-                request, _LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers
-            )
-            listener = self.worker.server_identity.find_compatible_listener(
-                address, invite_transaction.listener
-            )
+            datagram = build_cancel(request, _LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers)
+            listener = self.worker.server_identity.find_compatible_listener(address, invite_transaction.listener)
             layer.send_request(
-                key,
-                "CANCEL",
-                datagram,
-                address,
-                listener,
-                NULL_TRANSACTION_USER,
-                now,
-                invite_transaction.call_id_hash,
+                key, "CANCEL", datagram, address, listener, NULL_TRANSACTION_USER, now, invite_transaction.call_id_hash
             )
-            layer.timers.start(
-                now, layer.transaction_timeout_s, timer_owner, CANCEL_TIMEOUT_TIMER_ID
-            )
+            layer.timers.start(now, layer.transaction_timeout_s, timer_owner, CANCEL_TIMEOUT_TIMER_ID)

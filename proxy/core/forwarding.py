@@ -12,11 +12,7 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.next_hop.flows import format_connection_id
-from proxy.core.next_hop.locate import (
-    copy_uri_with_default_transport,
-    hop_address_if_ip_literal,
-    next_hop,
-)
+from proxy.core.next_hop.locate import copy_uri_with_default_transport, hop_address_if_ip_literal, next_hop
 from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, strip_identity_headers
 from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
@@ -76,9 +72,7 @@ class ForwardingState:
         headers_before_rewrite: The received values of a rewritten From or To.
     """
 
-    def init_forwarding_state(
-        self, worker: WorkerContext, message: Message, source: Address, listener: int
-    ) -> None:
+    def init_forwarding_state(self, worker: WorkerContext, message: Message, source: Address, listener: int) -> None:
         """Initialise the forwarding state of a received request. It replaces `__init__`, which is
         slower in compiled code.
         """
@@ -163,11 +157,7 @@ class ForwardingState:
         """
         token_param = CALLEE_FLOW_TOKEN_PARAM if self.is_sent_by_caller else CALLER_FLOW_TOKEN_PARAM
         return nat_address_from_flow_tokens(
-            self.worker.branch_and_route_signer,
-            self.flow_tokens,
-            token_param,
-            self.message.call_id,
-            contact,
+            self.worker.branch_and_route_signer, self.flow_tokens, token_param, self.message.call_id, contact
         )
 
     def fix_contact_after_nat_change(self) -> None:
@@ -180,25 +170,18 @@ class ForwardingState:
             return
         nat_address = caller_nat_address(message, self.source)
         if not nat_address or (
-            self.pending_header_changes is not None
-            and self.pending_header_changes.new_header_value(CONTACT)
+            self.pending_header_changes is not None and self.pending_header_changes.new_header_value(CONTACT)
         ):
             return
         contact = contact_uri(message.value(index))
         token_param = CALLER_FLOW_TOKEN_PARAM if self.is_sent_by_caller else CALLEE_FLOW_TOKEN_PARAM
         if (
             nat_address_from_flow_tokens(
-                self.worker.branch_and_route_signer,
-                self.flow_tokens,
-                token_param,
-                message.call_id,
-                contact,
+                self.worker.branch_and_route_signer, self.flow_tokens, token_param, message.call_id, contact
             )
             != nat_address
         ):
-            self.header_changes().set_line_value(
-                index, rewrite_contact_with_nat_address(contact, nat_address)
-            )
+            self.header_changes().set_line_value(index, rewrite_contact_with_nat_address(contact, nat_address))
 
     def get_remaining_routes(self) -> list[bytes]:
         """Return the Route values that remain after our own are removed."""
@@ -216,9 +199,7 @@ class ForwardingState:
         if self.loop_hash < 0:
             routes = self.get_remaining_routes()
             route_text = b",".join(routes) if routes else b""
-            self.loop_hash = self.worker.branch_and_route_signer.loop_hash(
-                self.message, self.request_uri, route_text
-            )
+            self.loop_hash = self.worker.branch_and_route_signer.loop_hash(self.message, self.request_uri, route_text)
         return self.loop_hash
 
     def unsupported_option_tags(self) -> bytes:
@@ -242,9 +223,7 @@ class ForwardingState:
             hop = next_hop(self.next_hop(target), self.worker.server_identity.transports)
             address = hop_address_if_ip_literal(hop)
             if address is None:
-                self.worker.next_hop_resolver(
-                    hop.host, hop.port, hop.transport, dns_result_receiver.on_resolved
-                )
+                self.worker.next_hop_resolver(hop.host, hop.port, hop.transport, dns_result_receiver.on_resolved)
             else:
                 self.cache_target_address(target, address)
         return address
@@ -272,11 +251,7 @@ class ForwardingState:
         text = target.received or self._address_cache_key(target)
         if target.next_hop:
             return
-        if (
-            not target.path
-            and not self.get_remaining_routes()
-            and len(text) <= _MAX_ADDRESS_CACHE_KEY_BYTES
-        ):
+        if not target.path and not self.get_remaining_routes() and len(text) <= _MAX_ADDRESS_CACHE_KEY_BYTES:
             if len(self.worker.ip_literal_address_cache) >= _ADDRESS_CACHE_SIZE:
                 self.worker.ip_literal_address_cache.clear()
             self.worker.ip_literal_address_cache[text] = address
@@ -344,19 +319,11 @@ class ForwardingState:
         """
         signer, source = self.worker.branch_and_route_signer, self.source
         if not self.source_host_and_connection:
-            self.source_host_and_connection = (
-                source.host + format_connection_id(source) if source.flow else source.host
-            )
-        target_hash = signer.hash_target_for_via_branch(
-            target.uri, target.received, target.path, attempt
-        )
-        return signer.make_via_branch(
-            self.message, self.source_host_and_connection, self.get_loop_hash(), target_hash
-        )
+            self.source_host_and_connection = source.host + format_connection_id(source) if source.flow else source.host
+        target_hash = signer.hash_target_for_via_branch(target.uri, target.received, target.path, attempt)
+        return signer.make_via_branch(self.message, self.source_host_and_connection, self.get_loop_hash(), target_hash)
 
-    def build_branch_request(
-        self, target: Target, branch: bytes, listener: int, max_breadth: int
-    ) -> bytes:
+    def build_branch_request(self, target: Target, branch: bytes, listener: int, max_breadth: int) -> bytes:
         """Build the bytes of the request that is forwarded to `target` from `listener`. `branch` is
         its Via branch parameter. `max_breadth` is its Max-Breadth value, or 0 to add none."""
         if self.topology_hiding_state is not None:
@@ -391,9 +358,7 @@ class ForwardingState:
             if is_strict or self.drops_last_route_value:
                 request_uri = _add_route_header(new_lines, routes, request_uri, is_strict)
                 drop_count = len(message.values(ROUTE))
-        if max_breadth and (
-            max_breadth < _DEFAULT_MAX_BREADTH or self.is_invite or message.has(MAX_BREADTH)
-        ):
+        if max_breadth and (max_breadth < _DEFAULT_MAX_BREADTH or self.is_invite or message.has(MAX_BREADTH)):
             edits = self._set_max_breadth(edits, new_lines, max_breadth)
         hops = message.max_forwards - 1 if message.max_forwards >= 0 else _DEFAULT_MAX_FORWARDS
         if self.source.flow:
@@ -406,14 +371,10 @@ class ForwardingState:
                 contact = replace_host_in_contact(message.header(CONTACT) or b"", local_hostport)
                 edits = (*edits, (message.first_header_index(CONTACT), contact))
         if not edits:
-            datagram = build_forwarded_request_fast(
-                message, request_uri, via, top_via, hops, drop_count, lines, branch
-            )
+            datagram = build_forwarded_request_fast(message, request_uri, via, top_via, hops, drop_count, lines, branch)
             if datagram is not None:
                 return datagram
-        return build_forwarded_request(
-            message, request_uri, via, top_via, hops, drop_count, lines, edits, branch
-        )
+        return build_forwarded_request(message, request_uri, via, top_via, hops, drop_count, lines, edits, branch)
 
     def _set_max_breadth(
         self, edits: tuple[tuple[int, bytes | None], ...], header_buffer: BytesBuilder, breadth: int
@@ -426,9 +387,7 @@ class ForwardingState:
         if index >= 0:
             return (*edits, (index, b"%d" % breadth))
         header_buffer.add(
-            _DEFAULT_MAX_BREADTH_LINE
-            if breadth == _DEFAULT_MAX_BREADTH
-            else b"Max-Breadth: %d\r\n" % breadth
+            _DEFAULT_MAX_BREADTH_LINE if breadth == _DEFAULT_MAX_BREADTH else b"Max-Breadth: %d\r\n" % breadth
         )
         return edits
 
@@ -443,9 +402,7 @@ class ForwardingState:
             raise BadMessage("Max-Breadth is not a number")
         return min(int(value), _DEFAULT_MAX_BREADTH)
 
-    def _add_record_routes(
-        self, header_buffer: BytesBuilder, listener: int, target: Target
-    ) -> None:
+    def _add_record_routes(self, header_buffer: BytesBuilder, listener: int, target: Target) -> None:
         """Add this server's Record-Route header to the outgoing request.
 
         It has two entries if caller and callee reach this server at different addresses (RFC 5658).
@@ -457,9 +414,7 @@ class ForwardingState:
         tokens = self._build_route_params(target)
         header_buffer.add(b"Record-Route: ")
         identity = self.worker.server_identity
-        host_name = (
-            self._own_host_name_known_to_sender() if identity.advertised_name_by_hostport else b""
-        )
+        host_name = self._own_host_name_known_to_sender() if identity.advertised_name_by_hostport else b""
         route = identity.record_route_prefix(listener, target.our_name)
         if listener != self.listener or target.our_name != host_name:
             self._add_record_route_entry(header_buffer, route, b";r2=on", tokens, cookie)
@@ -474,14 +429,10 @@ class ForwardingState:
         """Append this server's Path header (RFC 3327) to the header lines being built. It has two
         entries if the phone and the registrar use different listeners.
         """
-        header_buffer.add(
-            b"Path: " + self.worker.server_identity.record_route_prefix(listener, target.our_name)
-        )
+        header_buffer.add(b"Path: " + self.worker.server_identity.record_route_prefix(listener, target.our_name))
         header_buffer.add(self.path_flow_tokens)
         if listener != self.listener:
-            header_buffer.add(
-                b">, " + self.worker.server_identity.record_route_prefixes[self.listener]
-            )
+            header_buffer.add(b">, " + self.worker.server_identity.record_route_prefixes[self.listener])
         header_buffer.add(b">\r\n")
 
     def _own_host_name_known_to_sender(self) -> bytes:
@@ -493,9 +444,7 @@ class ForwardingState:
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
         name: bytes = (
-            worker.server_identity.advertised_name_by_hostport.get((uri.host, uri.port), b"")
-            if uri.port
-            else b""
+            worker.server_identity.advertised_name_by_hostport.get((uri.host, uri.port), b"") if uri.port else b""
         )
         listener: Address = worker.server_identity.listeners[self.listener]
         for feature in worker.features.hooks_for_host_name_advertised_to_gateway:
@@ -513,17 +462,13 @@ class ForwardingState:
         message = self.message
         contact = message.header(CONTACT)
         if contact is None or (
-            self.pending_header_changes is not None
-            and self.pending_header_changes.new_header_value(CONTACT)
+            self.pending_header_changes is not None and self.pending_header_changes.new_header_value(CONTACT)
         ):
             return False
         if not message.to_tag:
             return self.adds_record_route
         stored_contact = decrypt_header_values_from_route(
-            self.worker.branch_and_route_signer,
-            message.call_id,
-            self.flow_tokens,
-            CALLER_CONTACT_TOKEN_PARAM,
+            self.worker.branch_and_route_signer, message.call_id, self.flow_tokens, CALLER_CONTACT_TOKEN_PARAM
         )
         return self.is_sent_by_caller and stored_contact == [contact_uri(contact)]
 
@@ -567,14 +512,10 @@ class ForwardingState:
         if self.extra_route_params:
             tokens += self.extra_route_params
         if target.received and not target.path:
-            tokens += build_flow_token(
-                signer, CALLEE_FLOW_TOKEN_PARAM, call_id, target.uri, target.received
-            )
+            tokens += build_flow_token(signer, CALLEE_FLOW_TOKEN_PARAM, call_id, target.uri, target.received)
         if target.our_name and self._must_replace_contact(target):
             contact = contact_uri(self.message.header(CONTACT) or b"")
-            tokens += encrypt_header_values_for_route(
-                signer, call_id, [contact], CALLER_CONTACT_TOKEN_PARAM
-            )
+            tokens += encrypt_header_values_for_route(signer, call_id, [contact], CALLER_CONTACT_TOKEN_PARAM)
         return tokens
 
     def _original_and_new_from_to(self) -> list[bytes]:
@@ -584,9 +525,7 @@ class ForwardingState:
         values = [b"", b"", b"", b""]
         for offset, header in ((0, FROM), (2, TO)):
             if header in self.headers_before_rewrite and self.pending_header_changes is not None:
-                values[offset] = (
-                    b"<" + parse_name_addr(self.headers_before_rewrite[header]).uri + b">"
-                )
+                values[offset] = b"<" + parse_name_addr(self.headers_before_rewrite[header]).uri + b">"
                 name_addr = parse_name_addr(self.pending_header_changes.new_header_value(header))
                 values[offset + 1] = name_addr.raw[
                     : len(name_addr.raw) - len(name_addr.params) - bool(name_addr.params)
@@ -612,9 +551,7 @@ class ForwardingState:
             headers = ((FROM, message.from_addr, callee), (TO, message.to_addr, caller))
         for header, address, new_value in headers:
             if new_value:
-                self.rewrite_from_to_or_call_id(
-                    header, new_value + (b";" + address.params if address.params else b"")
-                )
+                self.rewrite_from_to_or_call_id(header, new_value + (b";" + address.params if address.params else b""))
 
     def anonymize_from(self) -> None:
         """Replace From with the anonymous URI, keeping the caller's tag."""
@@ -622,12 +559,7 @@ class ForwardingState:
         self.rewrite_from_to_or_call_id(FROM, ANONYMOUS_FROM + (b";" + params if params else b""))
 
     def _add_record_route_entry(
-        self,
-        header_buffer: BytesBuilder,
-        route_prefix: bytes,
-        r2_param: bytes,
-        tokens: bytes,
-        cookie: bytes,
+        self, header_buffer: BytesBuilder, route_prefix: bytes, r2_param: bytes, tokens: bytes, cookie: bytes
     ) -> None:
         """Append one Record-Route entry of this server, with the dialog ID, to `header_buffer`.
 
@@ -648,9 +580,7 @@ class ForwardingState:
         header_buffer.add(b">")
 
 
-def _add_route_header(
-    header_buffer: BytesBuilder, routes: list[bytes], request_uri: bytes, is_strict: bool
-) -> bytes:
+def _add_route_header(header_buffer: BytesBuilder, routes: list[bytes], request_uri: bytes, is_strict: bool) -> bytes:
     """Append a Route header with `routes` to the header lines being built. Return the Request-URI
     to send, which changes if the next hop is a strict router.
     """

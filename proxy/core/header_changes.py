@@ -11,12 +11,7 @@ import cython
 
 from proxy.core.local_names import ServerIdentity
 from proxy.errors import BadMessage
-from proxy.limits.bounds import (
-    MAX_ADDED_HEADERS,
-    MAX_ADDED_HEADERS_BYTES,
-    MAX_DATAGRAM_BYTES,
-    MAX_DIALOG_CONTACT_BYTES,
-)
+from proxy.limits.bounds import MAX_ADDED_HEADERS, MAX_ADDED_HEADERS_BYTES, MAX_DATAGRAM_BYTES, MAX_DIALOG_CONTACT_BYTES
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import (
     CALL_ID,
@@ -40,18 +35,7 @@ if not cython.compiled:
     from proxy.sip.grammar import TOKEN_CHARS, equals_ignore_case, find_byte, header_id_at
 
 _HEADERS_POLICY_CANNOT_CHANGE = frozenset(
-    {
-        CALL_ID,
-        CONTENT_LENGTH,
-        CSEQ,
-        FROM,
-        MAX_BREADTH,
-        MAX_FORWARDS,
-        RECORD_ROUTE,
-        ROUTE,
-        TO,
-        VIA,
-    }
+    {CALL_ID, CONTENT_LENGTH, CSEQ, FROM, MAX_BREADTH, MAX_FORWARDS, RECORD_ROUTE, ROUTE, TO, VIA}
 )
 MAX_HEADER_NAME_BYTES = 128
 
@@ -81,8 +65,7 @@ class HeaderChanges:
             size += len(added_line)
         if len(self.lines_to_insert) >= MAX_ADDED_HEADERS or size > MAX_ADDED_HEADERS_BYTES:
             raise ValueError(
-                f"at most {MAX_ADDED_HEADERS} header lines and {MAX_ADDED_HEADERS_BYTES} bytes "
-                "may be added"
+                f"at most {MAX_ADDED_HEADERS} header lines and {MAX_ADDED_HEADERS_BYTES} bytes may be added"
             )
         self.lines_to_insert.append(line)
 
@@ -91,9 +74,7 @@ class HeaderChanges:
         _validate_header_name(name)
         removed = 0
         if self.lines_to_insert:
-            remaining = [
-                line for line in self.lines_to_insert if not _line_has_header_name(line, name)
-            ]
+            remaining = [line for line in self.lines_to_insert if not _line_has_header_name(line, name)]
             removed = len(self.lines_to_insert) - len(remaining)
             self.lines_to_insert = remaining
         for index in self.message.header_indexes_by_name(name):
@@ -161,9 +142,7 @@ class HeaderChanges:
         return b""
 
 
-def change_body(
-    message: Message, changes: HeaderChanges, body: bytes, content_type: bytes
-) -> Message:
+def change_body(message: Message, changes: HeaderChanges, body: bytes, content_type: bytes) -> Message:
     """Return the message with a new body, and update Content-Type in `changes`.
 
     Without `content_type`, the type set by the policy is used, else the original one. Raises
@@ -183,9 +162,7 @@ def change_body(
     return with_body(message, body, content_type if body else b"")
 
 
-def contact_uri_set_by_policy(
-    changes: HeaderChanges | None, server_identity: ServerIdentity
-) -> bytes:
+def contact_uri_set_by_policy(changes: HeaderChanges | None, server_identity: ServerIdentity) -> bytes:
     """Return the URI that the policy put into Contact, or empty bytes if there is none.
 
     The result is also empty if the URI is malformed, too long for a dialog record, or points to
@@ -241,9 +218,7 @@ def _validate_header_name(name: bytes) -> None:
     if not 0 < end <= MAX_HEADER_NAME_BYTES or end < len(name):
         raise ValueError(f"{name!r} is not a valid header name")
     if _header_id_of_name(name) in _HEADERS_POLICY_CANNOT_CHANGE:
-        raise ValueError(
-            f"{name.decode()} is a protected header that a policy cannot change directly"
-        )
+        raise ValueError(f"{name.decode()} is a protected header that a policy cannot change directly")
 
 
 def validate_header_value(value: bytes) -> None:
@@ -251,6 +226,4 @@ def validate_header_value(value: bytes) -> None:
     p = value
     for offset in range(len(value)):
         if (p[offset] < ord(" ") and p[offset] != ord("\t")) or p[offset] == 0x7F:
-            raise ValueError(
-                f"a header value must not contain line breaks or control characters: {value!r}"
-            )
+            raise ValueError(f"a header value must not contain line breaks or control characters: {value!r}")

@@ -9,11 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.core.privacy import is_anonymous_uri
-from proxy.core.reject_reasons import (
-    CdrFields,
-    is_challenge_meant_for_caller,
-    record_branch_failure,
-)
+from proxy.core.reject_reasons import CdrFields, is_challenge_meant_for_caller, record_branch_failure
 from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD, extract_user_at_host
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.uri import parse_uri
@@ -63,9 +59,5 @@ def add_failed_call_event(request: ServerRequest) -> None:
         return
     if is_challenge_meant_for_caller(request.forwarding, fork.best_failed_branch()):
         return
-    details = (
-        {}
-        if request.cancelled
-        else record_branch_failure(request.forwarding, fork.best_failed_branch())
-    )
+    details = {} if request.cancelled else record_branch_failure(request.forwarding, fork.best_failed_branch())
     add_rejection_event(request, details, fork.best_failure_status())

@@ -76,11 +76,7 @@ class Feature:
         """
         for name in HOOK_NAMES:
             if getattr(type(self), name) is not getattr(Feature, name):
-                setattr(
-                    feature_registry,
-                    f"hooks_for_{name}",
-                    (*getattr(feature_registry, f"hooks_for_{name}"), self),
-                )
+                setattr(feature_registry, f"hooks_for_{name}", (*getattr(feature_registry, f"hooks_for_{name}"), self))
 
     # -- a request is received --------------------------------------------------------------------
 
@@ -92,9 +88,7 @@ class Feature:
         from a peer node.
         """
 
-    def on_in_dialog_request(
-        self, forwarding_state: ForwardingState, policy: PolicyHandler
-    ) -> PolicyHandler:
+    def on_in_dialog_request(self, forwarding_state: ForwardingState, policy: PolicyHandler) -> PolicyHandler:
         """Choose the coroutine function that routes an in-dialog request.
 
         This hook runs after the Route header is processed. Return `policy`, the handler chosen so
@@ -133,9 +127,7 @@ class Feature:
         """
         return False
 
-    def has_credentials_with_fresh_nonce(
-        self, request: Message, source: Address, now_ms: int
-    ) -> bool:
+    def has_credentials_with_fresh_nonce(self, request: Message, source: Address, now_ms: int) -> bool:
         """Return True if a REGISTER carries credentials for a recent digest challenge. Such a
         request has priority under overload.
         """
@@ -153,9 +145,7 @@ class Feature:
 
     # -- targets are selected ---------------------------------------------------------------------
 
-    def select_contacts(
-        self, request: Any, called_uri: bytes, contacts: list[Target]
-    ) -> list[Target]:
+    def select_contacts(self, request: Any, called_uri: bytes, contacts: list[Target]) -> list[Target]:
         """Filter or replace the registered contacts of the called user `called_uri` before the
         request is forked to them.
 
@@ -264,10 +254,7 @@ class Feature:
     # -- a message is forwarded without a transaction ---------------------------------------------
 
     def delay_stateless_forwarding(
-        self,
-        message: Message,
-        resume_callback: Callable[[Message], None],
-        destination: Address | None,
+        self, message: Message, resume_callback: Callable[[Message], None], destination: Address | None
     ) -> bool:
         """Return True to postpone the stateless forwarding of an ACK or response.
 
@@ -338,9 +325,7 @@ class DialogObserver:
         """
         return False
 
-    def guess_cancel_targets_after_node_failure(
-        self, forwarding_state: ForwardingState
-    ) -> list[tuple[Any, int]]:
+    def guess_cancel_targets_after_node_failure(self, forwarding_state: ForwardingState) -> list[tuple[Any, int]]:
         """Guess where to send a CANCEL, when the node that forwarded the INVITE is unreachable.
 
         Return a list of (target, challenge count) pairs. The count says how often the INVITE was
@@ -354,9 +339,7 @@ class DialogObserver:
         """
         return False
 
-    def take_over_orphaned_call_setup(
-        self, message: Message, data: bytes, source: Address, listener: int
-    ) -> bool:
+    def take_over_orphaned_call_setup(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
         """Take over a call in setup from a failed worker or node, if `message` belongs to one.
 
         `message` is a response or CANCEL that matches no local transaction, and `data` is its
@@ -365,16 +348,12 @@ class DialogObserver:
         """
         return False
 
-    def on_response(
-        self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch
-    ) -> None:
+    def on_response(self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch) -> None:
         """Handle a 1xx or 2xx response that was forwarded upstream. `message` is None if the fast
         path forwarded the response without parsing it.
         """
 
-    def on_branch_ended(
-        self, fork: BranchEventHandler, branch: Branch, message: Message | None
-    ) -> None:
+    def on_branch_ended(self, fork: BranchEventHandler, branch: Branch, message: Message | None) -> None:
         """Handle an INVITE branch that has ended while the caller has no final response yet."""
 
     def on_fork_succeeded(self, fork: BranchEventHandler) -> None:
@@ -388,10 +367,7 @@ class DialogObserver:
         """
 
     def are_responses_routed_to_anycast_peer(
-        self,
-        forwarding_state: ForwardingState,
-        has_response: bool,
-        unresponsive_branches: list[Branch],
+        self, forwarding_state: ForwardingState, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
         """Return True if the responses to this INVITE arrive at another cluster node, which can
         happen when the nodes share an anycast address. `has_response` is True if this node has
@@ -440,9 +416,7 @@ class TopologyHidingHooks:
         """Install this object as the worker's only topology hiding filter."""
         features.topology_hiding_filter = self
 
-    def undo_hiding_in_request(
-        self, request: Message
-    ) -> tuple[Message, TopologyHidingState | None] | None:
+    def undo_hiding_in_request(self, request: Message) -> tuple[Message, TopologyHidingState | None] | None:
         """Undo topology hiding in a received request; return None if there is nothing to undo.
 
         Otherwise return a pair: the restored request, and its dialog's `TopologyHidingState`, which
@@ -466,12 +440,7 @@ class TopologyHidingHooks:
         return None
 
     def build_outgoing_request(
-        self,
-        forwarding_state: ForwardingState,
-        target: Target,
-        via_branch: bytes,
-        listener: int,
-        max_breadth: int,
+        self, forwarding_state: ForwardingState, target: Target, via_branch: bytes, listener: int, max_breadth: int
     ) -> bytes:
         """Build the request for one branch as `ForwardingState.build_branch_request` does, with the
         topology hidden.
@@ -488,9 +457,7 @@ class TopologyHidingHooks:
         """
         return datagram
 
-    def hide_topology_in_generated_response(
-        self, forwarding_state: ForwardingState, datagram: bytes
-    ) -> bytes:
+    def hide_topology_in_generated_response(self, forwarding_state: ForwardingState, datagram: bytes) -> bytes:
         """Return a locally generated response with topology hiding applied."""
         return datagram
 

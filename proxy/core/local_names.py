@@ -4,13 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from proxy.constants import (
-    FIRST_STREAM_LISTENER_ID,
-    SIP_PORT,
-    TRANSPORT_NAMES,
-    TRANSPORT_SPECS,
-    UDP,
-)
+from proxy.constants import FIRST_STREAM_LISTENER_ID, SIP_PORT, TRANSPORT_NAMES, TRANSPORT_SPECS, UDP
 from proxy.registrar.domains import Domains
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri, parse_uri
@@ -69,8 +63,7 @@ class ServerIdentity:
         # for users without a domain
         self.default_host = domains[0] if domains else self.listeners[0].host
         self.listener_by_endpoint = {
-            (address.host, address.port, TRANSPORT_NAMES[address.transport]): i
-            for i, address in numbered
+            (address.host, address.port, TRANSPORT_NAMES[address.transport]): i for i, address in numbered
         }
         self.advertised_name_by_hostport: dict[tuple[bytes, int], bytes] = {}
         self.listening_ports = {address.port for _, address in numbered}
@@ -84,18 +77,11 @@ class ServerIdentity:
             )
             for address in public
         )
-        self.record_route_prefixes = tuple(
-            b"<sip:" + address.hostport_with_uri_params + b";lr" for address in public
-        )
+        self.record_route_prefixes = tuple(b"<sip:" + address.hostport_with_uri_params + b";lr" for address in public)
         self._uri_cache: dict[bytes, Uri] = {}
         self._domains_of_uri_cache = self.domains.served
-        self.transports = (
-            TRANSPORT_NAMES[UDP],
-            *{TRANSPORT_NAMES[address.transport] for address in stream_listeners},
-        )
-        self.ipv4_listener = next(
-            (i for i, address in enumerate(listeners) if not address.is_v6), -1
-        )
+        self.transports = (TRANSPORT_NAMES[UDP], *{TRANSPORT_NAMES[address.transport] for address in stream_listeners})
+        self.ipv4_listener = next((i for i, address in enumerate(listeners) if not address.is_v6), -1)
         self.ipv6_listener = next((i for i, address in enumerate(listeners) if address.is_v6), -1)
 
     def add_host_names(self, names: Iterable[bytes]) -> None:
@@ -118,9 +104,7 @@ class ServerIdentity:
         endpoint = (uri.host, uri.port or SIP_PORT)
         self.local_host_ports.add(endpoint)
         self.listener_by_endpoint[(*endpoint, TRANSPORT_NAMES[UDP])] = -1
-        for index, address in reversed(
-            [*enumerate(self.stream_listeners, FIRST_STREAM_LISTENER_ID)]
-        ):
+        for index, address in reversed([*enumerate(self.stream_listeners, FIRST_STREAM_LISTENER_ID)]):
             self.listener_by_endpoint[(*endpoint, TRANSPORT_NAMES[address.transport])] = index
 
     def is_listening_address(self, host: bytes, port: int) -> bool:
@@ -188,11 +172,7 @@ class ServerIdentity:
         given.
         """
         route: bytes = self.record_route_prefixes[listener]
-        return (
-            b"<sip:" + self.contact_address(listener, advertised_name) + b";lr"
-            if advertised_name
-            else route
-        )
+        return b"<sip:" + self.contact_address(listener, advertised_name) + b";lr" if advertised_name else route
 
     def via_prefix(self, listener: int, advertised_name: bytes) -> bytes:
         """Return the Via header line for requests sent from a listener, up to and including
@@ -213,15 +193,9 @@ class ServerIdentity:
         if listener < FIRST_STREAM_LISTENER_ID:
             return b""
         address: Address = self.listeners[listener]
-        return (
-            b""
-            if TRANSPORT_SPECS[address.transport].is_websocket
-            else TRANSPORT_NAMES[address.transport]
-        )
+        return b"" if TRANSPORT_SPECS[address.transport].is_websocket else TRANSPORT_NAMES[address.transport]
 
-    def select_listener(
-        self, address: Address, preferred_listener: int, inbound_listener: int
-    ) -> int:
+    def select_listener(self, address: Address, preferred_listener: int, inbound_listener: int) -> int:
         """Return the index of the listener from which to send to `address`, or -1 if none fits.
 
         The listener `preferred_listener` is preferred unless it is negative. Otherwise a listener
@@ -245,10 +219,7 @@ class ServerIdentity:
         first_routable = -1
         listener_address: Address = self.listeners[compatible]
         for listener_id, listener in enumerate(self.listeners):
-            if (
-                not routable_mask >> listener_id & 1
-                or listener.transport != listener_address.transport
-            ):
+            if not routable_mask >> listener_id & 1 or listener.transport != listener_address.transport:
                 continue
             if listener.is_v6 == listener_address.is_v6:
                 if listener.port == listener_address.port:
@@ -267,9 +238,6 @@ class ServerIdentity:
         if address.transport == UDP:
             return self.ipv6_listener if address.is_v6 else self.ipv4_listener
         for index, stream_listener in enumerate(self.stream_listeners, FIRST_STREAM_LISTENER_ID):
-            if (
-                stream_listener.is_v6 == address.is_v6
-                and stream_listener.transport == address.transport
-            ):
+            if stream_listener.is_v6 == address.is_v6 and stream_listener.transport == address.transport:
                 return index
         return -1

@@ -34,14 +34,8 @@ def has_looped(forwarding_state: ForwardingState, source: Address) -> bool:
     for index in range(len(values) - 1):
         if loop_hash in values[index]:
             via = parse_via(values[index])
-            is_own_via = forwarding_state.worker.server_identity.is_listening_address(
-                via.host, via.port
-            )
-            if (
-                is_own_via
-                and via.branch[23:31] == loop_hash
-                and len(via.branch) == OWN_VIA_BRANCH_LENGTH
-            ):
+            is_own_via = forwarding_state.worker.server_identity.is_listening_address(via.host, via.port)
+            if is_own_via and via.branch[23:31] == loop_hash and len(via.branch) == OWN_VIA_BRANCH_LENGTH:
                 next_via = parse_via(values[index + 1])
                 if _is_same_sender(next_via, message.via, source):
                     return True
@@ -54,11 +48,7 @@ def _is_same_sender(earlier_via: Via, current_via: Via, source: Address) -> bool
     `earlier_via` is the sender's Via from the earlier arrival, and `current_via` the present one.
     """
     origin = earlier_via.received or earlier_via.host
-    return (
-        earlier_via.host == current_via.host
-        and earlier_via.port == current_via.port
-        and origin == source.host
-    )
+    return earlier_via.host == current_via.host and earlier_via.port == current_via.port and origin == source.host
 
 
 def spiral_count(forwarding_state: ForwardingState) -> int:

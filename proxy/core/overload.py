@@ -52,9 +52,7 @@ _REJECTION_COUNTER_BY_REQUEST_KIND = {
 }
 
 
-def reject_if_overloaded(
-    worker: WorkerContext, message: Message, source: Address, listener: int
-) -> bool:
+def reject_if_overloaded(worker: WorkerContext, message: Message, source: Address, listener: int) -> bool:
     """Reject a new request if the worker is overloaded; return True if it was rejected.
 
     The rejection is counted. The sender gets a stateless 503 if the worker has time for it.
@@ -66,16 +64,11 @@ def reject_if_overloaded(
     if verdict == VERDICT_ADMIT or worker.emergency_call_matcher.matches_request(message):
         return False
     worker.counters.add(
-        SHED_AFTER_LONG_QUEUEING
-        if shedder.is_message_too_old_for_503
-        else _REJECTION_COUNTER_BY_REQUEST_KIND[kind],
-        1,
+        SHED_AFTER_LONG_QUEUEING if shedder.is_message_too_old_for_503 else _REJECTION_COUNTER_BY_REQUEST_KIND[kind], 1
     )
     if verdict == VERDICT_REJECT:
         worker.counters.add(SHED_WITH_503, 1)
-        make_proxy_request(worker, message, source, listener).reject(
-            503, retry_after_header(shedder, request_hash)
-        )
+        make_proxy_request(worker, message, source, listener).reject(503, retry_after_header(shedder, request_hash))
     return True
 
 
@@ -86,9 +79,7 @@ def retry_after_header(shedder: LoadShedder, random_bits: int) -> bytes:
     once.
     """
     min_delay_s = shedder.retry_after
-    return b"Retry-After: %d\r\n" % (
-        min_delay_s + (random_bits & _RETRY_AFTER_JITTER_MASK) % (min_delay_s + 1)
-    )
+    return b"Retry-After: %d\r\n" % (min_delay_s + (random_bits & _RETRY_AFTER_JITTER_MASK) % (min_delay_s + 1))
 
 
 def classify_for_load_shedding(worker: WorkerContext, message: Message, source: Address) -> int:

@@ -48,23 +48,17 @@ class UnmatchedAckDispatcher:
             if len(branches) > MAX_EXPECTED_FAILURE_ACKS:
                 del branches[next(iter(branches))]
 
-    def on_ack(
-        self, ack: ProxyRequest, policy: PolicyHandler, may_rewrite_from_header: bool
-    ) -> None:
+    def on_ack(self, ack: ProxyRequest, policy: PolicyHandler, may_rewrite_from_header: bool) -> None:
         """Handle an ACK that matches no transaction. `may_rewrite_from_header` is True if the
         policy may have changed the From of its INVITE.
         """
         handle_unmatched_ack(ack, partial(self._route, policy, may_rewrite_from_header))
 
-    def _route(
-        self, policy: PolicyHandler, may_rewrite_from_header: bool, ack: ProxyRequest
-    ) -> None:
+    def _route(self, policy: PolicyHandler, may_rewrite_from_header: bool, ack: ProxyRequest) -> None:
         """Run the policy, unless the ACK must follow its initial INVITE (rule R4 in
         ARCHITECTURE.md), another node has routed it, or it lacks the To tag of any response.
         """
-        follows_invite = (
-            not ack.has_own_route and hash(ack.message.branch) in self._failed_invite_branches
-        )
+        follows_invite = not ack.has_own_route and hash(ack.message.branch) in self._failed_invite_branches
         if follows_invite or ack.is_from_peer_node or not ack.in_dialog:
             forward_ack_without_policy(may_rewrite_from_header, ack)
         else:

@@ -26,17 +26,10 @@ class PolicyErrorCounter:
         """
         clear_frames(error.__traceback__)  # frees memory for logging after a MemoryError
         key = _error_signature(error)
-        if (
-            key not in self.count_by_signature
-            and len(self.count_by_signature) >= MAX_DISTINCT_POLICY_ERRORS
-        ):
+        if key not in self.count_by_signature and len(self.count_by_signature) >= MAX_DISTINCT_POLICY_ERRORS:
             key = ()
         count = self.count_by_signature[key] = self.count_by_signature.get(key, 0) + 1
-        trace = (
-            "".join(format_tb(error.__traceback__))[-MAX_TRACEBACK_CHARACTERS:]
-            if count == 1
-            else ""
-        )
+        trace = "".join(format_tb(error.__traceback__))[-MAX_TRACEBACK_CHARACTERS:] if count == 1 else ""
         return count, trace
 
 

@@ -58,9 +58,7 @@ class MissingAwaitDetector:
 
     def __getattr__(self, name: str) -> Any:
         self._is_awaited = True
-        raise AttributeError(
-            f"missing await for {self._method_name}(), so `{name}` is not available"
-        )
+        raise AttributeError(f"missing await for {self._method_name}(), so `{name}` is not available")
 
     def __del__(self) -> None:
         if self._is_awaited:
@@ -82,9 +80,7 @@ def _function_awaits_stored_awaitable(code: CodeType) -> bool:
     paths, so it is exempt from the check for a missing `await`.
     """
     pairs = pairwise(op for op in dis.get_instructions(code) if op.opname != "CACHE")
-    return any(
-        next_op.opname == "GET_AWAITABLE" and "CALL" not in op.opname for op, next_op in pairs
-    )
+    return any(next_op.opname == "GET_AWAITABLE" and "CALL" not in op.opname for op, next_op in pairs)
 
 
 def _record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
@@ -109,9 +105,7 @@ def wrap_to_encode_str_arguments(method: Callable[..., Any]) -> Callable[..., An
     return wrapper  # type: ignore[no-any-return]
 
 
-def target_for(
-    uri: str | bytes, next_hop: str | bytes = b"", socket: str | bytes = b""
-) -> lookup.Target:
+def target_for(uri: str | bytes, next_hop: str | bytes = b"", socket: str | bytes = b"") -> lookup.Target:
     """Create a forwarding target from a URI, without a location lookup; arguments may be str or
     bytes.
     """

@@ -48,18 +48,13 @@ def asks_for_identity_privacy(message: Message, changes: HeaderChanges | None) -
     """Return True if a message's Privacy or Remote-Party-ID header asks to withhold the sender's
     identity. Pending header edits in `changes` are taken into account.
     """
-    is_added = changes is not None and (
-        changes.has_added_header(PRIVACY) or changes.has_added_header(REMOTE_PARTY_ID)
-    )
+    is_added = changes is not None and (changes.has_added_header(PRIVACY) or changes.has_added_header(REMOTE_PARTY_ID))
     if not is_added and not has_privacy_header(message):
         return False
     if changes is None:
         lines, parties = message.headers(PRIVACY), message.headers(REMOTE_PARTY_ID)
     else:
-        lines, parties = (
-            changes.values_after_changes(b"Privacy"),
-            changes.values_after_changes(b"Remote-Party-ID"),
-        )
+        lines, parties = (changes.values_after_changes(b"Privacy"), changes.values_after_changes(b"Remote-Party-ID"))
     privacy_values = {part.strip().lower() for line in lines for part in re.split(b"[;,]", line)}
     return not privacy_values.isdisjoint(_IDENTITY_HIDING_PRIVACY_VALUES) or any(
         map(_RPID_PRIVACY_PATTERN.search, parties)
@@ -72,9 +67,7 @@ def strip_identity_headers(lines: bytes) -> bytes:
     """
     name_keys = [header_name_key(name) for name in IDENTITY_HEADERS]
     header_lines = lines.splitlines(keepends=True)
-    return b"".join(
-        line for line in header_lines if header_name_key(line.partition(b":")[0]) not in name_keys
-    )
+    return b"".join(line for line in header_lines if header_name_key(line.partition(b":")[0]) not in name_keys)
 
 
 def is_anonymous_uri(uri: Uri) -> bool:
@@ -109,10 +102,7 @@ def proxy_authorization_realm(message: Message) -> bytes:
 
 def is_trusted_address(worker: WorkerContext, address: Address) -> bool:
     """Return True if an address is a gateway or in the `address` table (the trust domain)."""
-    return any(
-        feature.is_in_trust_domain(address)
-        for feature in worker.features.hooks_for_is_in_trust_domain
-    )
+    return any(feature.is_in_trust_domain(address) for feature in worker.features.hooks_for_is_in_trust_domain)
 
 
 def edits_to_remove_asserted_identity(
@@ -125,8 +115,4 @@ def edits_to_remove_asserted_identity(
     """
     if not asks_for_identity_privacy(response, None) or is_trusted_address(worker, caller):
         return ()
-    return tuple(
-        (index, None)
-        for name in IDENTITY_HEADERS
-        for index in response.header_indexes_by_name(name)
-    )
+    return tuple((index, None) for name in IDENTITY_HEADERS for index in response.header_indexes_by_name(name))

@@ -47,10 +47,7 @@ from proxy.limits.counters import (
 from proxy.sip import scanner
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import Message, parse
-from proxy.sip.parse_error_response import (
-    build_parse_error_response,
-    destination_of_parse_error_response,
-)
+from proxy.sip.parse_error_response import build_parse_error_response, destination_of_parse_error_response
 from proxy.sip.patching import reason_header_lines
 from proxy.sip.scanner import classify_datagram
 from proxy.sip.stun import stun_binding_response
@@ -132,10 +129,7 @@ class ProxyCore:
             start += _MESSAGES_PER_PARSE_BATCH
 
     def _handle_datagrams_in_bit_mask(
-        self,
-        datagrams: list[tuple[int, bytes, int, bytes]],
-        parsed: list[object],
-        selection_mask: int,
+        self, datagrams: list[tuple[int, bytes, int, bytes]], parsed: list[object], selection_mask: int
     ) -> None:
         """Handle each datagram of a batch whose bit is set in `selection_mask`.
 
@@ -161,15 +155,11 @@ class ProxyCore:
             elif parsed is _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
                 self.receive(data, address_from_sockaddr(sockaddr), listener)
             else:
-                self._dispatch_parsed_message(
-                    parsed, data, address_from_sockaddr(sockaddr), listener
-                )
+                self._dispatch_parsed_message(parsed, data, address_from_sockaddr(sockaddr), listener)
         except Exception as error:  # noqa: BLE001 - one bad datagram must not crash the worker
             self._on_internal_error(error, data, sockaddr, listener)
 
-    def _on_internal_error(
-        self, error: Exception, data: bytes, sockaddr: bytes, listener: int
-    ) -> None:
+    def _on_internal_error(self, error: Exception, data: bytes, sockaddr: bytes, listener: int) -> None:
         """Log an exception raised while handling a datagram, and reply 500 statelessly."""
         self.log_internal_error(error, data[:80].partition(b"\r\n")[0])
         if listener != LISTENER_ID_FOR_IPC_MESSAGES:
@@ -196,9 +186,7 @@ class ProxyCore:
         if not forward_response_fast(self.worker, data, listener):
             self._dispatch_parsed_message(_parse_datagram(listener, data), data, source, listener)
 
-    def _dispatch_parsed_message(
-        self, parsed: object, data: bytes, source: Address, listener: int
-    ) -> None:
+    def _dispatch_parsed_message(self, parsed: object, data: bytes, source: Address, listener: int) -> None:
         """Dispatch a result of `_parse_datagram` as a request, a response or a non-SIP datagram."""
         try:
             if not isinstance(parsed, Message):
@@ -230,9 +218,7 @@ class ProxyCore:
         else:
             self.worker.counters.add(KEEPALIVES_RECEIVED, 1)
 
-    def _reject_malformed(
-        self, data: bytes, error: BadMessage, source: Address, listener: int
-    ) -> None:
+    def _reject_malformed(self, data: bytes, error: BadMessage, source: Address, listener: int) -> None:
         """Count a malformed message, and reply 4xx if it is a request that can be replied to."""
         counters = self.worker.counters
         counters.add(MESSAGES_WITH_BAD_HEADER, 1)
@@ -246,9 +232,7 @@ class ProxyCore:
             if data.startswith(b"SIP/2.0 "):
                 counters.add(MALFORMED_RESPONSES, 1)
 
-    def _reply_stateless(
-        self, data: bytes, error: BadMessage, source: Address, listener: int
-    ) -> bool:
+    def _reply_stateless(self, data: bytes, error: BadMessage, source: Address, listener: int) -> bool:
         """Send a stateless error response to the unparsed request `data`, with the status code of
         `error`. Return False if no response can be built from it.
         """
@@ -273,15 +257,12 @@ class ProxyCore:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
         elif match == _ACK_WITHOUT_TRANSACTION:
-            if self.ack_router is not None or not forward_ack_fast(
-                worker, message, source, listener
-            ):
+            if self.ack_router is not None or not forward_ack_fast(worker, message, source, listener):
                 self._receive_unmatched_ack(make_proxy_request(worker, message, source, listener))
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_proxy_request(worker, message, source, listener))
         elif match == _REQUEST_FOR_NEW_TRANSACTION and not (
-            worker.load_shedder.is_shedding
-            and reject_if_overloaded(worker, message, source, listener)
+            worker.load_shedder.is_shedding and reject_if_overloaded(worker, message, source, listener)
         ):
             make_proxy_request(worker, message, source, listener).run(self.policy)
 
@@ -322,9 +303,7 @@ class ProxyCore:
         if (
             isinstance(invite, ProxyRequest)
             and not _cancel_matches_invite(message, invite.message)
-            and not _cancel_matches_invite(
-                _undo_topology_hiding_in_cancel(worker, message), invite.message
-            )
+            and not _cancel_matches_invite(_undo_topology_hiding_in_cancel(worker, message), invite.message)
         ):
             worker.counters.add(REQUESTS_DROPPED, 1)  # forged CANCEL with a guessed branch
             return
@@ -345,11 +324,7 @@ def _cancel_matches_invite(cancel: Message, invite: Message) -> bool:
     The source address is not compared: mobile phones change it during a call, and carriers send
     from several.
     """
-    return (
-        cancel.call_id == invite.call_id
-        and cancel.from_tag == invite.from_tag
-        and cancel.cseq == invite.cseq
-    )
+    return cancel.call_id == invite.call_id and cancel.from_tag == invite.from_tag and cancel.cseq == invite.cseq
 
 
 def _parse_datagram(listener: int, data: bytes) -> object:

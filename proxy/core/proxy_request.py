@@ -8,12 +8,7 @@ from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS
-from proxy.core.privacy import (
-    claimed_caller_uri,
-    is_anonymous_uri,
-    is_trusted_address,
-    proxy_authorization_realm,
-)
+from proxy.core.privacy import claimed_caller_uri, is_anonymous_uri, is_trusted_address, proxy_authorization_realm
 from proxy.core.relay_future import RelayFuture
 from proxy.core.request import ServerRequest
 from proxy.core.runner import StrOrBytes
@@ -192,13 +187,7 @@ class ProxyRequest(ServerRequest):
         changes.add(as_bytes(name), as_bytes(value))
         target.headers += changes.added_lines()
 
-    def reply(
-        self,
-        status: int,
-        reason: StrOrBytes = "",
-        headers: StrOrBytes = b"",
-        body: StrOrBytes = b"",
-    ) -> None:
+    def reply(self, status: int, reason: StrOrBytes = "", headers: StrOrBytes = b"", body: StrOrBytes = b"") -> None:
         """Send a response to the request; `headers` are complete lines, including CRLF."""
         if not 100 <= status <= 699:
             raise ValueError(f"status must be 100 to 699, not {status}")
@@ -217,9 +206,7 @@ class ProxyRequest(ServerRequest):
         if status >= 300 and forwarded:  # a redirect's failure is not sent to the caller
             self.fallback_response_status = status
             return
-        self.send_response(
-            status, phrase, headers, body if isinstance(body, bytes) else as_bytes(body)
-        )
+        self.send_response(status, phrase, headers, body if isinstance(body, bytes) else as_bytes(body))
 
     def drop(self) -> None:
         """Drop the request without sending any response; do nothing if it already has one."""
@@ -261,11 +248,7 @@ def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
     for target in targets:
         if not isinstance(target, Target):
             raise TypeError(f"relay() takes targets from lookup() or target_for(), not {target!r}")
-        if (
-            target.socket
-            and not target.methods
-            and target.socket not in worker.server_identity.listener_by_socket
-        ):
+        if target.socket and not target.methods and target.socket not in worker.server_identity.listener_by_socket:
             names = b", ".join(sorted(worker.server_identity.listener_by_socket)).decode()
             raise ValueError(f"{target.socket!r} is not one of the listeners: {names}")
 
@@ -281,15 +264,11 @@ def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bo
     """
     domains = worker.registrar.rules.domains
     user_domain = domains.local_domain_for_host(user.host)
-    is_same_domain = user_domain is not None and (
-        not domains.has_per_domain_users or user_domain == tenant_domain
-    )
+    is_same_domain = user_domain is not None and (not domains.has_per_domain_users or user_domain == tenant_domain)
     return is_same_domain and worker.server_identity.is_local_user_uri(user)
 
 
-def make_proxy_request(
-    worker: WorkerContext, message: Message, source: Address, listener: int
-) -> ProxyRequest:
+def make_proxy_request(worker: WorkerContext, message: Message, source: Address, listener: int) -> ProxyRequest:
     """Create the request object that the policy receives for a SIP message.
 
     The constructor is bypassed, because calling the class costs as much as running most policies.
@@ -320,9 +299,7 @@ def lookup_contacts(request: ProxyRequest, uri: bytes | None, method: str) -> li
     called_uri = request._parsed_uri() if uri is None else parse_uri(uri)
     targets = worker.registrar.lookup_targets(called_uri, method, worker.wall)
     if not targets and uri is None and request.is_emergency:
-        for number in worker.emergency_call_matcher.emergency_number_uris(
-            worker.server_identity.default_host
-        ):
+        for number in worker.emergency_call_matcher.emergency_number_uris(worker.server_identity.default_host):
             targets += lookup_contacts(request, as_bytes(number), method)
     if not targets:
         request.rejected_by = REJECTED_NO_REGISTERED_PHONE

@@ -32,9 +32,7 @@ _UNREGISTERED_USER_STATUSES = frozenset({404, 410, 480, 604})
 CHALLENGE_STATUSES = frozenset({401, 407})
 MAX_CDR_FIELD_BYTES = 200  # maximum bytes kept of values from the network
 COUNTER_BY_REJECTION_SOURCE = {
-    kind.strip(): SHM_COLUMN_BY_COUNTER_NAME[
-        "sipherd:refusals_" + kind.decode().strip().replace(" ", "_")
-    ]
+    kind.strip(): SHM_COLUMN_BY_COUNTER_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
     for kind in REJECTION_SOURCES
 }
 
@@ -42,11 +40,7 @@ CdrFields = dict[bytes, bytes]  # optional fields of a dialog record
 
 
 def record_rejection(
-    forwarding_state: ForwardingState,
-    branch: Branch | None,
-    rejected_by: bytes,
-    status: int,
-    phrase: bytes,
+    forwarding_state: ForwardingState, branch: Branch | None, rejected_by: bytes, status: int, phrase: bytes
 ) -> CdrFields:
     """Count a rejected call, and return the CDR fields that say who rejected it and why.
 
@@ -57,23 +51,12 @@ def record_rejection(
         rejected_by = REJECTED_BY_POLICY
     fields = {} if branch is None else gateway_cdr_fields(forwarding_state, branch.target)
     if not rejected_by:
-        rejected_by = (
-            REJECTED_BY_POLICY
-            if branch is None
-            else _rejected_by_cdr_value(forwarding_state, branch)
-        )
-    kind = (
-        rejected_by
-        if rejected_by in COUNTER_BY_REJECTION_SOURCE
-        else rejected_by.partition(b" ")[0]
-    )
+        rejected_by = REJECTED_BY_POLICY if branch is None else _rejected_by_cdr_value(forwarding_state, branch)
+    kind = rejected_by if rejected_by in COUNTER_BY_REJECTION_SOURCE else rejected_by.partition(b" ")[0]
     forwarding_state.worker.counters.add(COUNTER_BY_REJECTION_SOURCE[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
         fields[FAILURE_DETAILS_FIELD] = details
-    fields[b"refuser"], fields[b"phrase"] = (
-        _truncate_cdr_field(rejected_by),
-        _truncate_cdr_field(phrase),
-    )
+    fields[b"refuser"], fields[b"phrase"] = (_truncate_cdr_field(rejected_by), _truncate_cdr_field(phrase))
     return fields
 
 
@@ -82,16 +65,9 @@ def record_branch_failure(forwarding_state: ForwardingState, branch: Branch) -> 
     phrase = b"" if branch.response is None else branch.response.reason
     # a challenge is not a rejection, so it has no source and is not counted
     if is_challenge_meant_for_caller(forwarding_state, branch):
-        return {
-            **gateway_cdr_fields(forwarding_state, branch.target),
-            b"phrase": _truncate_cdr_field(phrase),
-        }
+        return {**gateway_cdr_fields(forwarding_state, branch.target), b"phrase": _truncate_cdr_field(phrase)}
     return record_rejection(
-        forwarding_state,
-        branch,
-        _rejected_by_cdr_value(forwarding_state, branch),
-        branch.status,
-        phrase,
+        forwarding_state, branch, _rejected_by_cdr_value(forwarding_state, branch), branch.status, phrase
     )
 
 
@@ -135,9 +111,7 @@ def _rejected_by_cdr_value(forwarding_state: ForwardingState, branch: Branch) ->
     for tried_target, name in forwarding_state.gateways_tried or ():
         if tried_target is target:
             return REJECTED_BY_GATEWAY + name
-    return (
-        REJECTED_BY_PHONE if target.methods else REJECTED_BY_REMOTE_SERVER + client.address.hostport
-    )
+    return REJECTED_BY_PHONE if target.methods else REJECTED_BY_REMOTE_SERVER + client.address.hostport
 
 
 def gateway_cdr_fields(forwarding_state: ForwardingState, target: Target) -> CdrFields:

@@ -63,9 +63,7 @@ class RelayFuture(AsyncOperation):
         """
         self.fork = fork
         self.timeout = rounded_timeout_s(timeout)
-        fork.final_response_deadline_ms = fork.worker.wall_ms + cython.cast(
-            cython.int, self.timeout * 1_000
-        )
+        fork.final_response_deadline_ms = fork.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
         timers = fork.worker.transaction_layer.timers
         timers.start(now, self.timeout, self, _RELAY_TIMEOUT_TIMER_ID)
         if fork.is_invite and not fork.is_in_dialog:
@@ -117,6 +115,5 @@ class RelayFuture(AsyncOperation):
             expires_at = (fork.final_response_deadline_ms + 999) // 1_000
             for feature in worker.features.hooks_for_on_invite_still_ringing:
                 self.stored_invite_key = (
-                    feature.on_invite_still_ringing(forwarding, expires_at)
-                    or self.stored_invite_key
+                    feature.on_invite_still_ringing(forwarding, expires_at) or self.stored_invite_key
                 )

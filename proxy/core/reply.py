@@ -84,10 +84,7 @@ class ReplyRewriter:
     """
 
     def __init__(
-        self,
-        forwarding_state: ForwardingState,
-        server_identity: ServerIdentity,
-        on_reply: OnReplyHook | None,
+        self, forwarding_state: ForwardingState, server_identity: ServerIdentity, on_reply: OnReplyHook | None
     ) -> None:
         self.forwarding = forwarding_state
         self.server_identity = server_identity

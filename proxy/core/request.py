@@ -29,11 +29,7 @@ from proxy.core.relay_future import RelayFuture
 from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_topology_hiding_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
-from proxy.dialog.rejection_sources import (
-    REJECTED_BAD_REQUEST,
-    REJECTED_BY_OVERLOAD_CONTROL,
-    REJECTED_INTERNAL_ERROR,
-)
+from proxy.dialog.rejection_sources import REJECTED_BAD_REQUEST, REJECTED_BY_OVERLOAD_CONTROL, REJECTED_INTERNAL_ERROR
 from proxy.errors import BadMessage, BadUri, PolicyAborted, RequestRejected
 from proxy.limits import bounds
 from proxy.limits import counters as counter_ids
@@ -82,14 +78,10 @@ class ServerRequest(PolicyRunner):
     response.
     """
 
-    def __init__(
-        self, worker: WorkerContext, message: Message, source: Address, listener: int
-    ) -> None:
+    def __init__(self, worker: WorkerContext, message: Message, source: Address, listener: int) -> None:
         self.init_request(worker, message, source, listener)
 
-    def init_request(
-        self, worker: WorkerContext, message: Message, source: Address, listener: int
-    ) -> None:
+    def init_request(self, worker: WorkerContext, message: Message, source: Address, listener: int) -> None:
         """Initialise the object for a received request. It replaces `__init__`, which is slower in
         compiled code.
         """
@@ -181,12 +173,7 @@ class ServerRequest(PolicyRunner):
         """
         if self.fork is not None and not self.fork.open_branch_count:
             self._report_policy_wait(self.fork)
-        return (
-            self.server_transaction is not None
-            or self.final_status > 0
-            or self.dropped
-            or self.ensure_transaction()
-        )
+        return self.server_transaction is not None or self.final_status > 0 or self.dropped or self.ensure_transaction()
 
     def _report_policy_wait(self, fork: Fork) -> None:
         """Tell the features that the policy is waiting although all branches have failed, if no
@@ -199,9 +186,7 @@ class ServerRequest(PolicyRunner):
             and not self._would_be_lost_on_crash()  # otherwise the caller still retransmits
         ):
             for feature in self.worker.features.hooks_for_on_policy_suspended_after_failure:
-                self.policy_wait_key = (
-                    feature.on_policy_suspended_after_failure(fork) or self.policy_wait_key
-                )
+                self.policy_wait_key = feature.on_policy_suspended_after_failure(fork) or self.policy_wait_key
 
     def _end_policy_wait(self) -> None:
         """Tell the features that the wait after a failure is over, if one was reported."""
@@ -334,9 +319,7 @@ class ServerRequest(PolicyRunner):
         elif has_looped(self.forwarding, self.source):
             self.worker.counters.add(LOOPS_DETECTED, 1)
             self.reject(482)
-        elif message.has(PROXY_REQUIRE) and (
-            unsupported := self.forwarding.unsupported_option_tags()
-        ):
+        elif message.has(PROXY_REQUIRE) and (unsupported := self.forwarding.unsupported_option_tags()):
             self.reject(420, b"Unsupported: " + unsupported + b"\r\n")
         elif message.header_count > _MAX_RELAYED_HEADER_LINES:
             self.reject(513)
@@ -383,9 +366,7 @@ class ServerRequest(PolicyRunner):
         hand_over = self.worker.hand_over_to_call_id_owner
         if hand_over is None:
             return False
-        self.is_handed_to_other_worker = hand_over(
-            self.listener, self.source.sockaddr, self.message.data
-        )
+        self.is_handed_to_other_worker = hand_over(self.listener, self.source.sockaddr, self.message.data)
         self.dropped = self.is_handed_to_other_worker
         return self.is_handed_to_other_worker
 
@@ -413,12 +394,7 @@ class ServerRequest(PolicyRunner):
             self.reject(487)
         for feature in self.worker.features.hooks_for_before_relay:
             feature.before_relay(self, targets)
-        if (
-            self.final_status
-            or self.dropped
-            or not self._passes_forwarding_checks()
-            or not self.ensure_transaction()
-        ):
+        if self.final_status or self.dropped or not self._passes_forwarding_checks() or not self.ensure_transaction():
             if self.is_handed_to_other_worker:
                 raise PolicyAborted
             outcome.end(self.final_status or 500)
@@ -466,11 +442,7 @@ class ServerRequest(PolicyRunner):
         """Create the request's `Fork`; return False if dialog tracking rejects the request."""
         worker, forwarding = self.worker, self.forwarding
         observer = worker.features.dialog_observer
-        if (
-            observer is not None
-            and not self.is_from_peer_node
-            and not self._passes_dialog_tracking_check(observer)
-        ):
+        if observer is not None and not self.is_from_peer_node and not self._passes_dialog_tracking_check(observer):
             return False
         if self.has_own_route and forwarding.dialog is None:
             forwarding.fix_contact_after_nat_change()
@@ -478,9 +450,7 @@ class ServerRequest(PolicyRunner):
         fork = self.fork = _allocate_fork_object(forwarding)
         fork.init_fork(self, worker, forwarding, self.server_transaction)
         # only the responses to INVITE, UPDATE and BYE change a dialog
-        if forwarding.dialog is not None and (
-            forwarding.is_invite or self.method in ("BYE", "UPDATE")
-        ):
+        if forwarding.dialog is not None and (forwarding.is_invite or self.method in ("BYE", "UPDATE")):
             fork.dialog_observer = observer
         return True
 
@@ -625,9 +595,7 @@ class ServerRequest(PolicyRunner):
         is_awaited = outcome is not None and self.awaited_operation is outcome
         if outcome is not None:
             earlier_branches = self.branch_count_before_last_relay
-            outcome.response = (
-                fork.best_failed_branch(earlier_branches).response if fork.branches else None
-            )
+            outcome.response = fork.best_failed_branch(earlier_branches).response if fork.branches else None
             outcome.end(fork.best_failure_status(earlier_branches) if fork.branches else 500)
         if not is_awaited and self.coroutine is None:
             self._forward_best_failure(fork)
@@ -649,11 +617,7 @@ class ServerRequest(PolicyRunner):
         self._end_policy_wait()
         self.final_status = fork.final_status
         self.fork = None  # the fork stays alive for 2xx retransmissions
-        if (
-            fork.dialog_observer is None
-            and self.forwarding.dialog is not None
-            and not self.in_dialog
-        ):
+        if fork.dialog_observer is None and self.forwarding.dialog is not None and not self.in_dialog:
             # A dialog created while the call was ringing would never see the call end.
             self.forwarding.dialog.on_failure(self.final_status)
         for feature in self.worker.features.hooks_for_on_fork_succeeded:
@@ -701,10 +665,7 @@ class ServerRequest(PolicyRunner):
         if fork is not None:
             for branch in fork.branches:
                 # a branch that waits for a push has stored the request
-                if (
-                    branch.client_transaction is not None
-                    or branch.target.push_notification_data is not None
-                ):
+                if branch.client_transaction is not None or branch.target.push_notification_data is not None:
                     return False
         return True
 
@@ -745,13 +706,9 @@ class ServerRequest(PolicyRunner):
             and self.method in DIALOG_FORMING_METHODS
             and b"\nrecord-route:" not in b"\n" + headers.lower()  # the policy has copied it
         )
-        datagram = build_response(
-            self.message, status, reason, tag, headers, body, via, copies_record_route, source
-        )
+        datagram = build_response(self.message, status, reason, tag, headers, body, via, copies_record_route, source)
         if self.forwarding.topology_hiding_state is not None:
-            datagram = get_topology_hiding_hooks(worker).hide_topology_in_generated_response(
-                self.forwarding, datagram
-            )
+            datagram = get_topology_hiding_hooks(worker).hide_topology_in_generated_response(self.forwarding, datagram)
         if status >= 200:
             self.final_status = status
             if status == 483:
@@ -776,9 +733,7 @@ class ServerRequest(PolicyRunner):
         if self.cancelled or (not self.rejected_by and status in CHALLENGE_STATUSES):
             return
         branch = (
-            None
-            if fork is None or not fork.branches
-            else fork.best_failed_branch(self.branch_count_before_last_relay)
+            None if fork is None or not fork.branches else fork.best_failed_branch(self.branch_count_before_last_relay)
         )
         cdr_fields = record_rejection(self.forwarding, branch, self.rejected_by, status, reason)
         if dialog is None:
@@ -789,11 +744,7 @@ class ServerRequest(PolicyRunner):
     def _log_forbidden(self, reason: bytes) -> None:
         """Log a warning for a request that was rejected with 403."""
         self.worker.log.warning(
-            "request refused",
-            source=self.source.host,
-            reason=reason,
-            method=self.method,
-            user=self.message.from_uri,
+            "request refused", source=self.source.host, reason=reason, method=self.method, user=self.message.from_uri
         )
 
     def reject(self, status: int, headers: bytes = b"") -> None:
@@ -817,9 +768,7 @@ def _did_other_node_forward_cancel(fork: Fork) -> bool:
         branch.status == 487
         and branch.client_transaction is not None
         and not branch.is_failover_stopped
-        and not 0
-        < branch.final_response_deadline_ms
-        <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
+        and not 0 < branch.final_response_deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
         for branch in fork.branches
     )
 

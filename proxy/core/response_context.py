@@ -17,16 +17,9 @@ from proxy.core.branch import (
     responder_nat_address,
 )
 from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
-from proxy.core.signing.flow_token import (
-    build_edits_to_add_callee_flow_token,
-    rewrite_contact_with_nat_address,
-)
+from proxy.core.signing.flow_token import build_edits_to_add_callee_flow_token, rewrite_contact_with_nat_address
 from proxy.dialog.route_set import has_contact_uri, remote_target
-from proxy.limits.counters import (
-    RESPONSES_FORWARDED,
-    STATEFUL_RESPONSES_GENERATED,
-    STATEFUL_RESPONSES_RELAYED,
-)
+from proxy.limits.counters import RESPONSES_FORWARDED, STATEFUL_RESPONSES_GENERATED, STATEFUL_RESPONSES_RELAYED
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.message import Message
 from proxy.sip.patching import build_forwarded_response, build_response
@@ -46,9 +39,7 @@ class ResponseContext(BranchEventHandler):
     hides_topology: bool
     first_branch_index_for_best_response: int
 
-    def store_callee_nat_address(
-        self, message: Message, branch: Branch, client_transaction: Transaction
-    ) -> None:
+    def store_callee_nat_address(self, message: Message, branch: Branch, client_transaction: Transaction) -> None:
         """Store the public address of a callee behind NAT in its branch.
 
         The caller's later requests must reach that address, so `branch.response_header_edits` is
@@ -64,23 +55,16 @@ class ResponseContext(BranchEventHandler):
             return  # its Contact is reachable, or the caller already has the address
         contact = remote_target(message)
         if not self.is_in_dialog:
-            route = self.worker.server_identity.record_route_prefix(
-                client_transaction.listener, target.our_name
-            )
+            route = self.worker.server_identity.record_route_prefix(client_transaction.listener, target.our_name)
             branch.response_header_edits = build_edits_to_add_callee_flow_token(
                 self.worker.branch_and_route_signer, route, message, contact, nat_address
             )
         elif self.dialog_observer is None and contact:
             branch.response_header_edits = (
-                (
-                    message.first_header_index(CONTACT),
-                    rewrite_contact_with_nat_address(contact, nat_address),
-                ),
+                (message.first_header_index(CONTACT), rewrite_contact_with_nat_address(contact, nat_address)),
             )
 
-    def _forward_response(
-        self, status: int, message: Message | None, branch: Branch, now: float
-    ) -> None:
+    def _forward_response(self, status: int, message: Message | None, branch: Branch, now: float) -> None:
         """Forward a branch's response upstream without our Via (RFC 3261 §16.7 steps 3 and 9)."""
         datagram = branch.forwarded_response
         branch.forwarded_response = b""
@@ -92,9 +76,7 @@ class ResponseContext(BranchEventHandler):
                 return
         if self.hides_topology and message is not None:
             dialog = None if self.forwarding is None else self.forwarding.dialog
-            datagram = get_topology_hiding_hooks(self.worker).rewrite_response(
-                message, datagram, dialog
-            )
+            datagram = get_topology_hiding_hooks(self.worker).rewrite_response(message, datagram, dialog)
         if status >= 200:
             self.final_status = status
         is_sent = self.server_transaction.send_response(status, datagram, now)
@@ -134,13 +116,9 @@ class ResponseContext(BranchEventHandler):
                 message, best_branch.target, challenges, best_branch.response_header_edits
             )
         else:
-            datagram = build_forwarded_response(
-                message, best_branch.response_header_edits, challenges
-            )
+            datagram = build_forwarded_response(message, best_branch.response_header_edits, challenges)
         if self.hides_topology:
-            datagram = get_topology_hiding_hooks(self.worker).rewrite_response(
-                message, datagram, None
-            )
+            datagram = get_topology_hiding_hooks(self.worker).rewrite_response(message, datagram, None)
         self.server_transaction.send_response(message.status, datagram, now)
         self.worker.counters.add(RESPONSES_FORWARDED, 1)
         self.worker.counters.add(STATEFUL_RESPONSES_RELAYED, 1)
@@ -161,11 +139,7 @@ class ResponseContext(BranchEventHandler):
         branch.
         """
         first_branch_index = max(first_branch_index, self.first_branch_index_for_best_response)
-        branches = (
-            self.branches[first_branch_index:]
-            if 0 < first_branch_index < len(self.branches)
-            else self.branches
-        )
+        branches = self.branches[first_branch_index:] if 0 < first_branch_index < len(self.branches) else self.branches
         if len(branches) == 1:
             return branches[0]
         if self.cancelled:
@@ -209,17 +183,8 @@ class ResponseContext(BranchEventHandler):
         forwarding = self.forwarding
         tag = self.worker.branch_and_route_signer.local_to_tag(forwarding.message)
         datagram = build_response(
-            forwarding.message,
-            status,
-            reason_phrase(status),
-            tag,
-            b"",
-            b"",
-            forwarding.top_via,
-            False,
+            forwarding.message, status, reason_phrase(status), tag, b"", b"", forwarding.top_via, False
         )
         if forwarding.topology_hiding_state is not None:
-            datagram = get_topology_hiding_hooks(self.worker).hide_topology_in_generated_response(
-                forwarding, datagram
-            )
+            datagram = get_topology_hiding_hooks(self.worker).hide_topology_in_generated_response(forwarding, datagram)
         return datagram

@@ -23,9 +23,7 @@ class RingTimeoutRestartRule:
         """
         times = [
             # These responses also restart timer C (RFC 3261 §16.7 step 2).
-            branch.timer_c_deadline - fork.worker.timer_c_s
-            if self.at_every_1xx
-            else branch.ringing_since
+            branch.timer_c_deadline - fork.worker.timer_c_s if self.at_every_1xx else branch.ringing_since
             for branch in fork.branches
             if branch.state == PROCEEDING and not branch.is_failover_stopped
         ]

@@ -48,9 +48,7 @@ def remove_own_routes(forwarding_state: ForwardingState) -> bool:
             break
         # All our Record-Route entries are signed. An unsigned one that only names a local domain
         # belongs to another proxy of that domain, such as an edge proxy.
-        if cookie_seen and not (
-            uri.param(b"k") or identity.is_listening_address(uri.host, uri.port)
-        ):
+        if cookie_seen and not (uri.param(b"k") or identity.is_listening_address(uri.host, uri.port)):
             break
         forwarding_state.own_route_count += 1
         if not cookie_seen:
@@ -58,9 +56,7 @@ def remove_own_routes(forwarding_state: ForwardingState) -> bool:
             did = did or uri.param(b"did")
         if cookie_seen:
             # the second of our two Record-Routes names the outgoing listener (RFC 5658)
-            forwarding_state.outgoing_listener = identity.listener_for_route_uri(
-                uri, forwarding_state.listener
-            )
+            forwarding_state.outgoing_listener = identity.listener_for_route_uri(uri, forwarding_state.listener)
         if (
             contains_text(uri.params, b"calle")
             or contains_text(uri.params, b"names=")
@@ -69,14 +65,11 @@ def remove_own_routes(forwarding_state: ForwardingState) -> bool:
             forwarding_state.flow_tokens += b";" + uri.params
         # the second of two Path entries names the phone's listener
         if contains_text(forwarding_state.flow_tokens, b";phone="):
-            forwarding_state.outgoing_listener = identity.listener_for_route_uri(
-                uri, forwarding_state.listener
-            )
+            forwarding_state.outgoing_listener = identity.listener_for_route_uri(uri, forwarding_state.listener)
     if cookie_seen and contains_text(forwarding_state.flow_tokens, CALLER_CONTACT_TOKEN_PARAM):
         forwarding_state.put_caller_contact_in_request_uri()
     return cookie_seen or (
-        forwarding_state.own_route_count > 0
-        and _matches_tracked_dialog(forwarding_state, did or b"")
+        forwarding_state.own_route_count > 0 and _matches_tracked_dialog(forwarding_state, did or b"")
     )
 
 
@@ -164,9 +157,7 @@ def _matches_tracked_dialog(forwarding_state: ForwardingState, dialog_id: bytes)
     return True
 
 
-def _verify_route_signature(
-    forwarding_state: ForwardingState, data: bytes, offset: int, dialog_id: bytes
-) -> bool:
+def _verify_route_signature(forwarding_state: ForwardingState, data: bytes, offset: int, dialog_id: bytes) -> bool:
     """Return True if the Route signature at `offset` in `data` is valid for the request's dialog.
     The request may come from either the caller or the callee.
     """

@@ -69,11 +69,7 @@ class PolicyRunner(ForkResultHandler):
         """
         worker = self.worker
         version = worker.record_version_clock.next_version(worker.wall_ms)
-        return b"%d %d %d" % (
-            worker.registrar.rules.node,
-            worker.counters.first_counter_offset,
-            version,
-        )
+        return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.first_counter_offset, version)
 
     def ensure_worker_owns_request(self) -> None:
         """Create the request's server transaction before the policy causes side effects, so that no
@@ -121,13 +117,9 @@ class PolicyRunner(ForkResultHandler):
             if awaited is _POLICY_FINISHED_SENTINEL:
                 self.coroutine = None
                 self.on_policy_returned()
-            elif not isinstance(awaited, AsyncOperation) or not self.can_await_without_hanging(
-                awaited
-            ):
+            elif not isinstance(awaited, AsyncOperation) or not self.can_await_without_hanging(awaited):
                 self.coroutine = None
-                self.on_policy_error(
-                    TypeError("the policy awaited an object that sipherd cannot complete")
-                )
+                self.on_policy_error(TypeError("the policy awaited an object that sipherd cannot complete"))
             elif self.prepare_for_policy_await():
                 self.awaited_operation = awaited
                 awaited.waiter = self
@@ -161,8 +153,7 @@ class PolicyRunner(ForkResultHandler):
         self.operation_count += 1
         if self.operation_count > MAX_ASYNC_OPERATIONS_PER_REQUEST:
             raise RuntimeError(
-                f"the policy reached the limit of {MAX_ASYNC_OPERATIONS_PER_REQUEST} "
-                "relays, lookups and waits"
+                f"the policy reached the limit of {MAX_ASYNC_OPERATIONS_PER_REQUEST} relays, lookups and waits"
             )
 
     def pause(self, seconds: float) -> AsyncOperation:
@@ -175,9 +166,7 @@ class PolicyRunner(ForkResultHandler):
         Raise `RequestRejected` (503) if too many operations are pending already.
         """
         self.enforce_async_operation_limit()
-        if not self.worker.pending_policy_operations.try_add_with_timeout(
-            operation, seconds, self.worker.now
-        ):
+        if not self.worker.pending_policy_operations.try_add_with_timeout(operation, seconds, self.worker.now):
             raise RequestRejected("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")
         return operation
 

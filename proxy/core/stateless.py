@@ -54,10 +54,7 @@ if not cython.compiled:
 
 
 def _is_delayed_by_feature(
-    worker: WorkerContext,
-    message: Message,
-    resume: Callable[[Message], None],
-    receiver: Address | None,
+    worker: WorkerContext, message: Message, resume: Callable[[Message], None], receiver: Address | None
 ) -> bool:
     """Return True if a feature delays the forwarding of an ACK or response, e.g. to rewrite its
     SDP.
@@ -71,9 +68,7 @@ def _is_delayed_by_feature(
 # -- responses ------------------------------------------------------------------------------------
 
 
-def handle_unmatched_response(
-    worker: WorkerContext, message: Message, source: Address, listener: int
-) -> bytes:
+def handle_unmatched_response(worker: WorkerContext, message: Message, source: Address, listener: int) -> bytes:
     """Forward a response that matches no transaction statelessly (RFC 3261 §16.7), if its Via
     branch has this cluster's signature (rule R4 in ARCHITECTURE.md).
 
@@ -98,25 +93,17 @@ def handle_unmatched_response(
         if observer is not None:
             message = observer.restore_cseq_and_dialog_ids(message)
             # With topology hiding, the ACK for a 2xx could not be routed without the record.
-            is_usable = message.cseq_method == "INVITE" and (
-                message.status >= 300 or not is_topology_hidden
-            )
-            if (
-                is_usable or message.cseq_method == "CANCEL"
-            ) and observer.peers_may_have_unreplicated_calls():
+            is_usable = message.cseq_method == "INVITE" and (message.status >= 300 or not is_topology_hidden)
+            if (is_usable or message.cseq_method == "CANCEL") and observer.peers_may_have_unreplicated_calls():
                 message = _restore_cseq_from_via_branch(worker, message, next_via.branch, origin)
         if address is not None and worker.branch_and_route_signer.verify_via_branch(
             message.branch, next_via.branch, origin, message
         ):
-            if observer is not None and observer.take_over_orphaned_call_setup(
-                message, received, source, listener
-            ):
+            if observer is not None and observer.take_over_orphaned_call_setup(message, received, source, listener):
                 return b""
             out_listener = worker.server_identity.find_listener_with_ip_route(address, listener)
             if out_listener >= 0 and not _is_from_abandoned_branch(worker, message):
-                resume = partial(
-                    _forward_stateless_response, worker, address, out_listener, source, listener
-                )
+                resume = partial(_forward_stateless_response, worker, address, out_listener, source, listener)
                 if not _is_delayed_by_feature(worker, message, resume, address):
                     resume(message)
                 return next_via.branch
@@ -141,20 +128,13 @@ def _restore_cseq_from_via_branch(
     """
     for shift in range(min(MAX_CSEQ_OFFSET, response.cseq) + 1):
         restored = copy_response_with_cseq(response, response.cseq - shift) if shift else response
-        if worker.branch_and_route_signer.verify_via_branch(
-            response.branch, next_branch, origin, restored
-        ):
+        if worker.branch_and_route_signer.verify_via_branch(response.branch, next_branch, origin, restored):
             return restored
     return response
 
 
 def _forward_stateless_response(
-    worker: WorkerContext,
-    address: Address,
-    out_listener: int,
-    source: Address,
-    listener: int,
-    message: Message,
+    worker: WorkerContext, address: Address, out_listener: int, source: Address, listener: int, message: Message
 ) -> None:
     """Forward a response that has no transaction to `address`, and update its dialog record. The
     signature in its Via branch has already been verified.
@@ -169,9 +149,9 @@ def _forward_stateless_response(
             and is_trusted_address(worker, source)
         ):
             message = _with_callee_contact_token(worker, message, source, listener)
-    edits = _callee_nat_header_edits(
-        worker, message, source, listener
-    ) + edits_to_remove_asserted_identity(worker, message, address)
+    edits = _callee_nat_header_edits(worker, message, source, listener) + edits_to_remove_asserted_identity(
+        worker, message, address
+    )
     datagram = build_forwarded_response(message, edits, b"")
     datagram = get_topology_hiding_hooks(worker).rewrite_response(message, datagram, None)
     worker.transaction_layer.send_stateless(datagram, address, out_listener)
@@ -179,9 +159,7 @@ def _forward_stateless_response(
     worker.counters.add(RESPONSES_FORWARDED, 1)
 
 
-def _with_callee_contact_token(
-    worker: WorkerContext, response: Message, source: Address, listener: int
-) -> Message:
+def _with_callee_contact_token(worker: WorkerContext, response: Message, source: Address, listener: int) -> Message:
     """Return the 2xx `response` with a signed token added to this server's Record-Route entry.
 
     The token proves that the Contact came from the callee, such as a gateway. Toll fraud protection
@@ -189,12 +167,8 @@ def _with_callee_contact_token(
     stored it in a dialog record.
     """
     data, contact = response.data, remote_target(response)
-    own_route_at = data.find(
-        worker.server_identity.record_route_prefixes[listener], 0, response.body_start
-    )
-    offset = (
-        -1 if own_route_at < 0 else data.find(b";k=", own_route_at, data.find(b">", own_route_at))
-    )
+    own_route_at = data.find(worker.server_identity.record_route_prefixes[listener], 0, response.body_start)
+    offset = -1 if own_route_at < 0 else data.find(b";k=", own_route_at, data.find(b">", own_route_at))
     if offset < 0 or not contact or response.cseq_method != "INVITE":
         return response
     return parse(
@@ -221,9 +195,7 @@ def _is_from_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
     if response.status < 300:
         return False
     upstream = parse(build_forwarded_response(response, (), b""))
-    return (
-        worker.transaction_layer.find_server_transaction(upstream, response.cseq_method) is not None
-    )
+    return worker.transaction_layer.find_server_transaction(upstream, response.cseq_method) is not None
 
 
 def _callee_nat_header_edits(
@@ -239,16 +211,9 @@ def _callee_nat_header_edits(
     if not response.has(RECORD_ROUTE):  # in-dialog: the route set still has the old address
         if worker.features.dialog_observer is not None:
             return ()
-        return (
-            (
-                response.first_header_index(CONTACT),
-                rewrite_contact_with_nat_address(contact, nat_address),
-            ),
-        )
+        return ((response.first_header_index(CONTACT), rewrite_contact_with_nat_address(contact, nat_address)),)
     route = worker.server_identity.record_route_prefixes[listener]
-    return build_edits_to_add_callee_flow_token(
-        worker.branch_and_route_signer, route, response, contact, nat_address
-    )
+    return build_edits_to_add_callee_flow_token(worker.branch_and_route_signer, route, response, contact, nat_address)
 
 
 # -- requests -------------------------------------------------------------------------------------
@@ -294,9 +259,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     forwarding.top_via_with_received()
     branch = forwarding.make_via_branch(target, 0)
     worker.transaction_layer.send_stateless(
-        forwarding.build_branch_request(target, branch, out_listener, forwarding.max_breadth()),
-        address,
-        out_listener,
+        forwarding.build_branch_request(target, branch, out_listener, forwarding.max_breadth()), address, out_listener
     )
     worker.counters.add(STATELESS_REQUESTS_FORWARDED, 1)
     worker.counters.add(REQUESTS_FORWARDED, 1)
@@ -317,9 +280,7 @@ def handle_unmatched_ack(request: ProxyRequest, route: Callable[[ProxyRequest], 
     worker = request.worker
     request.undo_topology_hiding()
     tag = request.message.to_tag
-    if len(tag) == LOCAL_TO_TAG_LENGTH and tag == worker.branch_and_route_signer.local_to_tag(
-        request.message
-    ):
+    if len(tag) == LOCAL_TO_TAG_LENGTH and tag == worker.branch_and_route_signer.local_to_tag(request.message):
         worker.counters.add(ACKS_FOR_STATELESS_RESPONSES, 1)  # for our own stateless rejection
         return
     resume = partial(_route_rewritten_ack, request, route)
@@ -328,9 +289,7 @@ def handle_unmatched_ack(request: ProxyRequest, route: Callable[[ProxyRequest], 
         route(request)
 
 
-def _route_rewritten_ack(
-    request: ProxyRequest, route: Callable[[ProxyRequest], None], ack: Message
-) -> None:
+def _route_rewritten_ack(request: ProxyRequest, route: Callable[[ProxyRequest], None], ack: Message) -> None:
     """Call `route` for `ack`, the copy of `request` whose SDP the media relay has rewritten."""
     ack_request = make_proxy_request(request.worker, ack, request.source, request.listener)
     ack_request.forwarding.topology_hiding_state = request.forwarding.topology_hiding_state
@@ -429,9 +388,7 @@ def _send_cancel_to_likely_targets(cancel: ProxyRequest, dialog_observer: Dialog
     if cancel.in_dialog or not cancel.is_for_us or not cancel.passes_loop_checks():
         return
     if is_trusted_address(cancel.worker, cancel.source) or _is_from_registered_host(cancel):
-        for target, challenges in dialog_observer.guess_cancel_targets_after_node_failure(
-            cancel.forwarding
-        ):
+        for target, challenges in dialog_observer.guess_cancel_targets_after_node_failure(cancel.forwarding):
             _send_to_target(cancel, target, 1, challenges)
 
 
@@ -466,9 +423,7 @@ def _is_from_registered_host(request: ProxyRequest) -> bool:
     return False
 
 
-def _send_to_target(
-    request: ProxyRequest, target: Target, max_breadth: int, challenge_count: int
-) -> None:
+def _send_to_target(request: ProxyRequest, target: Target, max_breadth: int, challenge_count: int) -> None:
     """Forward an ACK or CANCEL to one target, resolving a host name first.
 
     `challenge_count` is how often the INVITE was sent again with credentials and a higher CSeq.
@@ -514,9 +469,7 @@ def _send_to_address(
 class _PendingStatelessSend:
     """An ACK or CANCEL that is waiting for the DNS lookup of its target."""
 
-    def __init__(
-        self, request: ProxyRequest, target: Target, max_breadth: int, digest_challenge_count: int
-    ) -> None:
+    def __init__(self, request: ProxyRequest, target: Target, max_breadth: int, digest_challenge_count: int) -> None:
         self.request = request
         self.target = target
         self.max_breadth = max_breadth
@@ -526,9 +479,5 @@ class _PendingStatelessSend:
         """Send the request to the first resolved address, if any."""
         if dns_result.targets:
             _send_to_address(
-                self.request,
-                self.target,
-                dns_result.targets[0],
-                self.max_breadth,
-                self.digest_challenge_count,
+                self.request, self.target, dns_result.targets[0], self.max_breadth, self.digest_challenge_count
             )

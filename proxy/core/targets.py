@@ -29,12 +29,7 @@ from proxy.dialog.layout import (
     TO_URI_INDEX,
 )
 from proxy.dialog.nat import is_private_address
-from proxy.dialog.record import (
-    dialog_key,
-    find_leg_offset,
-    read_dialog_string,
-    read_leg_field,
-)
+from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_field
 from proxy.dialog.validation import contact_of_request_recipient, is_same_user_host_and_port
 from proxy.registrar.layout import TARGET_FROM_SIGNED_ROUTE_FLAG
 from proxy.registrar.lookup import Target, has_tls_transport, is_sips, lookup, target_for
@@ -71,10 +66,7 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
     target = target_for(forwarding_state.request_uri)
     if forwarding_state.message.to_tag:
         target.uri_source_flags = TARGET_FROM_SIGNED_ROUTE_FLAG
-    if (
-        forwarding_state.worker.server_identity.advertised_name_by_hostport
-        and forwarding_state.message.to_tag
-    ):
+    if forwarding_state.worker.server_identity.advertised_name_by_hostport and forwarding_state.message.to_tag:
         target.our_name = _own_host_name_from_route(forwarding_state)
     if forwarding_state.get_remaining_routes():
         return target
@@ -85,9 +77,7 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
         and is_same_user_host_and_port(contact_of_request_recipient(dialog), target.uri)
     ):
         if dialog.from_caller:
-            target.received = read_leg_field(
-                dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX
-            )
+            target.received = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX)
         else:
             target.received = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
     if not target.received and forwarding_state.flow_tokens:
@@ -99,9 +89,7 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
 def retarget_if_flow_closed(forwarding_state: ForwardingState, target: Target) -> None:
     """If the target's connection has closed, switch to the phone's current connection."""
     if not is_reachable(forwarding_state.worker, target):
-        switch_target_to_reconnected_flow(
-            forwarding_state.worker, _recipient_aor(forwarding_state), target
-        )
+        switch_target_to_reconnected_flow(forwarding_state.worker, _recipient_aor(forwarding_state), target)
 
 
 def _recipient_aor(forwarding_state: ForwardingState) -> bytes:
@@ -111,15 +99,9 @@ def _recipient_aor(forwarding_state: ForwardingState) -> bytes:
     left, so the URI is read from the dialog record instead.
     """
     dialog = forwarding_state.dialog
-    if (
-        dialog is None
-        or not forwarding_state.message.to_tag
-        or not has_bridge_state(dialog.encoded_record)
-    ):
+    if dialog is None or not forwarding_state.message.to_tag or not has_bridge_state(dialog.encoded_record):
         return forwarding_state.message.to_addr.uri
-    return read_dialog_string(
-        dialog.encoded_record, TO_URI_INDEX if dialog.from_caller else FROM_URI_INDEX
-    )
+    return read_dialog_string(dialog.encoded_record, TO_URI_INDEX if dialog.from_caller else FROM_URI_INDEX)
 
 
 def _own_host_name_from_route(forwarding_state: ForwardingState) -> bytes:
@@ -128,9 +110,7 @@ def _own_host_name_from_route(forwarding_state: ForwardingState) -> bytes:
     """
     routes = forwarding_state.message.values(ROUTE)[: forwarding_state.own_route_count]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
-    names: dict[tuple[bytes, int], bytes] = (
-        forwarding_state.worker.server_identity.advertised_name_by_hostport
-    )
+    names: dict[tuple[bytes, int], bytes] = forwarding_state.worker.server_identity.advertised_name_by_hostport
     return b"" if uri is None else names.get((uri.host, uri.port), b"")
 
 
@@ -145,9 +125,7 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
     if uri.is_sip and uri.user and caller.is_sip and is_private_address(uri.host):
         key = aor_key(parse_uri(uri_with(caller, uri.user, None, None)))
         registrar, now = worker.registrar, worker.wall
-        for phone in lookup(
-            registrar.location_table, key, request.method, now, registrar.error_counts
-        ):
+        for phone in lookup(registrar.location_table, key, request.method, now, registrar.error_counts):
             contact_uri = parse_uri(phone.uri)
             if (contact_uri.host, contact_uri.port or SIP_PORT) == (uri.host, uri.port or SIP_PORT):
                 phone.uri = request_uri
@@ -166,9 +144,7 @@ def make_target_behind_nat(contact: bytes, nat_address: bytes, socket: bytes) ->
     return target
 
 
-def _target_from_replaces(
-    worker: WorkerContext, replaces: bytes, request_uri: bytes
-) -> Target | None:
+def _target_from_replaces(worker: WorkerContext, replaces: bytes, request_uri: bytes) -> Target | None:
     """Return the target of an INVITE with Replaces that is addressed to a phone's Contact.
 
     The phone's real address is taken from the tracked dialog that Replaces names. The result is
@@ -177,9 +153,7 @@ def _target_from_replaces(
     tracker = worker.dialog_tracker
     if tracker is None:
         return None
-    call_id, to_tag, from_tag = split_replaces_value(
-        get_topology_hiding_hooks(worker).unmask_replaces_header(replaces)
-    )
+    call_id, to_tag, from_tag = split_replaces_value(get_topology_hiding_hooks(worker).unmask_replaces_header(replaces))
     for caller_tag, callee_tag in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = tracker.get_dialog(dialog_key(call_id, caller_tag))
         if dialog is None:
@@ -203,9 +177,7 @@ def _target_from_replaces(
     return None
 
 
-def reachable_targets(
-    worker: WorkerContext, request: Any, called_uri: bytes, contacts: list[Target]
-) -> list[Target]:
+def reachable_targets(worker: WorkerContext, request: Any, called_uri: bytes, contacts: list[Target]) -> list[Target]:
     """Return the targets through which the registered contacts can be reached.
 
     A contact that only another node can reach is routed via that node. For a sips: URI, only
@@ -217,11 +189,7 @@ def reachable_targets(
         contacts = feature.select_contacts(request, called_uri, contacts)
     for feature in worker.features.hooks_for_method_triggers_push_notification:
         if feature.method_triggers_push_notification(request.method):
-            return [
-                target
-                for target in contacts
-                if target.push_notification_data or is_reachable(worker, target)
-            ]
+            return [target for target in contacts if target.push_notification_data or is_reachable(worker, target)]
     return filter_reachable_targets(worker, contacts)
 
 

@@ -63,9 +63,7 @@ class SerializableDialogData:
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Parse serialized name/value pairs, ignoring fields added by later versions."""
-        field_by_name = {
-            cls.STORED_NAME_BY_FIELD.get(item.name, item.name): item for item in fields(cls)
-        }
+        field_by_name = {cls.STORED_NAME_BY_FIELD.get(item.name, item.name): item for item in fields(cls)}
         values: dict[str, Any] = {}
         for key, value in decode_pairs(data):
             if field := field_by_name.get(key.decode("ascii", "replace")):
@@ -111,10 +109,7 @@ class Bridge(SerializableDialogData):
         if not self.bridged_dialog_key:
             return None
         return CallPartyReference(
-            self.bridged_dialog_key,
-            self.bridged_dialog_id,
-            self.bridged_callee_tag,
-            bool(self.has_bridged_caller_left),
+            self.bridged_dialog_key, self.bridged_dialog_id, self.bridged_callee_tag, bool(self.has_bridged_caller_left)
         )
 
 
@@ -231,9 +226,7 @@ class TransferState(SerializableDialogData):
     @property
     def target_endpoint(self) -> CallPartyReference:
         """A reference to the transfer target's end of the call that was placed to that target."""
-        return CallPartyReference(
-            self.target_call_key, b"", self.target_call_callee_tag, bool(self.target_is_caller)
-        )
+        return CallPartyReference(self.target_call_key, b"", self.target_call_callee_tag, bool(self.target_is_caller))
 
     @property
     def has_transferor_and_transferee(self) -> bool:
@@ -345,10 +338,7 @@ def read_parking_state(encoded_dialog: bytes) -> ParkingState | None:
 
 def is_leg_answered_locally(record: DialogRecord, leg: Leg) -> bool:
     """Return True if this server itself answered the callee leg, as it does for a parked call."""
-    return (
-        bool(record.parking_state)
-        and ParkingState.decode(record.parking_state).local_to_tag == leg.tag
-    )
+    return bool(record.parking_state) and ParkingState.decode(record.parking_state).local_to_tag == leg.tag
 
 
 def has_caller_left_call(record: DialogRecord) -> bool | None:
@@ -428,16 +418,12 @@ def confirm_leg(leg: Leg, record: DialogRecord) -> None:
     record.state = DialogState.CONFIRMED
 
 
-def build_from_and_to_headers(
-    record: DialogRecord, callee: Leg, to_caller: bool
-) -> tuple[bytes, bytes]:
+def build_from_and_to_headers(record: DialogRecord, callee: Leg, to_caller: bool) -> tuple[bytes, bytes]:
     """Return the From and To header values for an in-dialog request to the caller (if `to_caller`
     is True) or to `callee`. They have the URIs and tags that the recipient has seen before.
     """
     if to_caller:
-        return _name_addr_with_tag(record.to_uri, callee.tag), _name_addr_with_tag(
-            record.from_uri, record.caller.tag
-        )
+        return _name_addr_with_tag(record.to_uri, callee.tag), _name_addr_with_tag(record.from_uri, record.caller.tag)
     caller = record.mangled_from_uri or record.from_uri
     return _name_addr_with_tag(caller, record.caller.tag), _name_addr_with_tag(
         record.mangled_to_uri or record.to_uri, callee.tag
@@ -473,9 +459,7 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     return generated + max(last_cseq - shift_base, 0) if generated else last_cseq
 
 
-def adjust_cseq_offset_after_transfer(
-    leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int
-) -> None:
+def adjust_cseq_offset_after_transfer(leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int) -> None:
     """Adjust the offset that is added to the CSeq of requests forwarded to a party, after a
     transfer has connected that party to a new peer.
 

@@ -62,9 +62,7 @@ _ENDING_PARTY_BY_REASON = {
     EndReason.FAILED: b"callee",
 }
 _END_REASON_TEXTS_AS_BYTES = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
-_ENDING_PARTY_BY_REASON_ID = tuple(
-    _ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason
-)
+_ENDING_PARTY_BY_REASON_ID = tuple(_ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason)
 END_REASON_FAILED = int(EndReason.FAILED)
 STATUS_OK = 200
 EMPTY_BYTES = b""
@@ -79,9 +77,7 @@ _cdr_buffer = BytesBuilder()
 
 def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CallDetailRecord:
     """Return the CDR of a call; `variables` names the dialog variables to include."""
-    cdr: CallDetailRecord = orjson.loads(
-        format_cdr(record.key, encode_dialog_record(record), tuple(variables))
-    )
+    cdr: CallDetailRecord = orjson.loads(format_cdr(record.key, encode_dialog_record(record), tuple(variables)))
     return cdr
 
 
@@ -114,12 +110,10 @@ def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int)
     tag_end = find_byte(key_bytes, tag_at, len(key), 0)
     _add_json_string_to_cdr(b',"call_id":', key_bytes[: tag_at - 1] if tag_at else key)
     _add_json_string_to_cdr(
-        b',"caller_tag":',
-        key_bytes[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES,
+        b',"caller_tag":', key_bytes[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES
     )
     _add_json_string_to_cdr(
-        b',"callee_tag":',
-        read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX) if leg_offset else EMPTY_BYTES,
+        b',"callee_tag":', read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX) if leg_offset else EMPTY_BYTES
     )
     _add_json_string_to_cdr(b',"caller":', read_dialog_string(encoded_dialog, FROM_URI_INDEX))
     _add_json_string_to_cdr(b',"callee":', read_dialog_string(encoded_dialog, TO_URI_INDEX))
@@ -131,19 +125,11 @@ def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int)
     bridge = read_optional_field_value(encoded_dialog, b"joined")
     _add_json_string_to_cdr(b',"account":', account)
     _add_json_string_to_cdr(b',"forwarded_by":', forwarder)
-    _add_json_string_to_cdr(
-        b',"transferred_by":', read_optional_field_value(encoded_dialog, b"transferred_by")
-    )
+    _add_json_string_to_cdr(b',"transferred_by":', read_optional_field_value(encoded_dialog, b"transferred_by"))
     _add_json_string_to_cdr(b',"billed_to":', forwarder or account or _host_of_address(source))
-    _add_json_string_to_cdr(
-        b',"joined":', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES
-    )
+    _add_json_string_to_cdr(b',"joined":', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES)
     _add_json_string_to_cdr(b',"source":', source)
-    destination = (
-        read_leg_field(encoded_dialog, leg_offset, LEG_DESTINATION_INDEX)
-        if leg_offset
-        else EMPTY_BYTES
-    )
+    destination = read_leg_field(encoded_dialog, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
     return _add_json_string_to_cdr(b',"destination":', destination)
 
 
@@ -158,16 +144,10 @@ def _add_time_fields_to_cdr(encoded_dialog: bytes) -> int:
     _add_seconds_to_cdr(b',"start":', get_u64(p, CREATED_MS_OFFSET))
     _add_time_or_null_to_cdr(b',"answer":', answered_ms)
     _add_seconds_to_cdr(b',"end":', get_u64(p, ENDED_MS_OFFSET))
-    start = read_time_without_clock_jumps_ms(
-        encoded_dialog, CREATED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
-    )
-    end = read_time_without_clock_jumps_ms(
-        encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-    )
+    start = read_time_without_clock_jumps_ms(encoded_dialog, CREATED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD)
+    end = read_time_without_clock_jumps_ms(encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
     answer_time_ms = (
-        read_time_without_clock_jumps_ms(
-            encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
-        )
+        read_time_without_clock_jumps_ms(encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
         if answered_ms
         else end
     )
@@ -181,25 +161,18 @@ def _add_outcome_fields_to_cdr(encoded_dialog: bytes) -> int:
     is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
     rejected_by = read_optional_field_value(encoded_dialog, b"refuser")
     is_local = (
-        reason == END_REASON_FAILED
-        and len(rejected_by) > 0
-        and not rejected_by.startswith(REMOTE_REJECTION_SOURCES)
+        reason == END_REASON_FAILED and len(rejected_by) > 0 and not rejected_by.startswith(REMOTE_REJECTION_SOURCES)
     )
     _cdr_buffer.add(b',"code":')
     _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET))
     _add_json_string_to_cdr(b',"reason":', _END_REASON_TEXTS_AS_BYTES[reason])
-    _add_json_string_to_cdr(
-        b',"hung_up":', b"proxy" if is_local else _ENDING_PARTY_BY_REASON_ID[reason]
-    )
+    _add_json_string_to_cdr(b',"hung_up":', b"proxy" if is_local else _ENDING_PARTY_BY_REASON_ID[reason])
     _add_json_string_to_cdr(b',"refused_by":', EMPTY_BYTES if is_answered else rejected_by)
     _add_json_string_to_cdr(
-        b',"phrase":',
-        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"phrase"),
+        b',"phrase":', EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"phrase")
     )
     _add_json_string_to_cdr(b',"gateways":', read_optional_field_value(encoded_dialog, b"gateways"))
-    return _add_json_string_to_cdr(
-        b',"number":', read_optional_field_value(encoded_dialog, b"number")
-    )
+    return _add_json_string_to_cdr(b',"number":', read_optional_field_value(encoded_dialog, b"number"))
 
 
 def _add_profiles_and_variables_to_cdr(encoded_dialog: bytes, variables: tuple[bytes, ...]) -> int:
@@ -244,9 +217,7 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     flags = get_u32(p, FLAGS_OFFSET)
     if flags & FLAG_ANSWER_INFERRED_FROM_BYE:
         line.add(
-            b',"inferred":["answer","end"]'
-            if flags & FLAG_END_INFERRED_FROM_TIMEOUT
-            else b',"inferred":["answer"]'
+            b',"inferred":["answer","end"]' if flags & FLAG_END_INFERRED_FROM_TIMEOUT else b',"inferred":["answer"]'
         )
     elif flags & FLAG_END_INFERRED_FROM_TIMEOUT:
         line.add(b',"inferred":["end"]')
@@ -276,13 +247,8 @@ def _add_other_answered_legs_to_cdr(encoded_dialog: bytes, main_leg_offset: int)
         if leg != main_leg_offset and get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
             line.add(b"," if has_forks else b',"forks":[')
             has_forks = True
-            _add_json_string_to_cdr(
-                b'{"callee_tag":', read_leg_field(encoded_dialog, leg, LEG_TAG_INDEX)
-            )
-            _add_json_string_to_cdr(
-                b',"destination":',
-                read_leg_field(encoded_dialog, leg, LEG_DESTINATION_INDEX),
-            )
+            _add_json_string_to_cdr(b'{"callee_tag":', read_leg_field(encoded_dialog, leg, LEG_TAG_INDEX))
+            _add_json_string_to_cdr(b',"destination":', read_leg_field(encoded_dialog, leg, LEG_DESTINATION_INDEX))
             _add_seconds_to_cdr(b',"answer":', get_u64(p, leg + LEG_ANSWERED_MS_OFFSET))
             _add_time_or_null_to_cdr(b',"end":', get_u64(p, leg + LEG_ENDED_MS_OFFSET))
             line.add(b"}")
@@ -299,9 +265,7 @@ def _find_answering_leg_offset(encoded_dialog: bytes) -> int:
     leg = RECORD_HEADER_BYTES
     while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         answered_ms = get_u64(p, leg + LEG_ANSWERED_MS_OFFSET)
-        if answered_ms and (
-            not answering_leg or answered_ms < get_u64(p, answering_leg + LEG_ANSWERED_MS_OFFSET)
-        ):
+        if answered_ms and (not answering_leg or answered_ms < get_u64(p, answering_leg + LEG_ANSWERED_MS_OFFSET)):
             answering_leg = leg
         last_leg = leg
         leg += LEG_HEADER_BYTES

@@ -72,10 +72,7 @@ class SteadyClock:
         """
         self._write_header_word(
             HEADER_OFFSET_OF_STEADY_CLOCK_BASE,
-            max(
-                1,
-                wall_ms - monotonic_ms - self._read_header_word(_HEADER_OFFSET_OF_LAST_CLOCK_STEP),
-            ),
+            max(1, wall_ms - monotonic_ms - self._read_header_word(_HEADER_OFFSET_OF_LAST_CLOCK_STEP)),
         )
 
     def save_system_clock_adjustment(self, wall_ms: int, monotonic_ms: int) -> None:
@@ -85,9 +82,7 @@ class SteadyClock:
         this clock is not running yet, as after an in-place upgrade, it is started instead.
         """
         if self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE):
-            self._write_header_word(
-                _HEADER_OFFSET_OF_LAST_CLOCK_STEP, self.clock_step_ms(wall_ms, monotonic_ms)
-            )
+            self._write_header_word(_HEADER_OFFSET_OF_LAST_CLOCK_STEP, self.clock_step_ms(wall_ms, monotonic_ms))
         else:
             self.start(wall_ms, monotonic_ms)
 
@@ -104,9 +99,7 @@ class SteadyClock:
         node.
         """
         if base := self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE):
-            self._write_header_word(
-                HEADER_OFFSET_OF_STEADY_CLOCK_BASE, max(1, base + difference_ms)
-            )
+            self._write_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE, max(1, base + difference_ms))
 
     def _read_header_word(self, offset: int) -> int:
         word: int = self._header_memory.u64(offset)

@@ -31,51 +31,33 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
 
-def translate_cseq_for_forwarding(
-    encoded_dialog: bytes, leg_offset: int, to_caller: bool, received_cseq: int
-) -> int:
+def translate_cseq_for_forwarding(encoded_dialog: bytes, leg_offset: int, to_caller: bool, received_cseq: int) -> int:
     """Return the CSeq with which to forward an in-dialog request that arrived with `received_cseq`.
     The two differ if this server has inserted requests of its own into the dialog.
     """
     generated = get_u32(
-        encoded_dialog,
-        leg_offset
-        + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET),
+        encoded_dialog, leg_offset + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET)
     )
     if generated == 0:
         return received_cseq
     shift_base = get_u32(
         encoded_dialog,
-        leg_offset
-        + (
-            LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET
-            if to_caller
-            else LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET
-        ),
+        leg_offset + (LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET if to_caller else LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET),
     )
     if received_cseq > shift_base:
         return received_cseq + generated - shift_base
     return received_cseq + get_u32(
         encoded_dialog,
-        leg_offset
-        + (
-            LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET
-            if to_caller
-            else LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET
-        ),
+        leg_offset + (LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET if to_caller else LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET),
     )
 
 
-def cseq_before_forwarding(
-    encoded_dialog: bytes, leg_offset: int, to_caller: bool, sent_cseq: int
-) -> int:
+def cseq_before_forwarding(encoded_dialog: bytes, leg_offset: int, to_caller: bool, sent_cseq: int) -> int:
     """Return the CSeq that a request had when it arrived, given the CSeq `sent_cseq` with which it
     was forwarded. The two differ if this server has inserted requests of its own into the dialog.
     """
     generated = get_u32(
-        encoded_dialog,
-        leg_offset
-        + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET),
+        encoded_dialog, leg_offset + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET)
     )
     if generated == 0:
         return sent_cseq
@@ -83,21 +65,12 @@ def cseq_before_forwarding(
         shift_base = get_u32(
             encoded_dialog,
             leg_offset
-            + (
-                LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET
-                if to_caller
-                else LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET
-            ),
+            + (LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET if to_caller else LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET),
         )
         return sent_cseq - generated + shift_base
     return sent_cseq - get_u32(
         encoded_dialog,
-        leg_offset
-        + (
-            LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET
-            if to_caller
-            else LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET
-        ),
+        leg_offset + (LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET if to_caller else LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET),
     )
 
 
@@ -131,17 +104,13 @@ def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
     if resent_cseq:
         shift_state = (*shift_state[:2], shift_state[0] - resent_cseq)
     if to_caller:
-        (
-            leg.proxy_cseq_to_caller,
-            leg.callee_cseq_at_last_proxy_request,
-            leg.previous_cseq_offset_to_caller,
-        ) = shift_state
+        (leg.proxy_cseq_to_caller, leg.callee_cseq_at_last_proxy_request, leg.previous_cseq_offset_to_caller) = (
+            shift_state
+        )
     else:
-        (
-            leg.proxy_cseq_to_callee,
-            leg.caller_cseq_at_last_proxy_request,
-            leg.previous_cseq_offset_to_callee,
-        ) = shift_state
+        (leg.proxy_cseq_to_callee, leg.caller_cseq_at_last_proxy_request, leg.previous_cseq_offset_to_callee) = (
+            shift_state
+        )
     return shift_state[0]
 
 

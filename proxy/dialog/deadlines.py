@@ -60,9 +60,7 @@ class DialogKeepalivePing:
     method: str
 
 
-def reason_to_end_call_now(
-    record: DialogRecord, now: int, intervals: DialogTimerSettings
-) -> EndReason:
+def reason_to_end_call_now(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
     """Return the reason for which a call must be ended now, or `EndReason.NONE` if it may go on."""
     if record.state == DialogState.DELETED:
         return EndReason.NONE
@@ -146,22 +144,12 @@ def list_due_keepalive_requests(
         (layout.FLAG_OPTIONS_PING_CALLER, True, "OPTIONS", timer_settings.options_ping_interval_s),
         (layout.FLAG_OPTIONS_PING_CALLEE, False, "OPTIONS", timer_settings.options_ping_interval_s),
         (layout.FLAG_REINVITE_PING_CALLER, True, "INVITE", timer_settings.reinvite_ping_interval_s),
-        (
-            layout.FLAG_REINVITE_PING_CALLEE,
-            False,
-            "INVITE",
-            timer_settings.reinvite_ping_interval_s,
-        ),
+        (layout.FLAG_REINVITE_PING_CALLEE, False, "INVITE", timer_settings.reinvite_ping_interval_s),
     ):
         rounds = (now - answered_at) // interval
         is_due = rounds > 0 and answered_at + rounds * interval >= record.next_check_at
         is_needed = method == "INVITE" or to_caller not in method_by_party
-        if (
-            record.flags & bit
-            and is_due
-            and is_needed
-            and is_party_still_in_call(record, to_caller)
-        ):
+        if record.flags & bit and is_due and is_needed and is_party_still_in_call(record, to_caller):
             method_by_party[to_caller] = method
     return [DialogKeepalivePing(to_caller, method) for to_caller, method in method_by_party.items()]
 
@@ -191,9 +179,7 @@ def is_parked_call_unacked(record: DialogRecord, parking_state: ParkingState) ->
     return is_new and is_party_still_in_call(record, True)
 
 
-def next_dialog_timer_deadline(
-    record: DialogRecord, now: int, timer_settings: DialogTimerSettings
-) -> int:
+def next_dialog_timer_deadline(record: DialogRecord, now: int, timer_settings: DialogTimerSettings) -> int:
     """Return the Unix time at which the next timer of an answered or ended dialog expires.
 
     The periodic sweep then looks at the dialog, for example to ping, end or remove it.

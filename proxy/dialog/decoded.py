@@ -53,19 +53,13 @@ class Leg:
     """
 
     tag: bytes = _declare_string_field(layout.LEG_TAG_INDEX)
-    contact: bytes = _declare_string_field(
-        layout.LEG_CONTACT_INDEX
-    )  # remote target (RFC 3261 §12.1)
+    contact: bytes = _declare_string_field(layout.LEG_CONTACT_INDEX)  # remote target (RFC 3261 §12.1)
     # route set to this party, in sending order, without our own entry
     route_set: bytes = _declare_string_field(layout.LEG_ROUTES_INDEX)
-    socket: bytes = _declare_string_field(
-        layout.LEG_SOCKET_INDEX
-    )  # our listening socket facing this party
+    socket: bytes = _declare_string_field(layout.LEG_SOCKET_INDEX)  # our listening socket facing this party
     state: int = _declare_int_field(layout.LEG_STATE_OFFSET, 1, DialogState.UNCONFIRMED)
     flags: int = _declare_int_field(layout.LEG_FLAGS_OFFSET, 1)
-    cseq: int = _declare_int_field(
-        layout.LEG_CALLEE_CSEQ_OFFSET, 4
-    )  # last CSeq that this party sent, or 0
+    cseq: int = _declare_int_field(layout.LEG_CALLEE_CSEQ_OFFSET, 4)  # last CSeq that this party sent, or 0
     # last CSeq that the caller sent to this callee
     caller_cseq: int = _declare_int_field(layout.LEG_CALLER_CSEQ_OFFSET, 4)
     # CSeq of our last own request to this callee
@@ -77,27 +71,17 @@ class Leg:
     end_reason: int = _declare_int_field(layout.LEG_END_REASON_OFFSET, 2, EndReason.NONE)
     end_code: int = _declare_int_field(layout.LEG_END_STATUS_CODE_OFFSET, 2)
     # value of `caller_cseq` when `proxy_cseq_to_callee` was assigned
-    caller_cseq_at_last_proxy_request: int = _declare_int_field(
-        layout.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, 4
-    )
+    caller_cseq_at_last_proxy_request: int = _declare_int_field(layout.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, 4)
     # offset added to the caller's CSeqs up to `caller_cseq_at_last_proxy_request`
-    previous_cseq_offset_to_callee: int = _declare_int_field(
-        layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, 4
-    )
+    previous_cseq_offset_to_callee: int = _declare_int_field(layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, 4)
     # value of `cseq` when `proxy_cseq_to_caller` was assigned
-    callee_cseq_at_last_proxy_request: int = _declare_int_field(
-        layout.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET, 4
-    )
-    previous_cseq_offset_to_caller: int = _declare_int_field(
-        layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET, 4
-    )
+    callee_cseq_at_last_proxy_request: int = _declare_int_field(layout.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET, 4)
+    previous_cseq_offset_to_caller: int = _declare_int_field(layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET, 4)
     # the address to which the INVITE was sent
     destination: bytes = _declare_string_field(layout.LEG_DESTINATION_INDEX)
     # its real address, if it differs from its Contact (NAT)
     nat_address: bytes = _declare_string_field(layout.LEG_NAT_ADDRESS_INDEX)
-    sdp: bytes = _declare_string_field(
-        layout.LEG_SDP_INDEX
-    )  # its latest SDP, stored only if it may be needed
+    sdp: bytes = _declare_string_field(layout.LEG_SDP_INDEX)  # its latest SDP, stored only if it may be needed
     # optional fields of later versions
     unknown_optional_fields: NameValuePairs = field(default_factory=list)
 
@@ -134,9 +118,7 @@ class DialogRecord:
     from_uri: bytes = _declare_string_field(layout.FROM_URI_INDEX)
     to_uri: bytes = _declare_string_field(layout.TO_URI_INDEX)
     sharing_tag: bytes = _declare_string_field(layout.SHARING_TAG_INDEX)
-    source: bytes = _declare_string_field(
-        layout.SOURCE_ADDRESS_INDEX
-    )  # source address of the INVITE
+    source: bytes = _declare_string_field(layout.SOURCE_ADDRESS_INDEX)  # source address of the INVITE
     # From and To URIs as forwarded, if they were rewritten
     mangled_from_uri: bytes = _declare_string_field(layout.REWRITTEN_FROM_URI_INDEX)
     mangled_to_uri: bytes = _declare_string_field(layout.REWRITTEN_TO_URI_INDEX)
@@ -146,9 +128,7 @@ class DialogRecord:
     media_stats: bytes = declare_optional_field(b"heard")
     variables: dict[bytes, bytes] = field(default_factory=dict)
     profiles: NameValuePairs = field(default_factory=list)
-    gateways_tried: bytes = declare_optional_field(
-        b"gateways"
-    )  # names of the gateways that were tried
+    gateways_tried: bytes = declare_optional_field(b"gateways")  # names of the gateways that were tried
     # the number as sent, unless the callee is a registered phone
     outgoing_called_number: bytes = declare_optional_field(b"number")
     # the source of the rejection (rejection_sources.py)
@@ -165,16 +145,12 @@ class DialogRecord:
     # session timers of both legs (see `SessionTimer`)
     session_timer_state: bytes = declare_optional_field(b"timers")
     last_reinvite: bytes = declare_optional_field(b"asked")  # the last re-INVITE, in B2BUA mode
-    transferred_by: bytes = declare_optional_field(
-        b"transferred_by"
-    )  # user@domain of the transferor
+    transferred_by: bytes = declare_optional_field(b"transferred_by")  # user@domain of the transferor
     # which party has left, and the call that is bridged in its place (see `Bridge`)
     bridge_state: bytes = declare_optional_field(b"joined")
     # state of a transfer in progress (see `TransferState`)
     transfer_state: bytes = declare_optional_field(b"plan")
-    parking_state: bytes = declare_optional_field(
-        b"parked"
-    )  # state of a parked call (see `ParkingState`)
+    parking_state: bytes = declare_optional_field(b"parked")  # state of a parked call (see `ParkingState`)
     # AoR of the binding that answered, if it differs from To
     answered_by_aor: bytes = declare_optional_field(b"answered_by")
     attest: bytes = declare_optional_field(b"attest")  # STIR/SHAKEN attestation level
@@ -261,8 +237,7 @@ class DialogRecordLayout:
         `read_string` returns the string field with a given index.
         """
         values: dict[str, Any] = {
-            name: int.from_bytes(header[span], "little")
-            for name, span in self.integer_fields.items()
+            name: int.from_bytes(header[span], "little") for name, span in self.integer_fields.items()
         }
         for name, index in self.string_fields.items():
             values[name] = read_string(index)
@@ -271,9 +246,7 @@ class DialogRecordLayout:
                 (key, value) for key, value in rest if key not in self.attribute_by_stored_key
             ]
             values |= {
-                self.attribute_by_stored_key[key]: value
-                for key, value in rest
-                if key in self.attribute_by_stored_key
+                self.attribute_by_stored_key[key]: value for key, value in rest if key in self.attribute_by_stored_key
             }
         return values
 
@@ -286,9 +259,7 @@ class DialogRecordLayout:
         strings = [b""] * self.string_count
         for name, index in self.string_fields.items():
             strings[index] = getattr(record, name)
-        extensions = [
-            (key, getattr(record, name)) for key, name in self.attribute_by_stored_key.items()
-        ]
+        extensions = [(key, getattr(record, name)) for key, name in self.attribute_by_stored_key.items()]
         strings[-1] = encode_pairs(
             [(key, value) for key, value in extensions if value] + record.unknown_optional_fields
         )

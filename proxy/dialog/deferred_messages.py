@@ -46,13 +46,7 @@ from proxy.dialog.ended_call import read_time_without_clock_jumps_ms
 from proxy.dialog.fields import copy_with_optional_field
 from proxy.dialog.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.record import (
-    copy_with_added_leg,
-    dialog_key,
-    find_leg_offset,
-    format_dialog_id,
-    read_leg_field,
-)
+from proxy.dialog.record import copy_with_added_leg, dialog_key, find_leg_offset, format_dialog_id, read_leg_field
 from proxy.dialog.record_checks import is_valid_dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore
@@ -111,12 +105,7 @@ class MessageAwaitingDialog(NamedTuple):
         """The key under which this ACK, BYE or response is kept in the dialog table until it can be
         applied.
         """
-        name = b"%d %d %b %b" % (
-            self.dialog_event,
-            self.from_caller,
-            self.dialog_id,
-            self.callee_tag,
-        )
+        name = b"%d %d %b %b" % (self.dialog_event, self.from_caller, self.dialog_id, self.callee_tag)
         name = b" ".join((name, *(self.callee_addresses or ())))
         return dialog_key(self.call_id, self.caller_tag) + _MESSAGE_KEY_SEPARATOR + name
 
@@ -132,10 +121,7 @@ def decode_deferred_message(key: bytes, payload: bytes) -> MessageAwaitingDialog
     """Decode an ACK, BYE or response that is stored in the dialog table for a later merge. Return
     None if its format is unknown to this version.
     """
-    record, (call, _, name) = (
-        decode_dialog_record(key, payload),
-        key.partition(_MESSAGE_KEY_SEPARATOR),
-    )
+    record, (call, _, name) = (decode_dialog_record(key, payload), key.partition(_MESSAGE_KEY_SEPARATOR))
     try:
         call_id, caller_tag = call.split(b"\0")
         event, from_caller, did, callee_tag, *address = name.split(b" ", 7)
@@ -143,9 +129,7 @@ def decode_deferred_message(key: bytes, payload: bytes) -> MessageAwaitingDialog
         timestamp = record.created_ms, decode_clock_step(payload[layout.TIMEOUT_AT_S_OFFSET :])
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
         callee = CalleeRoutingInfo(*address) if address else None
-        return MessageAwaitingDialog(
-            DialogEvent(int(event)), *parties, *timestamp, *details, callee
-        )
+        return MessageAwaitingDialog(DialogEvent(int(event)), *parties, *timestamp, *details, callee)
     except (ValueError, TypeError):
         return None
 
@@ -157,9 +141,7 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     """
     store = dialog.store
     call_id, caller_tag = dialog.key.split(b"\0")[:2]
-    callee_tag = read_leg_field(
-        dialog.encoded_record, dialog.callee_leg_offset, layout.LEG_TAG_INDEX
-    )
+    callee_tag = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, layout.LEG_TAG_INDEX)
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
     timestamp = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
     if event == DialogEvent.ACK and store.peer_replication_state() != PEERS_IN_SYNC:
@@ -171,29 +153,21 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     return ended_dialog is not None
 
 
-def update_dialog_or_defer_message(
-    store: DialogStore, message: MessageAwaitingDialog
-) -> Dialog | None:
+def update_dialog_or_defer_message(store: DialogStore, message: MessageAwaitingDialog) -> Dialog | None:
     """Apply an ACK, BYE or response to its call's dialog record, or keep it for later.
 
     The message is kept until the record has been replicated to this node. Return the dialog if the
     message has ended the call, and otherwise None.
     """
     is_applied, ended_dialog = apply_deferred_message_to_dialog(store, message)
-    if is_applied or (
-        store.peer_replication_state() != PEERS_IN_SYNC and _store_deferred_message(store, message)
-    ):
+    if is_applied or (store.peer_replication_state() != PEERS_IN_SYNC and _store_deferred_message(store, message)):
         return ended_dialog
     if 0 <= store.wall_ms - message.time_ms < _DEFERRED_MESSAGE_RETRY_MS:
-        store.defer_change_until_dialog_arrives(
-            partial(update_dialog_or_defer_message, store, message)
-        )
+        store.defer_change_until_dialog_arrives(partial(update_dialog_or_defer_message, store, message))
     return ended_dialog
 
 
-def apply_deferred_message_to_dialog(
-    store: DialogStore, message: MessageAwaitingDialog
-) -> tuple[bool, Dialog | None]:
+def apply_deferred_message_to_dialog(store: DialogStore, message: MessageAwaitingDialog) -> tuple[bool, Dialog | None]:
     """Apply an earlier ACK, BYE or response to its dialog record, if that has arrived by now.
 
     Return a pair. The first item is True if `message` need not be kept any longer. The second
@@ -205,9 +179,7 @@ def apply_deferred_message_to_dialog(
     dialog, message = match
     was_live = dialog.is_live
     dialog.edit_encoded_record(partial(_copy_updated_for_late_message, store, message))
-    is_applied = not dialog.commit_failed and _is_message_applied_to_record(
-        dialog.encoded_record, message
-    )
+    is_applied = not dialog.commit_failed and _is_message_applied_to_record(dialog.encoded_record, message)
     return is_applied, dialog if was_live and not dialog.is_live else None
 
 
@@ -227,9 +199,7 @@ def _store_deferred_message(store: DialogStore, unmatched: MessageAwaitingDialog
         state=DialogState.DELETED,
         created_ms=unmatched.time_ms,
         next_check_at=layout.NO_DEADLINE,
-        flags=layout.FLAG_CDR_WRITE_STARTED
-        | layout.FLAG_CDR_WRITTEN
-        | layout.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
+        flags=layout.FLAG_CDR_WRITE_STARTED | layout.FLAG_CDR_WRITTEN | layout.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
         invite_cseq=unmatched.cseq,
         invite_branch_hash=unmatched.branch_hash,
         end_code=unmatched.status,
@@ -262,9 +232,7 @@ def _find_call_of_message(
     candidates.append((key, unmatched))
     if unmatched.dialog_event == DialogEvent.BYE and not unmatched.dialog_id:
         swapped = unmatched._replace(
-            caller_tag=unmatched.callee_tag,
-            callee_tag=unmatched.caller_tag,
-            from_caller=not unmatched.from_caller,
+            caller_tag=unmatched.callee_tag, callee_tag=unmatched.caller_tag, from_caller=not unmatched.from_caller
         )
         candidates.append((dialog_key(unmatched.call_id, unmatched.callee_tag), swapped))
     for key, item in candidates:
@@ -280,10 +248,7 @@ def _belongs_to_call(unmatched: MessageAwaitingDialog, payload: bytes) -> bool:
     The Call-ID and tag are already known to match.
     """
     if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
-        invite = (
-            get_u32(payload, layout.INVITE_CSEQ_OFFSET),
-            get_u32(payload, layout.INVITE_BRANCH_HASH_OFFSET),
-        )
+        invite = (get_u32(payload, layout.INVITE_CSEQ_OFFSET), get_u32(payload, layout.INVITE_BRANCH_HASH_OFFSET))
         return invite == (unmatched.cseq, unmatched.branch_hash)
     if not unmatched.dialog_id or unmatched.dialog_id == format_dialog_id(payload):
         return True
@@ -300,14 +265,9 @@ def _is_message_applied_to_record(payload: bytes, unmatched: MessageAwaitingDial
     """
     if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
         return payload[layout.STATE_OFFSET] > DialogState.EARLY
-    flags, leg = (
-        get_u32(payload, layout.FLAGS_OFFSET),
-        find_leg_offset(payload, unmatched.callee_tag),
-    )
+    flags, leg = (get_u32(payload, layout.FLAGS_OFFSET), find_leg_offset(payload, unmatched.callee_tag))
     if flags & layout.FLAG_CDR_WRITE_STARTED:
-        return get_u64(
-            payload, layout.ANSWERED_MS_OFFSET
-        ) > 0 and not is_answer_or_hang_up_inferred(payload)
+        return get_u64(payload, layout.ANSWERED_MS_OFFSET) > 0 and not is_answer_or_hang_up_inferred(payload)
     is_answered = leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
     return is_answered and not flags & layout.FLAG_ANSWER_INFERRED_FROM_BYE
 
@@ -334,16 +294,10 @@ def _copy_updated_for_late_message(
         (CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, layout.ENDED_MS_OFFSET),
     ):
         has_clock_step = (
-            unmatched.wall_clock_adjustment_ms
-            or store.clock_step_ms()
-            or read_system_clock_jump_ms(payload, name)
+            unmatched.wall_clock_adjustment_ms or store.clock_step_ms() or read_system_clock_jump_ms(payload, name)
         )
-        if has_clock_step and get_u64(updated, time_offset) == unmatched.time_ms != get_u64(
-            payload, time_offset
-        ):
-            updated = copy_with_optional_field(
-                updated, name, encode_clock_step(unmatched.wall_clock_adjustment_ms)
-            )
+        if has_clock_step and get_u64(updated, time_offset) == unmatched.time_ms != get_u64(payload, time_offset):
+            updated = copy_with_optional_field(updated, name, encode_clock_step(unmatched.wall_clock_adjustment_ms))
     return updated
 
 
@@ -385,13 +339,8 @@ def _copy_with_callee_address(
         return None
     leg.destination, leg.nat_address, leg.contact, leg.route_set = address
     leg.socket = leg.socket or record.caller.socket
-    if (
-        answer.cseq > record.invite_cseq and not leg.proxy_cseq_to_callee
-    ):  # after trunk authentication
-        leg.proxy_cseq_to_callee, leg.caller_cseq_at_last_proxy_request = (
-            answer.cseq,
-            record.invite_cseq,
-        )
+    if answer.cseq > record.invite_cseq and not leg.proxy_cseq_to_callee:  # after trunk authentication
+        leg.proxy_cseq_to_callee, leg.caller_cseq_at_last_proxy_request = (answer.cseq, record.invite_cseq)
         leg.previous_cseq_offset_to_callee = answer.cseq - record.invite_cseq
     return encode_dialog_record(record)
 
@@ -405,10 +354,7 @@ def _copy_ended_by_failure_response(
     have ended.
     """
     flags = get_u32(payload, layout.FLAGS_OFFSET)
-    may_be_ended = (
-        payload[layout.STATE_OFFSET] != DialogState.DELETED
-        or flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT
-    )
+    may_be_ended = payload[layout.STATE_OFFSET] != DialogState.DELETED or flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT
     if get_u64(payload, layout.ANSWERED_MS_OFFSET) or not may_be_ended:
         return None
     for name in (b"refuser", b"phrase"):
@@ -436,10 +382,7 @@ def _copy_updated_for_ack_or_bye(
         is_answered
         and is_ack
         and _is_message_older_than(
-            unmatched,
-            payload,
-            leg + layout.LEG_ANSWERED_MS_OFFSET,
-            CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+            unmatched, payload, leg + layout.LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
         )
     ):
         payload = _copy_with_answer_time(payload, leg, unmatched.time_ms)
@@ -451,26 +394,15 @@ def _copy_updated_for_ack_or_bye(
     if leg < 0:
         if payload[layout.LEG_COUNT_OFFSET] >= MAX_DIALOG_LEGS:
             return None
-        leg = (
-            layout.RECORD_HEADER_BYTES + payload[layout.LEG_COUNT_OFFSET] * layout.LEG_HEADER_BYTES
-        )
+        leg = layout.RECORD_HEADER_BYTES + payload[layout.LEG_COUNT_OFFSET] * layout.LEG_HEADER_BYTES
         cseq, strings = get_u32(payload, layout.INVITE_CSEQ_OFFSET), (b"",) * 5
-        payload = copy_with_added_leg(
-            payload, DialogState.EARLY, cseq, 0, unmatched.callee_tag, *strings
-        )
+        payload = copy_with_added_leg(payload, DialogState.EARLY, cseq, 0, unmatched.callee_tag, *strings)
     if not is_answered and (is_ack or not unmatched.from_caller):
         payload = _copy_with_leg_marked_answered(store, unmatched, payload, leg)
     if is_ack:
         return apply_ack_to_dialog(payload, store, leg, not is_answered, False)
     return apply_bye_response_to_dialog(
-        payload,
-        store,
-        leg,
-        unmatched.from_caller,
-        unmatched.cseq,
-        unmatched.status,
-        unmatched.time_ms,
-        False,
+        payload, store, leg, unmatched.from_caller, unmatched.cseq, unmatched.status, unmatched.time_ms, False
     )
 
 
@@ -480,9 +412,7 @@ def _proves_ended_call_was_answered(payload: bytes, unmatched: MessageAwaitingDi
     """
     if unmatched.dialog_event == DialogEvent.BYE and unmatched.from_caller:
         return False  # it may have ended an early dialog
-    if get_u64(
-        payload, layout.ANSWERED_MS_OFFSET
-    ):  # another callee, such as voicemail, has answered
+    if get_u64(payload, layout.ANSWERED_MS_OFFSET):  # another callee, such as voicemail, has answered
         return unmatched.dialog_event == DialogEvent.ACK and _is_message_older_than(
             unmatched, payload, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
         )
@@ -504,9 +434,7 @@ def _copy_with_leg_marked_answered(
     is_ack = unmatched.dialog_event == DialogEvent.ACK
     if is_ack and unmatched.time_ms < answered_ms:
         put_u64(draft, layout.ANSWERED_MS_OFFSET, unmatched.time_ms)
-    return mark_leg_answered_without_2xx(
-        bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack
-    )
+    return mark_leg_answered_without_2xx(bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack)
 
 
 def _is_message_older_than(
@@ -515,9 +443,8 @@ def _is_message_older_than(
     """Return True if an ACK, BYE or response arrived before the timestamp at `time_offset` in the
     dialog record `payload`.
     """
-    return (
-        unmatched.time_ms - unmatched.wall_clock_adjustment_ms
-        < read_time_without_clock_jumps_ms(payload, time_offset, clock_step_field)
+    return unmatched.time_ms - unmatched.wall_clock_adjustment_ms < read_time_without_clock_jumps_ms(
+        payload, time_offset, clock_step_field
     )
 
 
@@ -528,22 +455,14 @@ def _copy_with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> byt
     This corrects an answer time that was estimated from a BYE or a retransmitted 2xx.
     """
     draft = bytearray(payload)
-    if get_u64(payload, layout.ANSWERED_MS_OFFSET) == get_u64(
-        payload, leg_offset + layout.LEG_ANSWERED_MS_OFFSET
-    ):
+    if get_u64(payload, layout.ANSWERED_MS_OFFSET) == get_u64(payload, leg_offset + layout.LEG_ANSWERED_MS_OFFSET):
         put_u64(draft, layout.ANSWERED_MS_OFFSET, time_ms)
     put_u64(draft, leg_offset + layout.LEG_ANSWERED_MS_OFFSET, time_ms)
-    put_u32(
-        draft,
-        layout.FLAGS_OFFSET,
-        get_u32(payload, layout.FLAGS_OFFSET) & ~layout.FLAG_ANSWER_INFERRED_FROM_BYE,
-    )
+    put_u32(draft, layout.FLAGS_OFFSET, get_u32(payload, layout.FLAGS_OFFSET) & ~layout.FLAG_ANSWER_INFERRED_FROM_BYE)
     return bytes(draft)
 
 
-def _copy_with_end_time_of_bye(
-    payload: bytes, leg_offset: int, unmatched: MessageAwaitingDialog
-) -> bytearray | None:
+def _copy_with_end_time_of_bye(payload: bytes, leg_offset: int, unmatched: MessageAwaitingDialog) -> bytearray | None:
     """Return a copy of a dialog record whose end time is moved back to the arrival time of the BYE
     `unmatched`.
 
@@ -552,14 +471,10 @@ def _copy_with_end_time_of_bye(
     end.
     """
     flags = get_u32(payload, layout.FLAGS_OFFSET)
-    is_last = get_u64(payload, leg_offset + layout.LEG_ENDED_MS_OFFSET) == get_u64(
-        payload, layout.ENDED_MS_OFFSET
-    )
+    is_last = get_u64(payload, leg_offset + layout.LEG_ENDED_MS_OFFSET) == get_u64(payload, layout.ENDED_MS_OFFSET)
     if unmatched.dialog_event != DialogEvent.BYE or not (
         is_last
-        and _is_message_older_than(
-            unmatched, payload, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-        )
+        and _is_message_older_than(unmatched, payload, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
     ):
         return None
     reason = EndReason.DOWNSTREAM_BYE if unmatched.from_caller else EndReason.UPSTREAM_BYE

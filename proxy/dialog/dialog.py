@@ -56,13 +56,7 @@ from proxy.dialog.record import (
 )
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.replica_merge import is_dialog_tombstone
-from proxy.dialog.states import (
-    DIALOG_EVENT_COUNT,
-    DialogEvent,
-    DialogState,
-    EndReason,
-    transition_table_as_bytes,
-)
+from proxy.dialog.states import DIALOG_EVENT_COUNT, DialogEvent, DialogState, EndReason, transition_table_as_bytes
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import (
     CalleeResponse,
@@ -78,11 +72,7 @@ from proxy.dialog.transitions import (
     was_call_setup_timer_restarted_recently,
 )
 from proxy.errors import ShmError, TableFull
-from proxy.limits.bounds import (
-    MAX_DIALOG_VARIABLES_BYTES,
-    MAX_ENCODED_DIALOG_VARIABLES_BYTES,
-    MAX_PROFILES_PER_DIALOG,
-)
+from proxy.limits.bounds import MAX_DIALOG_VARIABLES_BYTES, MAX_ENCODED_DIALOG_VARIABLES_BYTES, MAX_PROFILES_PER_DIALOG
 from proxy.limits.counters import (
     CALLS_OVER_DIALOG_PROFILE_LIMIT,
     DIALOG_PROFILE_TABLE_FULL_ERRORS,
@@ -94,14 +84,7 @@ from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.little_endian import (
-        get_u32,
-        get_u64,
-        immutable_copy,
-        mutable_copy,
-        put_u16,
-        put_u32,
-    )
+    from proxy.shm.little_endian import get_u32, get_u64, immutable_copy, mutable_copy, put_u16, put_u32
 
 _NEXT_STATE_BY_STATE_AND_EVENT = transition_table_as_bytes()
 STATE_EARLY = int(DialogState.EARLY)
@@ -118,12 +101,7 @@ MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
 NOT_YET_REPLICATED_SENTINEL = 0xFFFFFFFFFFFFFFFF
 _NOT_YET_REPLICATED_SENTINEL = NOT_YET_REPLICATED_SENTINEL  # C constant for compiled code
 TIMEOUT_END_REASONS = frozenset(
-    {
-        EndReason.LIFETIME_TIMEOUT,
-        EndReason.PING_TIMEOUT,
-        EndReason.REINVITE_PING_TIMEOUT,
-        EndReason.SETUP_TIMEOUT,
-    }
+    {EndReason.LIFETIME_TIMEOUT, EndReason.PING_TIMEOUT, EndReason.REINVITE_PING_TIMEOUT, EndReason.SETUP_TIMEOUT}
 )
 # a call that this server rejects within this time cannot have waited for a response
 _MAX_DELAY_OF_IMMEDIATE_REJECTION_MS = 1_000
@@ -229,9 +207,7 @@ class Dialog:
         callee = CalleeResponse(response, socket, destination, contact, nat_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
             was_ended = self.encoded_record[STATE_OFFSET] == STATE_DELETED
-            draft = apply_2xx_to_dialog(
-                self.encoded_record, self.store, self.did, callee, self.cancelled
-            )
+            draft = apply_2xx_to_dialog(self.encoded_record, self.store, self.did, callee, self.cancelled)
             if draft is None:
                 return
             if self._commit(draft):
@@ -261,9 +237,7 @@ class Dialog:
                 self._reload()
                 return
             if has_missed_2xx and payload[leg + LEG_STATE_OFFSET] == STATE_EARLY:
-                payload = mark_leg_answered_without_2xx(
-                    payload, self.store, leg, self.store.wall_ms, False
-                )
+                payload = mark_leg_answered_without_2xx(payload, self.store, leg, self.store.wall_ms, False)
             draft = apply_ack_to_dialog(payload, self.store, leg, has_missed_2xx, self.cancelled)
             if draft is None:
                 return
@@ -322,11 +296,7 @@ class Dialog:
                 return
 
     def on_target_refresh(
-        self,
-        contact: bytes,
-        nat_address: bytes,
-        other_party_contact: bytes,
-        other_party_nat_address: bytes,
+        self, contact: bytes, nat_address: bytes, other_party_contact: bytes, other_party_nat_address: bytes
     ) -> None:
         """Store both parties' new Contacts after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
 
@@ -341,9 +311,7 @@ class Dialog:
             leg = self.callee_leg_offset
             if leg < 0:
                 return
-            payload = replace_remote_target(
-                self.encoded_record, leg, self.from_caller, contact, nat_address
-            )
+            payload = replace_remote_target(self.encoded_record, leg, self.from_caller, contact, nat_address)
             payload = replace_remote_target(
                 payload, leg, not self.from_caller, other_party_contact, other_party_nat_address
             )
@@ -379,11 +347,7 @@ class Dialog:
             ):
                 return
             draft = mutable_copy(self.encoded_record)
-            put_u32(
-                draft,
-                NEXT_TIMER_CHECK_AT_S_OFFSET,
-                self.store.wall + self.store.rules.setup_timeout_s,
-            )
+            put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, self.store.wall + self.store.rules.setup_timeout_s)
             if self._commit(draft):
                 return
 
@@ -445,9 +409,7 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             self.staged_optional_fields = fields(self.encoded_record) or None
-            if self.staged_optional_fields is None or self._commit(
-                mutable_copy(self.encoded_record)
-            ):
+            if self.staged_optional_fields is None or self._commit(mutable_copy(self.encoded_record)):
                 return
 
     def set_optional_field(self, name: bytes, value: bytes) -> None:
@@ -496,17 +458,12 @@ class Dialog:
                 variables.pop(name, None)
             else:
                 variables[name] = value
-            if (
-                len(name) > 0xFF
-                or sum(map(len, (*variables, *variables.values()))) > MAX_VARIABLES_BYTES
-            ):
+            if len(name) > 0xFF or sum(map(len, (*variables, *variables.values()))) > MAX_VARIABLES_BYTES:
                 return False
             blob = encode_pairs(list(variables.items()))
             if len(blob) > MAX_ENCODED_DIALOG_VARIABLES_BYTES:
                 return False
-            if self._commit(
-                bytearray(replace_dialog_field(self.encoded_record, VARIABLES_INDEX, blob))
-            ):
+            if self._commit(bytearray(replace_dialog_field(self.encoded_record, VARIABLES_INDEX, blob))):
                 return value == self.variable(name)
         return False
 
@@ -525,10 +482,7 @@ class Dialog:
             return False
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = self.encoded_record
-            if (
-                payload[STATE_OFFSET] == STATE_DELETED
-                or payload[PROFILE_COUNT_OFFSET] >= MAX_PROFILES_PER_DIALOG
-            ):
+            if payload[STATE_OFFSET] == STATE_DELETED or payload[PROFILE_COUNT_OFFSET] >= MAX_PROFILES_PER_DIALOG:
                 break
             is_final = self._commit(copy_dialog_with_profile_added(payload, name, value))
             is_member = is_in_dialog_profile(self.encoded_record, name, value)
@@ -548,9 +502,7 @@ class Dialog:
             if (name, value) not in memberships:
                 return False
             memberships.remove((name, value))
-            draft = bytearray(
-                replace_dialog_field(self.encoded_record, PROFILES_INDEX, encode_pairs(memberships))
-            )
+            draft = bytearray(replace_dialog_field(self.encoded_record, PROFILES_INDEX, encode_pairs(memberships)))
             draft[PROFILE_COUNT_OFFSET] = len(memberships)
             if self._commit(draft):
                 self._remove_profile_member(key)
@@ -570,9 +522,7 @@ class Dialog:
         self.commit_failed = False
         if self.cas_token == _NOT_YET_REPLICATED_SENTINEL:
             return True
-        if self.encoded_record[STATE_OFFSET] == STATE_DELETED and is_dialog_tombstone(
-            self.encoded_record
-        ):
+        if self.encoded_record[STATE_OFFSET] == STATE_DELETED and is_dialog_tombstone(self.encoded_record):
             return True  # peers reject a tombstone that has optional fields
         if self.staged_optional_fields is not None:
             for name, value in self.staged_optional_fields.items():
@@ -585,15 +535,10 @@ class Dialog:
                 mutable_record = mutable_record if changed is None else changed
         if store.clock_step_ms():
             mutable_record = self._with_system_clock_adjustment(mutable_record)
-        payload = store.encode_with_new_version(
-            mutable_record, dialog_record_version(self.encoded_record)
-        )
+        payload = store.encode_with_new_version(mutable_record, dialog_record_version(self.encoded_record))
         cas_token = store.commit_record(self.key, self.cas_token, payload)
         if cas_token > WRITE_FAILED_SENTINEL:
-            if (
-                store.on_dialog_state_change is not None
-                and payload[STATE_OFFSET] != self.encoded_record[STATE_OFFSET]
-            ):
+            if store.on_dialog_state_change is not None and payload[STATE_OFFSET] != self.encoded_record[STATE_OFFSET]:
                 store.on_dialog_state_change(self.key, self.encoded_record[STATE_OFFSET], payload)
             self.encoded_record = payload
             self.cas_token = cas_token
@@ -669,13 +614,9 @@ class Dialog:
                     if offset == ENDED_MS_OFFSET
                     else CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
                 )
-                if read_optional_field_value(payload, field_name) == read_optional_field_value(
-                    old_record, field_name
-                ):
+                if read_optional_field_value(payload, field_name) == read_optional_field_value(old_record, field_name):
                     step = encode_clock_step(self.store.clock_step_ms())
-                    mutable_record = mutable_copy(
-                        copy_with_optional_field(payload, field_name, step)
-                    )
+                    mutable_record = mutable_copy(copy_with_optional_field(payload, field_name, step))
         return mutable_record
 
     def _count_ended_dialog(self, event: int, state: int) -> None:
@@ -700,9 +641,7 @@ class Dialog:
 
     def _remove_profile_member(self, key: bytes) -> None:
         try:
-            self.store.profiles.remove_dialog(
-                key, read_dialog_id(self.encoded_record), self.store.wall
-            )
+            self.store.profiles.remove_dialog(key, read_dialog_id(self.encoded_record), self.store.wall)
         except ShmError as error:
             self.store.count_commit_error(error)  # the sweep removes the member later
 

@@ -51,9 +51,7 @@ def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
     is_anonymous = get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS
     account = read_optional_field_value(encoded_dialog, b"account")
     texts = (
-        account
-        if is_anonymous
-        else extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX)),
+        account if is_anonymous else extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX)),
         extract_user_at_host(read_dialog_string(encoded_dialog, TO_URI_INDEX)),
         read_dialog_string(encoded_dialog, SOURCE_ADDRESS_INDEX),
         key_bytes[: _index_of(key_bytes, 0, len(key), 0)],
@@ -63,27 +61,14 @@ def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
         read_optional_field_value(encoded_dialog, b"number"),
         EMPTY_BYTES if is_anonymous else account,
         read_optional_field_value(encoded_dialog, b"transferred_by"),
-        EMPTY_BYTES
-        if is_answered
-        else read_optional_field_value(encoded_dialog, FAILURE_DETAILS_FIELD),
+        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, FAILURE_DETAILS_FIELD),
     )
     connected_ms = read_time_without_clock_jumps_ms(
         encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-    ) - read_time_without_clock_jumps_ms(
-        encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
-    )
+    ) - read_time_without_clock_jumps_ms(encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
     duration_ms = connected_ms if is_answered and connected_ms > 0 else 0
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
-    return encode_event(
-        _HISTORY_EVENT_KIND_CALL,
-        get_u64(p, CREATED_MS_OFFSET),
-        texts,
-        code,
-        duration_ms,
-        1,
-        0,
-        node,
-    )
+    return encode_event(_HISTORY_EVENT_KIND_CALL, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node)
 
 
 def build_call_history_entry(record: DialogRecord) -> HistoryEvent:
@@ -93,9 +78,7 @@ def build_call_history_entry(record: DialogRecord) -> HistoryEvent:
     return HistoryEvent.decode(encode_call_event(record.key, encode_dialog_record(record), 0))
 
 
-def read_time_without_clock_jumps_ms(
-    encoded_dialog: bytes, timestamp_offset: int, clock_jump_field: bytes
-) -> int:
+def read_time_without_clock_jumps_ms(encoded_dialog: bytes, timestamp_offset: int, clock_jump_field: bytes) -> int:
     """Read the wall clock time in ms at `timestamp_offset` of a dialog record, and subtract how far
     the system clock had been adjusted by then. The difference of two such times is a true duration.
 
@@ -130,9 +113,7 @@ def extract_user_at_host(uri: bytes) -> bytes:
     """Return the user@host part of a URI."""
     p = uri
     offset = _find_start_of_user_at_host(p, len(uri))
-    return p[
-        offset : min(_find_end_of_user_at_host(p, offset, len(uri)), offset + _MAX_EVENT_TEXT_BYTES)
-    ]
+    return p[offset : min(_find_end_of_user_at_host(p, offset, len(uri)), offset + _MAX_EVENT_TEXT_BYTES)]
 
 
 def _index_of(data: bytes, offset: int, end: int, byte: int) -> int:

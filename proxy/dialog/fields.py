@@ -23,14 +23,7 @@ from proxy.dialog.layout import (
 from proxy.errors import CorruptRecord
 
 if not cython.compiled:
-    from proxy.shm.little_endian import (
-        get_u16,
-        get_u32,
-        immutable_copy,
-        put_u16,
-        put_u32,
-        zeroed_buffer,
-    )
+    from proxy.shm.little_endian import get_u16, get_u32, immutable_copy, put_u16, put_u32, zeroed_buffer
     from proxy.sip.bytes_builder import put_bytes
     from proxy.sip.grammar import slice_equals
 
@@ -61,9 +54,7 @@ def copy_with_optional_field(encoded_dialog: bytes, name: bytes, value: bytes) -
     return encoded_dialog if draft is None else immutable_copy(draft)
 
 
-def mutable_copy_with_optional_field(
-    record: bytes, record_size: int, name: bytes, value: bytes
-) -> bytearray | None:
+def mutable_copy_with_optional_field(record: bytes, record_size: int, name: bytes, value: bytes) -> bytearray | None:
     """Return a mutable copy of a dialog record of `record_size` bytes with one optional field set.
 
     `record` may also be a bytearray. An empty value removes the field. Return None if the field
@@ -97,9 +88,7 @@ def is_in_dialog_profile(encoded_dialog: bytes, name: bytes, value: bytes) -> bo
     return False
 
 
-def copy_dialog_with_profile_added(
-    encoded_dialog: bytes, profile_name: bytes, profile_value: bytes
-) -> bytearray:
+def copy_dialog_with_profile_added(encoded_dialog: bytes, profile_name: bytes, profile_value: bytes) -> bytearray:
     """Return a writable copy of an encoded dialog record that also lists the dialog profile
     `profile_name` with the value `profile_value`.
     """
@@ -131,28 +120,16 @@ def list_profile_keys(encoded_dialog: bytes) -> list[bytes]:
 
 
 def _splice_name_value_pair(
-    record: bytes,
-    size: int,
-    string_index: int,
-    offset: int,
-    old_end: int,
-    name: bytes,
-    value: bytes | None,
+    record: bytes, size: int, string_index: int, offset: int, old_end: int, name: bytes, value: bytes | None
 ) -> bytearray:
     """Return a copy of a dialog record with one name-value pair replaced, inserted or removed.
 
     The record `record` has `size` bytes. `record[offset:old_end]`, within the list `string_index`,
     is replaced by `name` and `value`, or removed if `value` is None.
     """
-    new_end = (
-        offset if value is None else offset + _NAME_VALUE_HEADER_BYTES + len(name) + len(value)
-    )
+    new_end = offset if value is None else offset + _NAME_VALUE_HEADER_BYTES + len(name) + len(value)
     growth = new_end - old_end
-    length = (
-        get_u16(record, STRING_LENGTHS_OFFSET + 2 * string_index)
-        if size > RECORD_HEADER_BYTES
-        else 0
-    )
+    length = get_u16(record, STRING_LENGTHS_OFFSET + 2 * string_index) if size > RECORD_HEADER_BYTES else 0
     if len(name) > _MAX_FIELD_NAME_BYTES or length + growth > _MAX_NAME_VALUE_LIST_BYTES:
         raise CorruptRecord("a list in a dialog record is longer than 65535 bytes")
     draft = zeroed_buffer(size + growth)

@@ -59,9 +59,7 @@ def in_dialog_destination_of(party: Leg) -> InDialogDestination:
     if parse_uri(first_uri).lr:
         return InDialogDestination(party.contact, routes, first_uri, party.socket)
     # A strict router goes into the Request-URI, and the remote target last into Route.
-    return InDialogDestination(
-        first_uri, (*routes[1:], b"<" + party.contact + b">"), first_uri, party.socket
-    )
+    return InDialogDestination(first_uri, (*routes[1:], b"<" + party.contact + b">"), first_uri, party.socket)
 
 
 def build_in_dialog_request(
@@ -98,9 +96,7 @@ def build_in_dialog_request(
         b"CSeq: %d %b\r\n" % (cseq, method_name),
         _contact_line(record, callee_leg, to_caller, method),
         headers_and_body.headers,
-        b"Content-Type: " + headers_and_body.content_type + b"\r\n"
-        if headers_and_body.body
-        else b"",
+        b"Content-Type: " + headers_and_body.content_type + b"\r\n" if headers_and_body.body else b"",
         b"Content-Length: %d\r\n\r\n" % len(headers_and_body.body),
         headers_and_body.body,
     ]

@@ -39,9 +39,7 @@ def nat_address_for_contact(contact: bytes, known_private_uri: bytes, source: Ad
     return _choose_nat_address(contact, private_uri.host, private_uri.port or SIP_PORT, source)
 
 
-def _choose_nat_address(
-    contact: bytes, private_host: bytes, private_port: int, source: Address
-) -> bytes:
+def _choose_nat_address(contact: bytes, private_host: bytes, private_port: int, source: Address) -> bytes:
     """Return the source address if a party is behind NAT, or b"" if its `contact` is reachable.
 
     `private_host` and `private_port` are an address at which the party is already known to be

@@ -12,23 +12,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 VARIABLE_NAME_FOR_OPENSIPS_DATA: Final = b"_opensips"
-OPENSIPS_SDP_VARIABLE_NAMES: Final = (
-    b"uCSDP",
-    b"ucSDP",
-)  # variables with the caller's and the callee's SDP
+OPENSIPS_SDP_VARIABLE_NAMES: Final = (b"uCSDP", b"ucSDP")  # variables with the caller's and the callee's SDP
 # Contacts advertised by OpenSIPS' topology hiding; must be present
 _TOPOLOGY_HIDING_CONTACT_VARIABLES: Final = (b"Cct", b"cct")
 # OpenSIPS' internal variables
 OPENSIPS_INTERNAL_VARIABLES: Final = frozenset(
     (*OPENSIPS_SDP_VARIABLE_NAMES, b"aCSDP", b"acSDP", *_TOPOLOGY_HIDING_CONTACT_VARIABLES)
 )
-OPENSIPS_ONLY_COLUMNS: Final = (
-    "script_flags",
-    "module_flags",
-    "rt_on_answer",
-    "rt_on_timeout",
-    "rt_on_hangup",
-)
+OPENSIPS_ONLY_COLUMNS: Final = ("script_flags", "module_flags", "rt_on_answer", "rt_on_timeout", "rt_on_hangup")
 OPENSIPS_DATA_KEY_FOR_INTEGER_NAMES: Final = b"numbers"
 OPENSIPS_DATA_KEY_FOR_PROFILES: Final = b"profiles"
 OPENSIPS_DATA_KEY_FOR_DIALOG_FLAGS: Final = b"flags"
@@ -86,11 +77,7 @@ def parse_opensips_dialog_variables(blob: bytes) -> Iterator[tuple[bytes, bytes,
             name, value = _unescape(fields[0]), _unescape(fields[-1])
             if name and len(fields) == 2:
                 yield name, _VARIABLE_TYPE_STRING, value
-            elif (
-                name
-                and len(fields) == 3
-                and fields[1] in (_VARIABLE_TYPE_STRING, _VARIABLE_TYPE_INTEGER)
-            ):
+            elif name and len(fields) == 3 and fields[1] in (_VARIABLE_TYPE_STRING, _VARIABLE_TYPE_INTEGER):
                 yield name, fields[1], value
             fields.clear()
 
@@ -118,24 +105,12 @@ def extract_opensips_data(
     numbers = sorted(name for name, kind, _ in variables if kind == _VARIABLE_TYPE_INTEGER)
     if numbers:
         pairs.append(
-            (
-                OPENSIPS_DATA_KEY_FOR_INTEGER_NAMES,
-                encode_opensips_name_value_pairs((name, b"") for name in numbers),
-            )
+            (OPENSIPS_DATA_KEY_FOR_INTEGER_NAMES, encode_opensips_name_value_pairs((name, b"") for name in numbers))
         )
     shared = dict(name.split(b"/", 1) for name, _ in parse_opensips_list(profiles) if b"/" in name)
     if shared:
-        pairs.append(
-            (
-                OPENSIPS_DATA_KEY_FOR_PROFILES,
-                encode_opensips_name_value_pairs(sorted(shared.items())),
-            )
-        )
-    pairs += [
-        (name, value)
-        for name, _, value in variables
-        if name in _TOPOLOGY_HIDING_CONTACT_VARIABLES and value
-    ]
+        pairs.append((OPENSIPS_DATA_KEY_FOR_PROFILES, encode_opensips_name_value_pairs(sorted(shared.items()))))
+    pairs += [(name, value) for name, _, value in variables if name in _TOPOLOGY_HIDING_CONTACT_VARIABLES and value]
     return encode_opensips_name_value_pairs(pairs)
 
 
@@ -172,10 +147,7 @@ def restore_opensips_only_fields_in_row(
     row["flags"] |= _to_u32(preserved.get(OPENSIPS_DATA_KEY_FOR_DIALOG_FLAGS))
     shared = dict(parse_opensips_list(preserved.get(OPENSIPS_DATA_KEY_FOR_PROFILES, b"")))
     if shared and profiles:
-        pairs = [
-            (b"%b/%b" % (name, shared[name]) if name in shared else name, value)
-            for name, value in profiles
-        ]
+        pairs = [(b"%b/%b" % (name, shared[name]) if name in shared else name, value) for name, value in profiles]
         row["profiles"] = encode_opensips_name_value_pairs(pairs).decode("utf-8", "replace")
 
 

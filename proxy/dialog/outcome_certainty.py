@@ -66,15 +66,9 @@ def confidence_that_call_ended(encoded_dialog: bytes) -> int:
         return _OUTCOME_CERTAINTY_INFERRED
     flags = get_u32(p, FLAGS_OFFSET)
     if flags & FLAG_END_INFERRED_FROM_TIMEOUT:
-        return (
-            _OUTCOME_CERTAINTY_NONE
-            if flags & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
-            else _OUTCOME_CERTAINTY_INFERRED
-        )
+        return _OUTCOME_CERTAINTY_NONE if flags & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED else _OUTCOME_CERTAINTY_INFERRED
     # Earlier versions set no flag for their timeouts.
-    is_timeout = get_u16(p, END_STATUS_CODE_OFFSET) == STATUS_REQUEST_TIMEOUT and not get_u64(
-        p, ANSWERED_MS_OFFSET
-    )
+    is_timeout = get_u16(p, END_STATUS_CODE_OFFSET) == STATUS_REQUEST_TIMEOUT and not get_u64(p, ANSWERED_MS_OFFSET)
     return _OUTCOME_CERTAINTY_INFERRED if is_timeout else _OUTCOME_CERTAINTY_OBSERVED
 
 
@@ -102,10 +96,7 @@ def compare_dialog_copies_by_reliability(first: bytes, second: bytes) -> int:
     answer_rank = confidence_that_call_was_answered(first)
     if answer_rank != confidence_that_call_was_answered(second):
         return answer_rank - confidence_that_call_was_answered(second)
-    first_rank, second_rank = (
-        confidence_that_call_ended(first),
-        confidence_that_call_ended(second),
-    )
+    first_rank, second_rank = (confidence_that_call_ended(first), confidence_that_call_ended(second))
     if answer_rank == _OUTCOME_CERTAINTY_NONE:
         is_rerouted = get_u32(first, FLAGS_OFFSET) & FLAG_INVITE_REROUTED
         if is_rerouted != get_u32(second, FLAGS_OFFSET) & FLAG_INVITE_REROUTED:

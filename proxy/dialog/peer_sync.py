@@ -59,12 +59,10 @@ class DialogReplicationTimestamps:
         `cluster_membership_hash` is a hash of the current set of peers. The result is 0 if the time
         was stored for a different set, or if this node has lost records since.
         """
-        has_lost_records = self._dialog_table_memory.u64(
-            _LAST_SYNC_TIME_OFFSET
-        ) <= table_intact_since_ms(self._dialog_table)
-        if has_lost_records or cluster_membership_hash != self._dialog_table_memory.u64(
-            _PEER_SET_HASH_OFFSET
-        ):
+        has_lost_records = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET) <= table_intact_since_ms(
+            self._dialog_table
+        )
+        if has_lost_records or cluster_membership_hash != self._dialog_table_memory.u64(_PEER_SET_HASH_OFFSET):
             return 0
         until_ms: int = self._dialog_table_memory.u64(_REPLICATED_UNTIL_MS_OFFSET)
         return until_ms
@@ -72,14 +70,9 @@ class DialogReplicationTimestamps:
     def is_call_known_to_peers(self, encoded_dialog: bytes) -> bool:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        return (
-            get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET)
-            < synced_at + _OUTAGE_DETECTION_DELAY_MS
-        )
+        return get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET) < synced_at + _OUTAGE_DETECTION_DELAY_MS
 
-    def may_peer_consider_call_ringing(
-        self, encoded_dialog: bytes, dialog_settings: DialogTrackingSettings
-    ) -> bool:
+    def may_peer_consider_call_ringing(self, encoded_dialog: bytes, dialog_settings: DialogTrackingSettings) -> bool:
         """Return True if a call has failed on this node, but a cluster peer may still record it as
         ringing.
 
@@ -91,9 +84,7 @@ class DialogReplicationTimestamps:
         With anycast the result is always False, because anycast nodes do not take over ringing
         calls.
         """
-        is_created_here = (
-            get_u16(encoded_dialog, dialog_layout.DIALOG_ID_NODE_OFFSET) == dialog_settings.node_id
-        )
+        is_created_here = get_u16(encoded_dialog, dialog_layout.DIALOG_ID_NODE_OFFSET) == dialog_settings.node_id
         if (
             dialog_settings.is_anycast_cluster
             or not is_created_here
@@ -103,9 +94,7 @@ class DialogReplicationTimestamps:
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
         ended_at = get_u64(encoded_dialog, dialog_layout.ENDED_MS_OFFSET)
         return (
-            get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET)
-            < synced_at
-            < ended_at + _OUTAGE_DETECTION_DELAY_MS
+            get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET) < synced_at < ended_at + _OUTAGE_DETECTION_DELAY_MS
         )
 
     def is_long_replication_outage(self, wall_ms: int) -> bool:
@@ -126,28 +115,22 @@ class DialogReplicationTimestamps:
     def is_split_brain(self, wall_ms: int) -> bool:
         """Return True if an unreachable peer seems to be setting up calls too (split brain)."""
         at_ms: int = self._dialog_table_memory.u64(_SPLIT_BRAIN_SEEN_AT_OFFSET)
-        return at_ms > max(
-            self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET), wall_ms - _SPLIT_BRAIN_WINDOW_MS
-        )
+        return at_ms > max(self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET), wall_ms - _SPLIT_BRAIN_WINDOW_MS)
 
 
-def is_replica_of_long_ended_call(
-    key: bytes, encoded_dialog: bytes, replicated_until_ms: int
-) -> bool:
+def is_replica_of_long_ended_call(key: bytes, encoded_dialog: bytes, replicated_until_ms: int) -> bool:
     """Return True if a dialog record from a cluster peer is for a call that has long ended.
 
     Call this only if this node has no record under `key`. This node has received all calls created
     before `replicated_until_ms`, so an older call without a record must have ended and been
     deleted.
     """
-    if get_u64(
-        encoded_dialog, dialog_layout.CREATED_MS_OFFSET
-    ) >= replicated_until_ms or is_dialog_tombstone(encoded_dialog):
+    if get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET) >= replicated_until_ms or is_dialog_tombstone(
+        encoded_dialog
+    ):
         return False
     # An ended call moves to a new key when its INVITE is sent again.
-    return (
-        encoded_dialog[dialog_layout.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1
-    )
+    return encoded_dialog[dialog_layout.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1
 
 
 def make_tombstone_for_ended_call(encoded_dialog: bytes) -> bytearray:

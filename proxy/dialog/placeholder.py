@@ -31,10 +31,6 @@ def make_placeholder_for_unreplicated_dialog(
     early_leg = Leg(callee_tag, state=DialogState.EARLY, proxy_cseq_to_callee=cseq_shift)
     payload = encode_dialog_record(DialogRecord(key, state=DialogState.EARLY, callees=[early_leg]))
     dialog = make_dialog(store, key, payload, NOT_YET_REPLICATED_SENTINEL)
-    dialog.did, dialog.callee_leg_offset, dialog.from_caller = (
-        dialog_id,
-        RECORD_HEADER_BYTES,
-        from_caller,
-    )
+    dialog.did, dialog.callee_leg_offset, dialog.from_caller = (dialog_id, RECORD_HEADER_BYTES, from_caller)
     dialog.bye_received_ms = store.wall_ms
     return dialog

@@ -53,23 +53,15 @@ class DialogProfiles:
         """
         takes_value = self.takes_value_by_profile_name.get(name)
         if takes_value is None:
-            raise UnknownDialogProfile(
-                f"[dialog] declares no profile {name.decode('ascii', 'replace')}"
-            )
+            raise UnknownDialogProfile(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
         if takes_value != (len(value) > 0):
             error_text = "needs a value" if takes_value else "takes no value"
-            raise UnknownDialogProfile(
-                f"the profile {name.decode('ascii', 'replace')} {error_text}"
-            )
+            raise UnknownDialogProfile(f"the profile {name.decode('ascii', 'replace')} {error_text}")
         if len(value) > MAX_DIALOG_PROFILE_VALUE_BYTES:
-            raise UnknownDialogProfile(
-                f"a profile value must not exceed {MAX_DIALOG_PROFILE_VALUE_BYTES} bytes"
-            )
+            raise UnknownDialogProfile(f"a profile value must not exceed {MAX_DIALOG_PROFILE_VALUE_BYTES} bytes")
         return name + b"\0" + value
 
-    def add_dialog(
-        self, key: bytes, dialog_id: bytes, dialog_hash: int, limit: int, now: int
-    ) -> bool:
+    def add_dialog(self, key: bytes, dialog_id: bytes, dialog_hash: int, limit: int, now: int) -> bool:
         """Add a dialog to a profile, unless the profile already has `limit` members (0 =
         unlimited).
 
@@ -101,18 +93,13 @@ class DialogProfiles:
         not in it.
         """
         if self.uses_gateway_quotas and profile_key.startswith(_GATEWAY_CALLS_KEY_PREFIX):
-            self.table.remove_dialog_from_profile(
-                _GATEWAY_QUOTA_KEY_PREFIX + profile_key, dialog_id, now
-            )
+            self.table.remove_dialog_from_profile(_GATEWAY_QUOTA_KEY_PREFIX + profile_key, dialog_id, now)
         return self.table.remove_dialog_from_profile(profile_key, dialog_id, now)
 
     def count_dialogs(self, name: bytes, value: bytes | None, now: int) -> int:
         """Return the number of dialogs in a profile; without `value`, the total of all values."""
         if not value and self.takes_value_by_profile_name.get(name):
-            return sum(
-                local + remote
-                for _, local, remote in self.table.dialog_counts_by_key_prefix(name + b"\0", now)
-            )
+            return sum(local + remote for _, local, remote in self.table.dialog_counts_by_key_prefix(name + b"\0", now))
         return self.table.member_count(self.make_table_key(name, value or b""), now)
 
     def dialog_counts_by_value(self, name: bytes, now: int) -> list[tuple[bytes, int]]:
@@ -121,9 +108,7 @@ class DialogProfiles:
         A profile that is declared without values gives one pair, whose value is empty.
         """
         if name not in self.takes_value_by_profile_name:
-            raise UnknownDialogProfile(
-                f"[dialog] declares no profile {name.decode('ascii', 'replace')}"
-            )
+            raise UnknownDialogProfile(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
         return [
             (key[len(name) + 1 :], local + remote)
             for key, local, remote in self.table.dialog_counts_by_key_prefix(name + b"\0", now)
@@ -151,8 +136,4 @@ def gateway_quota(table: DialogProfileTable, gateway: bytes, now: int) -> int | 
     profile_key = gateway_quota_key(gateway)
     if not table.has_profile_entry(profile_key):
         return None
-    return (
-        COUNT_WHEN_QUOTA_IS_FULL
-        - table.member_count(profile_key, now)
-        + len(table.list_members(profile_key))
-    )
+    return COUNT_WHEN_QUOTA_IS_FULL - table.member_count(profile_key, now) + len(table.list_members(profile_key))

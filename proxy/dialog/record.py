@@ -96,11 +96,7 @@ def is_record_well_formed(encoded_dialog: bytes) -> bool:
     """Return True if all lengths and offsets in an encoded dialog record are within it."""
     p = encoded_dialog
     size = len(encoded_dialog)
-    if (
-        size < RECORD_HEADER_BYTES
-        or p[0] != FORMAT_VERSION
-        or get_u32(p, RECORD_LENGTH_OFFSET) != size
-    ):
+    if size < RECORD_HEADER_BYTES or p[0] != FORMAT_VERSION or get_u32(p, RECORD_LENGTH_OFFSET) != size:
         return False
     strings_offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     if strings_offset > size or not 0 < p[STATE_OFFSET] <= _HIGHEST_DIALOG_STATE_VALUE:
@@ -109,12 +105,7 @@ def is_record_well_formed(encoded_dialog: bytes) -> bool:
     for field in range(OPTIONAL_FIELDS_INDEX):
         end += get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
     # a tombstone from 0.1.0 keeps this length without the data
-    if (
-        end > size
-        or end + get_u16(p, STRING_LENGTHS_OFFSET + 2 * OPTIONAL_FIELDS_INDEX)
-        > size
-        > RECORD_HEADER_BYTES
-    ):
+    if end > size or end + get_u16(p, STRING_LENGTHS_OFFSET + 2 * OPTIONAL_FIELDS_INDEX) > size > RECORD_HEADER_BYTES:
         return False
     offset = RECORD_HEADER_BYTES
     while offset < strings_offset:
@@ -199,11 +190,7 @@ def read_leg_field(encoded_dialog: bytes, leg_offset: int, string_index: int) ->
     layout.py.
     """
     p = encoded_dialog
-    start = (
-        RECORD_HEADER_BYTES
-        + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
-        + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
-    )
+    start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
     for i in range(string_index):
         start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * i)
     return p[start : start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index)]
@@ -283,16 +270,7 @@ def copy_with_added_leg(
 ) -> bytes:
     """Return a copy of an encoded record with one more callee leg."""
     draft = mutable_copy_with_added_leg(
-        encoded_dialog,
-        state,
-        cseq,
-        answered_ms,
-        tag,
-        contact,
-        routes,
-        socket,
-        destination,
-        nat_address,
+        encoded_dialog, state, cseq, answered_ms, tag, contact, routes, socket, destination, nat_address
     )
     return immutable_copy(draft)
 
@@ -348,23 +326,15 @@ def replace_dialog_field(encoded_dialog: bytes, string_index: int, value: bytes)
     return _replace_string(encoded_dialog, STRING_LENGTHS_OFFSET + 2 * string_index, start, value)
 
 
-def replace_leg_field(
-    encoded_dialog: bytes, leg_offset: int, string_index: int, value: bytes
-) -> bytes:
+def replace_leg_field(encoded_dialog: bytes, leg_offset: int, string_index: int, value: bytes) -> bytes:
     """Return a copy of an encoded dialog record in which one string of a callee leg, such as its
     Contact, is replaced by `value`. `string_index` is the string's index in layout.py.
     """
     p = encoded_dialog
-    start = (
-        RECORD_HEADER_BYTES
-        + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
-        + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
-    )
+    start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
     for i in range(string_index):
         start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * i)
-    return _replace_string(
-        encoded_dialog, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index, start, value
-    )
+    return _replace_string(encoded_dialog, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index, start, value)
 
 
 def _replace_string(encoded_dialog: bytes, length_offset: int, start: int, value: bytes) -> bytes:

@@ -175,9 +175,7 @@ def is_valid_dialog_record(record: bytes) -> bool:
     ):
         return False
     leg = RECORD_HEADER_BYTES
-    while leg < RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES and _is_plausible_leg(
-        record, leg
-    ):
+    while leg < RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES and _is_plausible_leg(record, leg):
         start = RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
         start += get_u32(p, leg + LEG_STRINGS_OFFSET)
         if start < end:  # overlapping strings would be corrupted by a later change
@@ -191,20 +189,14 @@ def is_valid_dialog_record(record: bytes) -> bool:
 
 def _is_plausible_leg(encoded_dialog: bytes, leg_offset: int) -> bool:
     p = encoded_dialog
-    if get_u16(
-        p, leg_offset + LEG_END_REASON_OFFSET
-    ) > _MAX_END_REASON_ID or not _are_valid_timestamps(
+    if get_u16(p, leg_offset + LEG_END_REASON_OFFSET) > _MAX_END_REASON_ID or not _are_valid_timestamps(
         encoded_dialog, leg_offset + LEG_ANSWERED_MS_OFFSET, 2
     ):
         return False
     for offset in _LEG_CSEQ_OFFSETS:
         if get_u32(p, leg_offset + offset) > _HIGHEST_CSEQ:
             return False
-    start = (
-        RECORD_HEADER_BYTES
-        + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
-        + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
-    )
+    start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
     for field in range(LEG_OPTIONAL_FIELDS_INDEX):
         end = start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
         if end - start > _MAX_BYTES_BY_LEG_STRING_INDEX[field]:
@@ -215,11 +207,7 @@ def _is_plausible_leg(encoded_dialog: bytes, leg_offset: int) -> bool:
     end = start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * LEG_OPTIONAL_FIELDS_INDEX)
     return (
         validate_and_count_name_value_pairs(
-            encoded_dialog,
-            start,
-            end,
-            _MAX_VARIABLE_OR_FIELD_NAME_BYTES,
-            _MAX_OPTIONAL_FIELDS_BYTES,
+            encoded_dialog, start, end, _MAX_VARIABLE_OR_FIELD_NAME_BYTES, _MAX_OPTIONAL_FIELDS_BYTES
         )
         >= 0
     )

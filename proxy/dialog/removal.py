@@ -6,11 +6,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.deadlines import (
-    BRIDGED_CALL_HANGUP_WAIT_S,
-    BYE_RESPONSE_TIMEOUT_S,
-    MEDIA_RELEASE_TIMEOUT_S,
-)
+from proxy.dialog.deadlines import BRIDGED_CALL_HANGUP_WAIT_S, BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     BYE_PENDING_FLAGS,
@@ -64,9 +60,7 @@ def _finalize_dialog(dialog: Dialog) -> bool:
         return True
     draft = mutable_copy(dialog.encoded_record)
     put_u32(draft, FLAGS_OFFSET, flags | FLAG_CDR_WRITE_STARTED)
-    payload = dialog.store.encode_with_new_version(
-        draft, dialog_record_version(dialog.encoded_record)
-    )
+    payload = dialog.store.encode_with_new_version(draft, dialog_record_version(dialog.encoded_record))
     cas_token = dialog.store.commit_record(dialog.key, dialog.cas_token, payload)
     if cas_token <= WRITE_FAILED_SENTINEL:
         return False

@@ -42,10 +42,7 @@ from zlib import crc32
 
 import cython
 
-from proxy.dialog.clock_steps import (
-    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-)
+from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
 from proxy.dialog.ended_call import read_time_without_clock_jumps_ms
 from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.layout import (
@@ -221,9 +218,7 @@ def _is_same_call(remote: bytes, local: bytes) -> bool:
     remote_id = get_u64(remote, DIALOG_ID_OFFSET)
     if remote_id != get_u64(local, DIALOG_ID_OFFSET):
         return False
-    return remote[DIALOG_ID_OFFSET + 7] & 0x80 != 0 or read_dialog_id(remote) == read_dialog_id(
-        local
-    )
+    return remote[DIALOG_ID_OFFSET + 7] & 0x80 != 0 or read_dialog_id(remote) == read_dialog_id(local)
 
 
 def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
@@ -244,8 +239,7 @@ def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
         get_u16(p, DIALOG_ID_NODE_OFFSET) != get_u16(q, DIALOG_ID_NODE_OFFSET)
         and get_u32(p, INVITE_BRANCH_HASH_OFFSET) == get_u32(q, INVITE_BRANCH_HASH_OFFSET)
         and get_u32(p, INVITE_CSEQ_OFFSET) == get_u32(q, INVITE_CSEQ_OFFSET)
-        and get_u64(q, CREATED_MS_OFFSET)
-        < get_u64(p, CREATED_MS_OFFSET) + _INVITE_RETRANSMISSION_PERIOD_MS
+        and get_u64(q, CREATED_MS_OFFSET) < get_u64(p, CREATED_MS_OFFSET) + _INVITE_RETRANSMISSION_PERIOD_MS
     )
 
 
@@ -276,12 +270,7 @@ def _merge_2xx_details_of_dialog(winner: bytes, loser: bytes) -> bytes:
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         if get_u64(p, offset + LEG_ANSWERED_MS_OFFSET):
             leg = find_leg_offset(winner, read_leg_field(loser, offset, LEG_TAG_INDEX))
-            if (
-                leg >= 0
-                and winner[leg + LEG_FLAGS_OFFSET]
-                & ~p[offset + LEG_FLAGS_OFFSET]
-                & LEG_FLAG_2XX_MISSED
-            ):
+            if leg >= 0 and winner[leg + LEG_FLAGS_OFFSET] & ~p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_2XX_MISSED:
                 winner = _copy_2xx_details_of_leg(winner, leg, loser, offset)
             if leg >= 0 and get_u64(winner, leg + LEG_ANSWERED_MS_OFFSET) not in (
                 0,
@@ -292,9 +281,7 @@ def _merge_2xx_details_of_dialog(winner: bytes, loser: bytes) -> bytes:
     return winner
 
 
-def _with_earlier_answer_time(
-    winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int
-) -> bytes:
+def _with_earlier_answer_time(winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int) -> bytes:
     """Return the merged record `winner` with the earlier of two replicas' answer times for a leg.
 
     `leg_offset` and `loser_leg_offset` are the leg's offsets in `winner` and in the discarded
@@ -316,11 +303,7 @@ def _with_earlier_answer_time(
     ):
         return winner  # a new answer has revived the call
     draft = mutable_copy(winner)
-    put_u64(
-        draft,
-        leg_offset + LEG_ANSWERED_MS_OFFSET,
-        get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET),
-    )
+    put_u64(draft, leg_offset + LEG_ANSWERED_MS_OFFSET, get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET))
     if get_u64(winner, ANSWERED_MS_OFFSET) != get_u64(winner, leg_offset + LEG_ANSWERED_MS_OFFSET):
         return immutable_copy(draft)
     put_u64(draft, ANSWERED_MS_OFFSET, get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET))
@@ -331,9 +314,7 @@ def _with_earlier_answer_time(
     )
 
 
-def _copy_2xx_details_of_leg(
-    winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int
-) -> bytes:
+def _copy_2xx_details_of_leg(winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int) -> bytes:
     """Merge two nodes' copies of a dialog record: return `winner` with the callee's Contact, route
     set and SDP filled in from the other copy.
 
@@ -349,9 +330,7 @@ def _copy_2xx_details_of_leg(
         LEG_SDP_INDEX,
     ):
         if field == LEG_ROUTES_INDEX or not read_leg_field(winner, leg_offset, field):
-            winner = replace_leg_field(
-                winner, leg_offset, field, read_leg_field(loser, loser_leg_offset, field)
-            )
+            winner = replace_leg_field(winner, leg_offset, field, read_leg_field(loser, loser_leg_offset, field))
     for name in _FIELDS_WRITTEN_WITH_2XX:
         winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
     draft = mutable_copy(winner)
@@ -370,11 +349,7 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
     have the lower version, because of its clock or because the other node made a later change.
     """
     p = loser
-    if (
-        winner[STATE_OFFSET] == STATE_DELETED
-        or p[LEG_COUNT_OFFSET] == 0
-        or not _is_same_call(winner, loser)
-    ):
+    if winner[STATE_OFFSET] == STATE_DELETED or p[LEG_COUNT_OFFSET] == 0 or not _is_same_call(winner, loser):
         return winner
     if get_u32(p, FLAGS_OFFSET) & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED:
         return winner
@@ -386,8 +361,7 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
         leg = find_leg_offset(winner, read_leg_field(loser, offset, LEG_TAG_INDEX))
         if leg >= 0:
             is_ahead = (
-                p[offset + LEG_STATE_OFFSET] >= STATE_CONFIRMED
-                or p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN != 0
+                p[offset + LEG_STATE_OFFSET] >= STATE_CONFIRMED or p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN != 0
             ) and _has_later_leg_state(w, leg, p, offset)
             if is_ahead or _has_higher_cseq(w, leg, p, offset):
                 if draft is None:
@@ -403,9 +377,7 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
         return immutable_copy(draft)
     if get_u64(p, ANSWERED_MS_OFFSET):
         put_u32(
-            draft,
-            FLAGS_OFFSET,
-            get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT,
+            draft, FLAGS_OFFSET, get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT
         )
     return copy_with_optional_field(
         immutable_copy(draft),
@@ -428,9 +400,7 @@ def _has_higher_cseq(winner: bytes, leg_offset: int, loser: bytes, loser_leg_off
     return False
 
 
-def _copy_higher_cseqs(
-    mutable_record: bytearray, leg_offset: int, loser: bytes, loser_leg_offset: int
-) -> int:
+def _copy_higher_cseqs(mutable_record: bytearray, leg_offset: int, loser: bytes, loser_leg_offset: int) -> int:
     """Raise a leg's CSeq numbers to those in another node's replica, so that none is used twice.
 
     During a network partition both nodes send pings, and each request from a party reaches only one
@@ -440,21 +410,14 @@ def _copy_higher_cseqs(
         put_u32(
             mutable_record,
             leg_offset + last,
-            max(
-                get_u32(mutable_record, leg_offset + last), get_u32(loser, loser_leg_offset + last)
-            ),
+            max(get_u32(mutable_record, leg_offset + last), get_u32(loser, loser_leg_offset + last)),
         )
         local = get_u32(mutable_record, leg_offset + generated)
         remote = get_u32(loser, loser_leg_offset + generated)
-        shifts = (
-            local - get_u32(mutable_record, leg_offset + base),
-            remote - get_u32(loser, loser_leg_offset + base),
-        )
+        shifts = (local - get_u32(mutable_record, leg_offset + base), remote - get_u32(loser, loser_leg_offset + base))
         if (shifts[1], remote) > (shifts[0], local):
             for field in (generated, base, previous):
-                put_u32(
-                    mutable_record, leg_offset + field, get_u32(loser, loser_leg_offset + field)
-                )
+                put_u32(mutable_record, leg_offset + field, get_u32(loser, loser_leg_offset + field))
     return 0
 
 
@@ -490,9 +453,7 @@ def _add_missing_legs_ended_by_bye(winner: bytes, loser: bytes) -> bytes:
     return winner
 
 
-def _has_later_leg_state(
-    winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int
-) -> bool:
+def _has_later_leg_state(winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int) -> bool:
     """Return True if another copy of a dialog record has a later state for a callee leg.
 
     `winner` is the record that wins the merge, and `loser` is the other copy. `leg_offset` and
@@ -505,18 +466,13 @@ def _has_later_leg_state(
     state = winner[leg_offset + LEG_STATE_OFFSET]
     if state == STATE_EARLY:
         return (
-            loser[loser_leg_offset + LEG_FLAGS_OFFSET]
-            & ~winner[leg_offset + LEG_FLAGS_OFFSET]
-            & LEG_FLAG_BYE_SEEN
+            loser[loser_leg_offset + LEG_FLAGS_OFFSET] & ~winner[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
         ) != 0
     if state not in (STATE_AWAITING_ACK, STATE_CONFIRMED):
         return False
     if loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN and loser[
         loser_leg_offset + LEG_STATE_OFFSET
-    ] in (
-        STATE_EARLY,
-        STATE_DELETED,
-    ):
+    ] in (STATE_EARLY, STATE_DELETED):
         return True  # if the leg is early, that node saw the BYE but not the 2xx
     answered_ms = get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET)
     return (
@@ -532,24 +488,12 @@ def _copy_leg_state_and_end_details(
     from `loser`, the replica that the merge discards.
     """
     state = loser[loser_leg_offset + LEG_STATE_OFFSET]
-    if (
-        mutable_record[leg_offset + LEG_STATE_OFFSET] != STATE_EARLY
-    ):  # an early leg still waits for its 2xx
-        mutable_record[leg_offset + LEG_STATE_OFFSET] = (
-            STATE_DELETED if state == STATE_EARLY else state
-        )
-    mutable_record[leg_offset + LEG_FLAGS_OFFSET] |= (
-        loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
-    )
-    put_u64(
-        mutable_record,
-        leg_offset + LEG_ENDED_MS_OFFSET,
-        get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET),
-    )
+    if mutable_record[leg_offset + LEG_STATE_OFFSET] != STATE_EARLY:  # an early leg still waits for its 2xx
+        mutable_record[leg_offset + LEG_STATE_OFFSET] = STATE_DELETED if state == STATE_EARLY else state
+    mutable_record[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
+    put_u64(mutable_record, leg_offset + LEG_ENDED_MS_OFFSET, get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET))
     put_u16(
-        mutable_record,
-        leg_offset + LEG_END_REASON_OFFSET,
-        get_u16(loser, loser_leg_offset + LEG_END_REASON_OFFSET),
+        mutable_record, leg_offset + LEG_END_REASON_OFFSET, get_u16(loser, loser_leg_offset + LEG_END_REASON_OFFSET)
     )
     return 0
 
@@ -568,9 +512,7 @@ def _derive_state_from_legs(mutable_record: bytearray) -> int:
         state = p[offset + LEG_STATE_OFFSET]
         if state in (STATE_AWAITING_ACK, STATE_CONFIRMED):
             max_state = max(max_state, state)
-        is_later = get_u64(p, offset + LEG_ENDED_MS_OFFSET) > get_u64(
-            p, last_leg + LEG_ENDED_MS_OFFSET
-        )
+        is_later = get_u64(p, offset + LEG_ENDED_MS_OFFSET) > get_u64(p, last_leg + LEG_ENDED_MS_OFFSET)
         if get_u64(p, offset + LEG_ANSWERED_MS_OFFSET) and (
             is_later or not get_u64(p, last_leg + LEG_ANSWERED_MS_OFFSET)
         ):
@@ -582,9 +524,7 @@ def _derive_state_from_legs(mutable_record: bytearray) -> int:
     ended_ms = get_u64(p, last_leg + LEG_ENDED_MS_OFFSET)
     reason = get_u16(p, last_leg + LEG_END_REASON_OFFSET)
     end_all_legs(mutable_record, reason, ended_ms)
-    put_u32(
-        mutable_record, NEXT_TIMER_CHECK_AT_S_OFFSET, ended_ms // 1000 + _ENDED_DIALOG_RETENTION_S
-    )
+    put_u32(mutable_record, NEXT_TIMER_CHECK_AT_S_OFFSET, ended_ms // 1000 + _ENDED_DIALOG_RETENTION_S)
     return 0
 
 
@@ -597,15 +537,9 @@ class DialogCodec(RecordCodec):
 
     def is_valid_body(self, encoded_record: bytes) -> bool:
         """Return True if `encoded_record` is a valid dialog record or a header-only tombstone."""
-        if (
-            not is_valid_dialog_record(encoded_record)
-            or get_u64(encoded_record, REPLICATION_VERSION_OFFSET) == 0
-        ):
+        if not is_valid_dialog_record(encoded_record) or get_u64(encoded_record, REPLICATION_VERSION_OFFSET) == 0:
             return False
-        if (
-            get_u16(encoded_record, OWNER_NODE_OFFSET) == 0
-            or get_u16(encoded_record, DIALOG_ID_NODE_OFFSET) == 0
-        ):
+        if get_u16(encoded_record, OWNER_NODE_OFFSET) == 0 or get_u16(encoded_record, DIALOG_ID_NODE_OFFSET) == 0:
             return False
         flags = get_u32(encoded_record, FLAGS_OFFSET)
         if flags & FLAG_CDR_WRITTEN:
@@ -628,9 +562,7 @@ class DialogCodec(RecordCodec):
         """
         checksum = crc32(encoded_record)
         version = get_u64(encoded_record, REPLICATION_VERSION_OFFSET)
-        fingerprint = mix64(
-            mix64(version ^ checksum) ^ get_u16(encoded_record, OWNER_NODE_OFFSET) ^ checksum
-        )
+        fingerprint = mix64(mix64(version ^ checksum) ^ get_u16(encoded_record, OWNER_NODE_OFFSET) ^ checksum)
         has_ended = encoded_record[STATE_OFFSET] == STATE_DELETED
         self.live_data_fingerprint = 0 if has_ended else fingerprint
         self.tombstone_fingerprint = fingerprint if has_ended else 0
@@ -644,18 +576,11 @@ class DialogCodec(RecordCodec):
         has seen an ACK or BYE, that leg state is copied into the result.
         """
         if _is_peer_record_newer(remote, local):
-            return _merge_ack_and_bye_state_of_legs(
-                _merge_2xx_details_of_dialog(remote, local), local
-            )
+            return _merge_ack_and_bye_state_of_legs(_merge_2xx_details_of_dialog(remote, local), local)
         return _merge_ack_and_bye_state_of_legs(_merge_2xx_details_of_dialog(local, remote), remote)
 
     def copy_without_expired_entries(
-        self,
-        encoded_record: bytes,
-        local_node_id: int,
-        now_s: int,
-        grace_s: int,
-        tombstone_cutoff: int,
+        self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return the dialog record unchanged, or None if it may be deleted.
 

@@ -30,20 +30,14 @@ class RecentlySeenMessages:
         """Remember a message, and return the time at which it was first seen; None if the map is
         full.
         """
-        if (
-            not self.contains(key, now)
-            and len(self._first_seen_at_by_key_hash) >= _MAX_WAITING_MESSAGES
-        ):
+        if not self.contains(key, now) and len(self._first_seen_at_by_key_hash) >= _MAX_WAITING_MESSAGES:
             return None
         return self._first_seen_at_by_key_hash.setdefault(hash(key), now)
 
     def contains(self, key: tuple[bytes, bytes], now: float) -> bool:
         """Return True if a message was added within the last 32 seconds."""
         first_seen = self._first_seen_at_by_key_hash
-        while (
-            first_seen
-            and now - first_seen[oldest := next(iter(first_seen))] > TRANSACTION_TIMEOUT_S
-        ):
+        while first_seen and now - first_seen[oldest := next(iter(first_seen))] > TRANSACTION_TIMEOUT_S:
             del first_seen[oldest]
         return hash(key) in first_seen
 

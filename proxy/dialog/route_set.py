@@ -44,11 +44,7 @@ def has_contact_uri(message: Message, uri: bytes) -> bool:
     data = message.data
     start = message.value_start[index] + 1
     end = message.value_end[index] - 1
-    return (
-        data[start - 1] == ord("<")
-        and data[end] == ord(">")
-        and slice_equals(data, start, end, uri)
-    )
+    return data[start - 1] == ord("<") and data[end] == ord(">") and slice_equals(data, start, end, uri)
 
 
 def extract_route_set_to_caller(request: Message) -> bytes:
@@ -85,16 +81,9 @@ def _is_own_record_route(response: Message, first_header_index: int, dialog_id: 
     """
     data = response.data
     start = response.value_start[first_header_index]
-    end = (
-        find_byte(data, start, response.value_end[first_header_index], ord(">"))
-        - _ROUTE_SIGNATURE_PARAM_LENGTH
-    )
+    end = find_byte(data, start, response.value_end[first_header_index], ord(">")) - _ROUTE_SIGNATURE_PARAM_LENGTH
     offset = start + 1  # flow tokens may lie between the dialog ID and the cookie
-    return (
-        offset < end
-        and data[start] == ord("<")
-        and _DIALOG_ID_PARAMETER + dialog_id in data[offset:end]
-    )
+    return offset < end and data[start] == ord("<") and _DIALOG_ID_PARAMETER + dialog_id in data[offset:end]
 
 
 def _join_route_values(values: list[bytes]) -> bytes:

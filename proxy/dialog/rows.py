@@ -118,8 +118,7 @@ def dialog_record_to_sql_row(record: DialogRecord) -> DialogRow:
         "callee_cseq": str(leg.caller_cseq),
         "caller_ping_cseq": leg.proxy_cseq_to_caller,
         "callee_ping_cseq": leg.proxy_cseq_to_callee,
-        "caller_route_set": _truncate_to_column("caller_route_set", record.caller.route_set)
-        or None,
+        "caller_route_set": _truncate_to_column("caller_route_set", record.caller.route_set) or None,
         "callee_route_set": _truncate_to_column("callee_route_set", leg.route_set) or None,
         "caller_contact": _truncate_to_column("caller_contact", record.caller.contact) or None,
         "callee_contact": _truncate_to_column("callee_contact", leg.contact) or None,
@@ -129,10 +128,7 @@ def dialog_record_to_sql_row(record: DialogRecord) -> DialogRow:
         "start_time": (record.answered_ms or record.created_ms) // 1_000 & _U32_MAX,
         "timeout": record.timeout_at,
         "vars": _encode_vars_column(record),
-        "profiles": _truncate_to_column(
-            "profiles", encode_opensips_name_value_pairs(record.profiles)
-        )
-        or None,
+        "profiles": _truncate_to_column("profiles", encode_opensips_name_value_pairs(record.profiles)) or None,
         "script_flags": None,
         "module_flags": 0,
         "flags": OPENSIPS_REQUIRED_FLAGS
@@ -142,9 +138,7 @@ def dialog_record_to_sql_row(record: DialogRecord) -> DialogRow:
         "rt_on_hangup": None,
     }
     if VARIABLE_NAME_FOR_OPENSIPS_DATA in record.variables:
-        restore_opensips_only_fields_in_row(
-            row, record.variables[VARIABLE_NAME_FOR_OPENSIPS_DATA], record.profiles
-        )
+        restore_opensips_only_fields_in_row(row, record.variables[VARIABLE_NAME_FOR_OPENSIPS_DATA], record.profiles)
     return row
 
 
@@ -179,15 +173,11 @@ def read_last_version_written_by_sipherd(row: Mapping[str, Any]) -> int:
     The other program is usually OpenSIPS. It may reorder the variables, so the whole `vars` column
     is searched. The result is 0 if the version was removed.
     """
-    digits = dict(parse_opensips_list(_bytes_from_column(row["vars"]))).get(
-        _DIALOG_VAR_FOR_RECORD_VERSION, b""
-    )
+    digits = dict(parse_opensips_list(_bytes_from_column(row["vars"]))).get(_DIALOG_VAR_FOR_RECORD_VERSION, b"")
     return 0 if len(digits) != 16 or digits.strip(HEX_DIGITS) else int(digits, 16)
 
 
-def dialog_record_from_row(
-    row: Mapping[str, Any], local_record: DialogRecord | None = None
-) -> DialogRecord:
+def dialog_record_from_row(row: Mapping[str, Any], local_record: DialogRecord | None = None) -> DialogRecord:
     """Return the dialog record for a row written by sipherd or OpenSIPS.
 
     The record's version is 0 if another program has changed the row. `local_record` is this node's
@@ -201,9 +191,7 @@ def dialog_record_from_row(
     is_own_row = record is not None
     if record is None:
         record = _record_from_opensips_row(row, texts) if local_record is None else local_record
-    expected_row: Mapping[str, Any] = (
-        dialog_record_to_sql_row(record) if is_own_row or local_record else {}
-    )
+    expected_row: Mapping[str, Any] = dialog_record_to_sql_row(record) if is_own_row or local_record else {}
     old_payload = encode_dialog_record(record) if is_own_row else b""
     is_emptied = record is local_record and not row_variables
     leg = _main_callee_leg(record)
@@ -211,15 +199,10 @@ def dialog_record_from_row(
         value, expected = row[column], expected_row.get(column, "\0")
         if is_emptied and column == "profiles":
             continue
-        if _normalize_column_text(value) not in (
-            _normalize_column_text(expected),
-            _to_ascii(expected),
-        ):
+        if _normalize_column_text(value) not in (_normalize_column_text(expected), _to_ascii(expected)):
             read_column(record, leg, value)
     if not is_emptied:
-        variables = {
-            name: value for name, value in texts.items() if name not in _DIALOG_VARS_IGNORED_ON_LOAD
-        }
+        variables = {name: value for name, value in texts.items() if name not in _DIALOG_VARS_IGNORED_ON_LOAD}
         if opensips_data := extract_opensips_data(
             row, KNOWN_OPENSIPS_FLAGS, row_variables, _bytes_from_column(row["profiles"])
         ):
@@ -244,12 +227,8 @@ def _decode_embedded_record(text: bytes) -> DialogRecord | None:
         return None
 
 
-def _record_from_opensips_row(
-    row: Mapping[str, Any], variables: Mapping[bytes, bytes]
-) -> DialogRecord:
-    call_id, tag, to_tag = (
-        _bytes_from_column(row[name]) for name in ("callid", "from_tag", "to_tag")
-    )
+def _record_from_opensips_row(row: Mapping[str, Any], variables: Mapping[bytes, bytes]) -> DialogRecord:
+    call_id, tag, to_tag = (_bytes_from_column(row[name]) for name in ("callid", "from_tag", "to_tag"))
     if not call_id or not tag or not to_tag:
         raise CorruptRecord("the dialog row has no Call-ID or tag")
     started_ms = _int_from_column(row["start_time"]) * 1_000
@@ -263,10 +242,7 @@ def _record_from_opensips_row(
         to_uri=_bytes_from_column(row["to_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
         mangled_from_uri=_bytes_from_column(row["mangled_from_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
         mangled_to_uri=_bytes_from_column(row["mangled_to_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
-        caller=Leg(
-            tag=tag,
-            socket=convert_from_opensips_socket_name(_bytes_from_column(row["caller_sock"])),
-        ),
+        caller=Leg(tag=tag, socket=convert_from_opensips_socket_name(_bytes_from_column(row["caller_sock"]))),
     )
     leg = Leg(
         tag=to_tag,
@@ -276,9 +252,7 @@ def _record_from_opensips_row(
     if _int_from_column(row["flags"]) & _OPENSIPS_REINVITE_PING:
         for party, name in zip((record.caller, leg), OPENSIPS_SDP_VARIABLE_NAMES, strict=True):
             party.sdp = (
-                variables.get(name, b"")
-                if len(variables.get(name, b"")) <= bounds.MAX_DIALOG_SDP_BYTES
-                else b""
+                variables.get(name, b"") if len(variables.get(name, b"")) <= bounds.MAX_DIALOG_SDP_BYTES else b""
             )
     record.callees.append(leg)
     return record
@@ -327,15 +301,11 @@ def _read_callee_contact(_record: DialogRecord, leg: Leg, value: Any) -> None:
 
 
 def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    pairs = [
-        (name.partition(b"/")[0], item)
-        for name, item in parse_opensips_list(_bytes_from_column(value))
-    ]
+    pairs = [(name.partition(b"/")[0], item) for name, item in parse_opensips_list(_bytes_from_column(value))]
     record.profiles = [
         (name, item)
         for name, item in dict.fromkeys(pairs)
-        if len(name) <= bounds.MAX_DIALOG_PROFILE_NAME_BYTES
-        and len(item) <= bounds.MAX_DIALOG_PROFILE_VALUE_BYTES
+        if len(name) <= bounds.MAX_DIALOG_PROFILE_NAME_BYTES and len(item) <= bounds.MAX_DIALOG_PROFILE_VALUE_BYTES
     ][: bounds.MAX_PROFILES_PER_DIALOG]
 
 
@@ -373,17 +343,9 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     """
     prefix = b"%b%016x|" % (VARS_COLUMN_PREFIX, record.version)
     opensips_data = record.variables.get(VARIABLE_NAME_FOR_OPENSIPS_DATA, b"")
-    pairs = [
-        (name, value)
-        for name, value in record.variables.items()
-        if name not in _RESERVED_DIALOG_VARS
-    ]
+    pairs = [(name, value) for name, value in record.variables.items() if name not in _RESERVED_DIALOG_VARS]
     if record.flags & REINVITE_PING_FLAGS:
-        sdps = zip(
-            OPENSIPS_SDP_VARIABLE_NAMES,
-            (record.caller.sdp, _main_callee_leg(record).sdp),
-            strict=True,
-        )
+        sdps = zip(OPENSIPS_SDP_VARIABLE_NAMES, (record.caller.sdp, _main_callee_leg(record).sdp), strict=True)
         pairs += [(name, sdp) for name, sdp in sdps if sdp]
     variables = encode_opensips_name_value_pairs(
         contact_variables_for_topology_hiding(opensips_data) + pairs,
@@ -393,11 +355,7 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     payload = copy_with_optional_field(encode_dialog_record(record), b"branches", b"")
     payload = copy_with_optional_field(payload, b"response", b"")  # only for a replacement worker
     free_bytes = (
-        MAX_VARS_COLUMN_BYTES
-        - len(prefix)
-        - len(variables)
-        - len(DIALOG_VAR_FOR_ENCODED_RECORD)
-        - 16
+        MAX_VARS_COLUMN_BYTES - len(prefix) - len(variables) - len(DIALOG_VAR_FOR_ENCODED_RECORD) - 16
     ) // 4 * 3 - len(record.key)
     if len(payload) > free_bytes:
         payload = encode_dialog_record(_copy_without_sdp_and_early_legs(record, payload))
@@ -412,9 +370,7 @@ def _copy_without_sdp_and_early_legs(record: DialogRecord, encoded_dialog: bytes
     that it fits into a database row.
     """
     dialog_record = decode_dialog_record(record.key, encoded_dialog)
-    dialog_record.callees = [
-        leg for leg in dialog_record.callees if leg.is_confirmed
-    ] or dialog_record.callees[:1]
+    dialog_record.callees = [leg for leg in dialog_record.callees if leg.is_confirmed] or dialog_record.callees[:1]
     for party in (dialog_record.caller, *dialog_record.callees):
         party.sdp = b""
     return dialog_record
@@ -444,8 +400,7 @@ def _dialog_vars_within_size_limit(pairs: Iterable[tuple[bytes, bytes]]) -> dict
     for name, value in pairs:
         new_size = size + len(name) + len(value)
         fits = (
-            new_size + NAME_VALUE_LENGTH_PREFIX_BYTES * (len(accepted) + 1)
-            <= bounds.MAX_ENCODED_DIALOG_VARIABLES_BYTES
+            new_size + NAME_VALUE_LENGTH_PREFIX_BYTES * (len(accepted) + 1) <= bounds.MAX_ENCODED_DIALOG_VARIABLES_BYTES
         )
         if fits and new_size <= bounds.MAX_DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
             accepted[name], size = value, new_size

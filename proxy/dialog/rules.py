@@ -48,8 +48,6 @@ def parse_dialog_flag_letters(letters: str) -> int:
         bit = FLAGS_BY_OPENSIPS_LETTER.get(letter, 0)
         if not bit:
             unknown = "".join(set(letters) - set(FLAGS_BY_OPENSIPS_LETTER))
-            raise ValueError(
-                f"valid dialog flags are {''.join(FLAGS_BY_OPENSIPS_LETTER)}, not {unknown}"
-            )
+            raise ValueError(f"valid dialog flags are {''.join(FLAGS_BY_OPENSIPS_LETTER)}, not {unknown}")
         bits |= bit
     return bits

@@ -60,10 +60,7 @@ def decode_session_timer(text: bytes) -> SessionTimer:
 
 def decode_session_timers(text: bytes) -> SessionTimersByLeg:
     """Parse the session timers of both legs from a dialog record's field."""
-    return {
-        _IS_CALLER_BY_PARTY_NAME[party]: decode_session_timer(value)
-        for party, value in decode_pairs(text)
-    }
+    return {_IS_CALLER_BY_PARTY_NAME[party]: decode_session_timer(value) for party, value in decode_pairs(text)}
 
 
 def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
@@ -80,14 +77,10 @@ def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
 def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
     """Return the session timers of the parties that are still in the call."""
     timers = decode_session_timers(record.session_timer_state) if record.session_timer_state else {}
-    return {
-        party: timer for party, timer in timers.items() if is_party_still_in_call(record, party)
-    }
+    return {party: timer for party, timer in timers.items() if is_party_still_in_call(record, party)}
 
 
-def restart_session_timer(
-    record: DialogRecord, to_caller: bool, now: int, retry_after_s: int = 0
-) -> bool:
+def restart_session_timer(record: DialogRecord, to_caller: bool, now: int, retry_after_s: int = 0) -> bool:
     """Restart a leg's session timer in the dialog record when this server sends a refresh.
 
     The leg is the caller's if `to_caller` is True, and otherwise the callee's. Return False if that

@@ -26,20 +26,12 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import (
-    is_record_well_formed,
-    packed_early_and_active_count,
-    read_dialog_string,
-)
+from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_string
 from proxy.dialog.replica_merge import make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError
-from proxy.limits.counters import (
-    CORRUPT_SHM_RECORDS,
-    DIALOG_UPDATES_LOST,
-    LOCK_TIMEOUTS,
-)
+from proxy.limits.counters import CORRUPT_SHM_RECORDS, DIALOG_UPDATES_LOST, LOCK_TIMEOUTS
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.process_table import Counters
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, SharedClusterState
@@ -99,12 +91,8 @@ class DialogStore:
         self.wall_ms = 0
         self.next_dialog_id = 0
         self.reserved_dialog_ids_end = 0
-        self.commit_retry_queue: deque[Callable[[], object]] = deque(
-            maxlen=MAX_QUEUED_COMMIT_RETRIES
-        )
-        self.changes_awaiting_replication: deque[Callable[[], object]] = deque(
-            maxlen=MAX_QUEUED_COMMIT_RETRIES
-        )
+        self.commit_retry_queue: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_COMMIT_RETRIES)
+        self.changes_awaiting_replication: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_COMMIT_RETRIES)
         self.next_commit_retry_at = 0.0
 
     def set_time(self, wall_ms: int, monotonic: float = 0.0) -> None:
@@ -167,19 +155,12 @@ class DialogStore:
         tag = read_dialog_string(encoded_dialog, SHARING_TAG_INDEX)
         p = encoded_dialog
         owner = get_u16(p, OWNER_NODE_OFFSET)
-        prefers_creator = (
-            self.rules.is_anycast_cluster and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
-        )
-        if (
-            prefers_creator
-            and get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S
-        ):
+        prefers_creator = self.rules.is_anycast_cluster and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+        if prefers_creator and get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S:
             owner = get_u16(p, DIALOG_ID_NODE_OFFSET)
         if self.cluster.is_this_node_responsible_for_record(tag, owner):
             return True
-        return is_dialog_abandoned(encoded_dialog, self.wall) and not self.cluster.has_sharing_tag(
-            tag
-        )
+        return is_dialog_abandoned(encoded_dialog, self.wall) and not self.cluster.has_sharing_tag(tag)
 
     def sharing_tag_epoch(self, encoded_dialog: bytes) -> int:
         """Return the epoch of a dialog's sharing tag (its high availability group).
@@ -190,9 +171,7 @@ class DialogStore:
         return (
             0
             if self.cluster is None
-            else self.cluster.version_of_sharing_tag(
-                read_dialog_string(encoded_dialog, SHARING_TAG_INDEX)
-            )
+            else self.cluster.version_of_sharing_tag(read_dialog_string(encoded_dialog, SHARING_TAG_INDEX))
         )
 
     def peer_replication_state(self) -> int:
@@ -214,11 +193,7 @@ class DialogStore:
         """
         p = mutable_record
         put_u16(p, OWNER_NODE_OFFSET, self.rules.node_id)
-        put_u64(
-            p,
-            REPLICATION_VERSION_OFFSET,
-            self.version_clock.next_version(self.wall_ms, previous_version),
-        )
+        put_u64(p, REPLICATION_VERSION_OFFSET, self.version_clock.next_version(self.wall_ms, previous_version))
         return immutable_copy(mutable_record)
 
     def commit_record(self, key: bytes, cas_token: int, encoded_dialog: bytes) -> int:
@@ -272,9 +247,7 @@ class DialogStore:
         payload, cas_token = self.read_record(key)
         if payload is None or payload[STATE_OFFSET] != STATE_DELETED:
             return False
-        if get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS or not self.is_owned_by_this_node(
-            payload
-        ):
+        if get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS or not self.is_owned_by_this_node(payload):
             return False
         self.remove_ended_dialog(key, cas_token, payload)
         return True
@@ -299,9 +272,7 @@ class DialogStore:
         Stop at the first commit that fails again, because each failure may mean a slow wait for a
         lock.
         """
-        if now < self.next_commit_retry_at or not (
-            self.commit_retry_queue or self.changes_awaiting_replication
-        ):
+        if now < self.next_commit_retry_at or not (self.commit_retry_queue or self.changes_awaiting_replication):
             return
         self.next_commit_retry_at = now + _COMMIT_RETRY_INTERVAL_S
         for _ in range(min(len(self.changes_awaiting_replication), COMMIT_RETRY_BATCH_SIZE)):

@@ -33,11 +33,7 @@ from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import LockTimeout
-from proxy.limits.counters import (
-    DIALOGS_DROPPED_UNREPLICATED,
-    LOCK_TIMEOUTS,
-    STALE_DIALOG_PROFILE_ENTRIES_REMOVED,
-)
+from proxy.limits.counters import DIALOGS_DROPPED_UNREPLICATED, LOCK_TIMEOUTS, STALE_DIALOG_PROFILE_ENTRIES_REMOVED
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 if not cython.compiled:
@@ -91,9 +87,7 @@ class DialogSweep:
         """Handle an ended call whose record has been kept long enough; by default, remove the
         record.
         """
-        self.dialog_tracker.store.remove_ended_dialog(
-            dialog.key, dialog.cas_token, dialog.encoded_record
-        )
+        self.dialog_tracker.store.remove_ended_dialog(dialog.key, dialog.cas_token, dialog.encoded_record)
 
     def send_byes_and_release_media(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs and release its media relay. This is a hook for
@@ -118,9 +112,7 @@ class DialogSweep:
             self._has_seen_split_brain = store.is_split_brain()
         cursor = -1
         while cursor:
-            keys, cursor = store.table.scan_expired(
-                store.wall, max(cursor, 0), DUE_DIALOG_BATCH_SIZE
-            )
+            keys, cursor = store.table.scan_expired(store.wall, max(cursor, 0), DUE_DIALOG_BATCH_SIZE)
             for key in keys:
                 self._process_due_dialog(key)
             checked_count += len(keys)
@@ -147,9 +139,7 @@ class DialogSweep:
             return  # the responsible node advances its deadline
         elif state <= STATE_EARLY and not _needs_worker_to_send_requests(dialog):
             if not self.is_waiting_for_peers:
-                dialog.end(
-                    DialogEvent.INVITE_ABANDONED, EndReason.SETUP_TIMEOUT, STATUS_REQUEST_TIMEOUT
-                )
+                dialog.end(DialogEvent.INVITE_ABANDONED, EndReason.SETUP_TIMEOUT, STATUS_REQUEST_TIMEOUT)
         elif state != STATE_DELETED:
             self.on_ongoing_dialog_timer(dialog)
         elif not self._must_delay_cdr_for_peer(payload):
@@ -167,9 +157,7 @@ class DialogSweep:
         store, key = self.dialog_tracker.store, message_entry.key
         unmatched = decode_deferred_message(key, message_entry.encoded_record)
         is_applied, ended_dialog = (
-            (True, None)
-            if unmatched is None
-            else apply_deferred_message_to_dialog(store, unmatched)
+            (True, None) if unmatched is None else apply_deferred_message_to_dialog(store, unmatched)
         )
         if ended_dialog is not None:
             self.send_byes_and_release_media(ended_dialog)
@@ -217,10 +205,7 @@ class DialogSweep:
     def is_dialog_table_nearly_full(self) -> bool:
         """True if more than three quarters of the dialog table is in use."""
         table = self.dialog_tracker.store.table
-        return (
-            _NEARLY_FULL_FREE_SPACE_DIVISOR * table.count
-            > (_NEARLY_FULL_FREE_SPACE_DIVISOR - 1) * table.capacity
-        )
+        return _NEARLY_FULL_FREE_SPACE_DIVISOR * table.count > (_NEARLY_FULL_FREE_SPACE_DIVISOR - 1) * table.capacity
 
     def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
         """Delete one batch of the markers of deleted dialogs (tombstones) whose version is below
@@ -236,16 +221,12 @@ class DialogSweep:
         table = store.table
         early_cutoff = cutoff_version
         if self.is_dialog_table_nearly_full:
-            early_cutoff = max(
-                cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * _VERSION_CLOCK_TICKS_PER_SECOND
-            )
+            early_cutoff = max(cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * _VERSION_CLOCK_TICKS_PER_SECOND)
         has_capacity = table.count < MAX_DIALOG_TABLE_FILL_FRACTION * table.capacity
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
         for key, scanned_payload in rows:
-            if not is_record_well_formed(scanned_payload) or not is_dialog_tombstone(
-                scanned_payload
-            ):
+            if not is_record_well_formed(scanned_payload) or not is_dialog_tombstone(scanned_payload):
                 continue
             version = dialog_record_version(scanned_payload)
             if version >= early_cutoff:
@@ -255,11 +236,7 @@ class DialogSweep:
                 or self._peer_sync_times.is_call_known_to_peers(scanned_payload)
             )
             payload, cas_token = store.read_record(key)
-            if (
-                not (is_needed and has_capacity)
-                and payload == scanned_payload
-                and store.remove_record(key, cas_token)
-            ):
+            if not (is_needed and has_capacity) and payload == scanned_payload and store.remove_record(key, cas_token):
                 removed += 1
                 self._keys_of_messages_to_retry.discard(key)
                 if version >= cutoff_version:
@@ -272,9 +249,7 @@ class DialogSweep:
         """
         store = self.dialog_tracker.store
         table = store.profiles.table
-        rows, self.profile_member_cursor = table.scan_members(
-            self.profile_member_cursor, PROFILE_MEMBER_BATCH_SIZE
-        )
+        rows, self.profile_member_cursor = table.scan_members(self.profile_member_cursor, PROFILE_MEMBER_BATCH_SIZE)
         removed = 0
         try:
             for member, key, did, dialog_hash, joined_at in rows:

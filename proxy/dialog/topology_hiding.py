@@ -15,12 +15,7 @@ import cython
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.fields import read_optional_field_value
-from proxy.dialog.layout import (
-    CALLER_ROUTES_INDEX,
-    LEG_OWN_CSEQ_TO_CALLER_OFFSET,
-    LEG_ROUTES_INDEX,
-    LEG_TAG_INDEX,
-)
+from proxy.dialog.layout import CALLER_ROUTES_INDEX, LEG_OWN_CSEQ_TO_CALLER_OFFSET, LEG_ROUTES_INDEX, LEG_TAG_INDEX
 from proxy.dialog.record import find_leg_offset, read_dialog_string, read_leg_field
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name
@@ -29,22 +24,13 @@ from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32
-    from proxy.sip.grammar import (
-        PARAM_CHARS,
-        contains_text,
-        find_text,
-        slice_bytes,
-        slice_equals,
-        span_param,
-    )
+    from proxy.sip.grammar import PARAM_CHARS, contains_text, find_text, slice_bytes, slice_equals, span_param
 
 FLAG_HAS_DIALOG_RECORD = b"t"  # flag: the call has a dialog record
 FLAG_KEEP_CONTACT_USER = b"u"  # flag: Contacts keep their user part
 FLAG_PARAMS_IN_CONTACT_USER = b"n"  # flag: our parameters are encoded in the user part
 FLAG_B2BUA = b"b"  # flag: B2BUA mode, with our own tags and CSeq numbers
-_ALL_HIDING_FLAG_LETTERS = (
-    FLAG_HAS_DIALOG_RECORD + FLAG_KEEP_CONTACT_USER + FLAG_PARAMS_IN_CONTACT_USER + FLAG_B2BUA
-)
+_ALL_HIDING_FLAG_LETTERS = FLAG_HAS_DIALOG_RECORD + FLAG_KEEP_CONTACT_USER + FLAG_PARAMS_IN_CONTACT_USER + FLAG_B2BUA
 # key suffix after a callee's tag: its CSeq offset, set by its first request
 _CSEQ_OFFSET_KEY_SUFFIX = b"\0"
 DIRECTION_TO_CALLER = b"1"
@@ -86,13 +72,7 @@ class TopologyHidingState:
         """Return the topology hiding state as a list of byte strings, in the order of the
         constructor's arguments.
         """
-        return [
-            self.flags,
-            self.call_id_prefix,
-            self.server_routes,
-            self.routes_to_caller,
-            self.routes_to_callee,
-        ]
+        return [self.flags, self.call_id_prefix, self.server_routes, self.routes_to_caller, self.routes_to_callee]
 
     def dialog_id(self) -> bytes:
         """Return the dialog ID from the `did` parameter of this server's own Route entry."""
@@ -116,13 +96,9 @@ class TopologyHidingState:
         return int((caller_offset if to_callee else callee_offset) or 0)
 
 
-def topology_hiding_state_of_leg(
-    record: DialogRecord, callee_leg: Leg
-) -> TopologyHidingState | None:
+def topology_hiding_state_of_leg(record: DialogRecord, callee_leg: Leg) -> TopologyHidingState | None:
     """Return the topology hiding state of a callee leg, or None if hiding is not used."""
-    return _parse_hiding_state(
-        record.topology_hiding, callee_leg.tag, record.caller.route_set, callee_leg.route_set
-    )
+    return _parse_hiding_state(record.topology_hiding, callee_leg.tag, record.caller.route_set, callee_leg.route_set)
 
 
 def read_hiding_state(encoded_dialog: bytes, leg_offset: int) -> TopologyHidingState | None:
@@ -135,18 +111,14 @@ def read_hiding_state(encoded_dialog: bytes, leg_offset: int) -> TopologyHidingS
         read_leg_field(encoded_dialog, leg_offset, LEG_ROUTES_INDEX),
     )
     return _parse_hiding_state(
-        hiding_field,
-        read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX),
-        route_sets[0],
-        route_sets[1],
+        hiding_field, read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX), route_sets[0], route_sets[1]
     )
 
 
 def is_dialog_in_b2bua_mode(encoded_dialog: bytes) -> bool:
     """Return True if an encoded dialog record is in B2BUA mode."""
     return contains_text(
-        (find_value_by_name(_read_hiding_field(encoded_dialog), b"") or b"").partition(b" ")[0],
-        FLAG_B2BUA,
+        (find_value_by_name(_read_hiding_field(encoded_dialog), b"") or b"").partition(b" ")[0], FLAG_B2BUA
     )
 
 
@@ -166,9 +138,7 @@ def _parse_hiding_state(
         return None
     shared_fields = find_value_by_name(hiding_field, b"") or b" "
     space = find_text(shared_fields, b" ")
-    flags, prefix = (
-        (shared_fields, b"") if space < 0 else (shared_fields[:space], shared_fields[space + 1 :])
-    )
+    flags, prefix = (shared_fields, b"") if space < 0 else (shared_fields[:space], shared_fields[space + 1 :])
     cseq_offset = find_value_by_name(hiding_field, tag + _CSEQ_OFFSET_KEY_SUFFIX) or b""
     return TopologyHidingState(flags + cseq_offset, prefix, own_routes, to_caller, to_callee)
 
@@ -188,9 +158,7 @@ def topology_hiding_state_after_transfer(hiding_state: TopologyHidingState) -> T
     )
 
 
-def are_own_record_routes_stored(
-    encoded_dialog: bytes, tag: bytes, hiding_state: TopologyHidingState
-) -> bool:
+def are_own_record_routes_stored(encoded_dialog: bytes, tag: bytes, hiding_state: TopologyHidingState) -> bool:
     """Return True if the dialog record already has `hiding_state.server_routes` for the callee with
     the To tag `tag`.
 
@@ -228,9 +196,7 @@ def encode_topology_hiding_state(
     return fields
 
 
-def build_fields_for_cseq_renumbering(
-    encoded_dialog: bytes, leg_offset: int, first_cseq: int
-) -> dict[bytes, bytes]:
+def build_fields_for_cseq_renumbering(encoded_dialog: bytes, leg_offset: int, first_cseq: int) -> dict[bytes, bytes]:
     """Return the dialog record fields that store a callee's CSeq offset. B2BUA mode subtracts this
     number from the CSeq of each request that the callee sends.
 
@@ -242,18 +208,11 @@ def build_fields_for_cseq_renumbering(
     if offset_key in pairs:
         return {}
     is_first = get_u32(encoded_dialog, leg_offset + LEG_OWN_CSEQ_TO_CALLER_OFFSET) == 0
-    return {
-        b"hidden": encode_pairs(
-            [*pairs.items(), (offset_key, b"/%d" % (first_cseq - 1 if is_first else 0))]
-        )
-    }
+    return {b"hidden": encode_pairs([*pairs.items(), (offset_key, b"/%d" % (first_cseq - 1 if is_first else 0))])}
 
 
 def build_topology_hiding_contact(
-    hiding_state: TopologyHidingState,
-    direction: bytes,
-    contact: bytes,
-    call_info_param: bytes = b"",
+    hiding_state: TopologyHidingState, direction: bytes, contact: bytes, call_info_param: bytes = b""
 ) -> bytes:
     """Build the Contact value that hides a party's real Contact behind this server's address.
 
@@ -269,15 +228,9 @@ def build_topology_hiding_contact(
     if end > 5 and slice_equals(route, end - 5, end, b":5060"):
         end -= 5
     hostport = route[len(b"<sip:") : end]
-    user = (
-        parse_uri(contact).user
-        if contact and contains_text(hiding_state.flags, FLAG_KEEP_CONTACT_USER)
-        else b""
-    )
+    user = parse_uri(contact).user if contact and contains_text(hiding_state.flags, FLAG_KEEP_CONTACT_USER) else b""
     if call_info_param or not hiding_state.is_b2bua:
-        call_info_param = (
-            (call_info_param or b";did=" + hiding_state.dialog_id()) + b";th=" + direction
-        )
+        call_info_param = (call_info_param or b";did=" + hiding_state.dialog_id()) + b";th=" + direction
     if contains_text(hiding_state.flags, FLAG_PARAMS_IN_CONTACT_USER):
         user_suffix = call_info_param.replace(b";", b".").replace(b"=", b".")
         user, call_info_param = (user + user_suffix).removeprefix(b"."), b""

@@ -174,9 +174,7 @@ class DialogTracker:
             payload, cas_token = self.store.read_record(key)
         if payload is None or get_u32(payload, INVITE_CSEQ_OFFSET) != message.cseq:
             return None
-        if not dialog_id and get_u32(payload, INVITE_BRANCH_HASH_OFFSET) != self._branch_hash(
-            branch, EMPTY_BYTES
-        ):
+        if not dialog_id and get_u32(payload, INVITE_BRANCH_HASH_OFFSET) != self._branch_hash(branch, EMPTY_BYTES):
             return None
         return make_dialog(self.store, key, payload, cas_token)
 
@@ -192,8 +190,7 @@ class DialogTracker:
             timestamp = store.wall_ms, store.clock_step_ms()
             invite = response.cseq, response.status, self._branch_hash(branch, EMPTY_BYTES)
             update_dialog_or_defer_message(
-                store,
-                MessageAwaitingDialog(DialogEvent.INVITE_FAILED, *parties, *timestamp, *invite),
+                store, MessageAwaitingDialog(DialogEvent.INVITE_FAILED, *parties, *timestamp, *invite)
             )
 
     def _branch_hash(self, branch: bytes, request_uri: bytes) -> int:
@@ -271,9 +268,7 @@ class DialogTracker:
             invite.cseq,
             branch_hash,
             (
-                _truncate_uri(
-                    slice_bytes(invite.data, invite.from_offsets[2], invite.from_offsets[3])
-                ),
+                _truncate_uri(slice_bytes(invite.data, invite.from_offsets[2], invite.from_offsets[3])),
                 _truncate_uri(slice_bytes(invite.data, invite.to_offsets[2], invite.to_offsets[3])),
                 remote_target(invite),
                 extract_route_set_to_caller(invite),
@@ -291,12 +286,7 @@ class DialogTracker:
         )
 
     def _match_leg(
-        self,
-        message: Message,
-        caller_tag: bytes,
-        callee_tag: bytes,
-        from_caller: bool,
-        dialog_id: bytes,
+        self, message: Message, caller_tag: bytes, callee_tag: bytes, from_caller: bool, dialog_id: bytes
     ) -> Dialog | None:
         key = dialog_key(message.call_id, caller_tag)
         dialog = self.get_dialog(key)
@@ -311,9 +301,7 @@ class DialogTracker:
         dialog.from_caller = from_caller
         return dialog
 
-    def _move_ended_dialog_to_new_key(
-        self, key: bytes, encoded_dialog: bytes, cas_token: int
-    ) -> bool:
+    def _move_ended_dialog_to_new_key(self, key: bytes, encoded_dialog: bytes, cas_token: int) -> bool:
         """Move an ended dialog to another table key, so that a retried INVITE can use its key.
 
         A caller retries with the same Call-ID and tag after a 407, for example (RFC 3261 §8.1.3.5).
@@ -324,9 +312,7 @@ class DialogTracker:
         lost.
         """
         store = self.store
-        is_stored = store.commit_record(
-            key + b"\0" + format_dialog_id(encoded_dialog), 0, encoded_dialog
-        )
+        is_stored = store.commit_record(key + b"\0" + format_dialog_id(encoded_dialog), 0, encoded_dialog)
         return is_stored != WRITE_FAILED_SENTINEL and store.remove_record(key, cas_token)
 
 
@@ -346,34 +332,23 @@ def _is_retransmitted_invite(encoded_dialog: bytes, cseq: int, branch_hash: int)
     ended dialog matches only if it was never answered and the writing of its CDR has not begun.
     """
     p = encoded_dialog
-    if (
-        get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash
-        or get_u32(p, INVITE_CSEQ_OFFSET) != cseq
-    ):
+    if get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
         return False
     if p[STATE_OFFSET] == STATE_CONFIRMED:
         return False
     if p[STATE_OFFSET] != STATE_DELETED:
         return True
-    return (
-        get_u64(p, ANSWERED_MS_OFFSET) == 0
-        and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
-    )
+    return get_u64(p, ANSWERED_MS_OFFSET) == 0 and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
 
 
-def _is_late_retransmission(
-    encoded_dialog: bytes, cseq: int, branch_hash: int, now_ms: int
-) -> bool:
+def _is_late_retransmission(encoded_dialog: bytes, cseq: int, branch_hash: int, now_ms: int) -> bool:
     """Return True for a late INVITE retransmission of a recently answered or cancelled call.
 
     Normally the INVITE's server transaction absorbs such a retransmission (RFC 6026 §7.1). This
     check is needed because the worker or node that had the transaction may have crashed.
     """
     p = encoded_dialog
-    if (
-        get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash
-        or get_u32(p, INVITE_CSEQ_OFFSET) != cseq
-    ):
+    if get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
         return False
     since_ms = get_u64(p, ANSWERED_MS_OFFSET)
     if p[STATE_OFFSET] == STATE_DELETED and get_u32(p, FLAGS_OFFSET) & FLAG_CANCELLED:

@@ -7,10 +7,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import (
-    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-    read_system_clock_jump_ms,
-)
+from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, read_system_clock_jump_ms
 from proxy.dialog.deadlines import (
     ACK_TIMEOUT_S,
     BYE_RECHECK_INTERVAL_S,
@@ -74,18 +71,8 @@ from proxy.dialog.record import (
     replace_dialog_field,
     replace_leg_field,
 )
-from proxy.dialog.route_set import (
-    extract_route_set_to_callee,
-    has_contact_uri,
-    remote_target,
-)
-from proxy.dialog.states import (
-    DIALOG_EVENT_COUNT,
-    DialogEvent,
-    DialogState,
-    EndReason,
-    transition_table_as_bytes,
-)
+from proxy.dialog.route_set import extract_route_set_to_callee, has_contact_uri, remote_target
+from proxy.dialog.states import DIALOG_EVENT_COUNT, DialogEvent, DialogState, EndReason, transition_table_as_bytes
 from proxy.dialog.store import DialogStore
 from proxy.limits.bounds import MAX_DIALOG_LEGS, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_URI_BYTES
 from proxy.sip.message import Message
@@ -117,9 +104,7 @@ _END_REASON_CALLEE_BYE = int(EndReason.UPSTREAM_BYE)
 _END_REASON_CALLER_BYE = int(EndReason.DOWNSTREAM_BYE)
 # Responses to a BYE that end the dialog or its INVITE usage (RFC 5057 §5.1; for 408 and 481, RFC
 # 3261 §15.1.1). After any other failure the sender may retry.
-_DIALOG_ENDING_STATUSES = frozenset(
-    {403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604}
-)
+_DIALOG_ENDING_STATUSES = frozenset({403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604})
 STATUS_OK = 200
 STATUS_REQUEST_TIMEOUT = 408
 _SDP_FIRST_BYTE = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
@@ -199,9 +184,7 @@ def apply_1xx_to_dialog(
             callee.branch_destination,
             callee.public_address_behind_nat,
         )
-        draft[RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES + LEG_FLAGS_OFFSET] = (
-            callee.dialog_leg_flags
-        )
+        draft[RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES + LEG_FLAGS_OFFSET] = callee.dialog_leg_flags
     # the callee had rejected the call and is called again
     elif leg >= 0 and p[leg + LEG_STATE_OFFSET] == STATE_DELETED:
         draft = mutable_copy(record)
@@ -295,9 +278,7 @@ def _find_reusable_leg(record: bytes) -> int:
     return offset if offset >= RECORD_HEADER_BYTES else -1
 
 
-def _mark_answered(
-    mutable_record: bytearray, store: DialogStore, status: int, is_cancelled: bool
-) -> None:
+def _mark_answered(mutable_record: bytearray, store: DialogStore, status: int, is_cancelled: bool) -> None:
     """Mark the dialog record as answered after the first 2xx, and start the timer for the maximum
     call duration.
     """
@@ -311,12 +292,8 @@ def _mark_answered(
     if not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
         put_u16(p, END_REASON_OFFSET, 0)
     put_u16(p, END_STATUS_CODE_OFFSET, status)
-    flags = get_u32(p, FLAGS_OFFSET) & ~(
-        ENDED_ONLY_BY_TIMEOUT_FLAGS | FLAG_ANSWER_INFERRED_FROM_BYE
-    )
-    put_u32(
-        p, FLAGS_OFFSET, flags | FLAG_CANCEL_CROSSED_2XX | FLAG_CANCELLED if is_cancelled else flags
-    )
+    flags = get_u32(p, FLAGS_OFFSET) & ~(ENDED_ONLY_BY_TIMEOUT_FLAGS | FLAG_ANSWER_INFERRED_FROM_BYE)
+    put_u32(p, FLAGS_OFFSET, flags | FLAG_CANCEL_CROSSED_2XX | FLAG_CANCELLED if is_cancelled else flags)
     schedule_next_dialog_timer(mutable_record, store)
 
 
@@ -334,9 +311,7 @@ def schedule_next_dialog_timer(mutable_record: bytearray, store: DialogStore) ->
         return
     intervals = store.rules.timer_settings
     if flags & ~OPTIONS_PING_FLAGS:
-        due_at = next_dialog_timer_deadline(
-            decode_dialog_record(b"", bytes(mutable_record)), store.wall, intervals
-        )
+        due_at = next_dialog_timer_deadline(decode_dialog_record(b"", bytes(mutable_record)), store.wall, intervals)
     else:
         answered_at = get_u64(p, ANSWERED_MS_OFFSET) // 1000
         interval = intervals.options_ping_interval_s
@@ -360,9 +335,7 @@ def apply_ack_to_dialog(
     # the BYE was applied first
     if has_missed_2xx and p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
         bye_ms = get_u64(p, leg_offset + LEG_ENDED_MS_OFFSET) or store.wall_ms
-        return apply_bye_response_to_dialog(
-            record, store, leg_offset, True, 0, STATUS_OK, bye_ms, is_cancelled
-        )
+        return apply_bye_response_to_dialog(record, store, leg_offset, True, 0, STATUS_OK, bye_ms, is_cancelled)
     draft = mutable_copy(record)
     draft[leg_offset + LEG_STATE_OFFSET] = STATE_CONFIRMED
     if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
@@ -438,9 +411,7 @@ def apply_bye_response_to_dialog(
     return draft
 
 
-def _bye_implies_missed_2xx(
-    record: bytes, store: DialogStore, leg_offset: int, from_caller: bool
-) -> bool:
+def _bye_implies_missed_2xx(record: bytes, store: DialogStore, leg_offset: int, from_caller: bool) -> bool:
     """Return True if a BYE shows that the call was answered although no 2xx is recorded.
 
     In that case the 2xx passed through another node, whose record has not been replicated yet. A
@@ -474,9 +445,7 @@ def mark_leg_answered_without_2xx(
         _mark_answered(draft, store, STATUS_OK, False)
         put_u64(draft, ANSWERED_MS_OFFSET, wall_ms)
         if is_inferred:
-            put_u32(
-                draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | FLAG_ANSWER_INFERRED_FROM_BYE
-            )
+            put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | FLAG_ANSWER_INFERRED_FROM_BYE)
     return immutable_copy(draft)
 
 
@@ -492,16 +461,13 @@ def mark_dialog_ended(
     put_u32(
         p,
         NEXT_TIMER_CHECK_AT_S_OFFSET,
-        store.wall
-        + (BYE_RECHECK_INTERVAL_S if pending_flags else store.rules.ended_dialog_retention_s),
+        store.wall + (BYE_RECHECK_INTERVAL_S if pending_flags else store.rules.ended_dialog_retention_s),
     )
     if is_cancelled:
         put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | FLAG_CANCELLED)
 
 
-def replace_remote_target(
-    record: bytes, leg_offset: int, is_caller: bool, contact: bytes, nat_address: bytes
-) -> bytes:
+def replace_remote_target(record: bytes, leg_offset: int, is_caller: bool, contact: bytes, nat_address: bytes) -> bytes:
     """Return a copy of an encoded dialog record with a new remote target (`contact`) for the
     caller, or for the callee at `leg_offset`. `nat_address` is that party's public address if it
     is behind NAT.
@@ -521,9 +487,7 @@ def replace_remote_target(
     return record
 
 
-def copy_with_rewritten_uris(
-    record: bytes, contact: bytes, from_uri: bytes, to_uri: bytes
-) -> bytes:
+def copy_with_rewritten_uris(record: bytes, contact: bytes, from_uri: bytes, to_uri: bytes) -> bytes:
     """Return a copy of an encoded dialog record that stores the Contact, From and To URIs as they
     were rewritten in the forwarded INVITE. An empty argument means that the URI was not rewritten.
     """
@@ -532,11 +496,7 @@ def copy_with_rewritten_uris(
         (REWRITTEN_FROM_URI_INDEX, from_uri),
         (REWRITTEN_TO_URI_INDEX, to_uri),
     ):
-        if (
-            value
-            and len(value) <= MAX_DIALOG_URI_BYTES
-            and read_dialog_string(record, field) != value
-        ):
+        if value and len(value) <= MAX_DIALOG_URI_BYTES and read_dialog_string(record, field) != value:
             record = replace_dialog_field(record, field, value)
     return record
 
@@ -547,10 +507,7 @@ def _count_confirmed_legs(record: bytearray) -> int:
     count = 0
     offset = RECORD_HEADER_BYTES
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
-        if (
-            p[offset + LEG_STATE_OFFSET] == STATE_CONFIRMED
-            or p[offset + LEG_STATE_OFFSET] == STATE_AWAITING_ACK
-        ):
+        if p[offset + LEG_STATE_OFFSET] == STATE_CONFIRMED or p[offset + LEG_STATE_OFFSET] == STATE_AWAITING_ACK:
             count += 1
         offset += LEG_HEADER_BYTES
     return count

@@ -53,9 +53,7 @@ def remote_target_and_route_set(dialog: Dialog) -> tuple[bytes, list[bytes]]:
     return contact_of_request_recipient(dialog), split_commas(routes)
 
 
-def validate_in_dialog_request(
-    dialog: Dialog, request: Message, request_uri: bytes, routes: list[bytes]
-) -> Validity:
+def validate_in_dialog_request(dialog: Dialog, request: Message, request_uri: bytes, routes: list[bytes]) -> Validity:
     """Check an in-dialog request's CSeq, Request-URI and remaining Route headers."""
     if dialog.callee_leg_offset < 0:
         return Validity.NO_DIALOG
@@ -70,9 +68,7 @@ def validate_in_dialog_request(
     if len(expected) != len(routes):
         return Validity.BAD_ROUTES
     for expected_route, route in zip(expected, routes, strict=True):
-        if expected_route != route and not is_same_user_host_and_port(
-            _route_uri(expected_route), _route_uri(route)
-        ):
+        if expected_route != route and not is_same_user_host_and_port(_route_uri(expected_route), _route_uri(route)):
             return Validity.BAD_ROUTES
     return Validity.VALID
 

@@ -85,9 +85,7 @@ class GatewayEntry(NamedTuple):
         """The values of the settings for registering at this gateway; any change needs a new
         REGISTER.
         """
-        return tuple(
-            getattr(self, registration_field) for registration_field in REGISTRATION_FIELDS
-        )
+        return tuple(getattr(self, registration_field) for registration_field in REGISTRATION_FIELDS)
 
     @property
     def fields_known_to_old_versions(self) -> tuple[Any, ...]:
@@ -98,9 +96,7 @@ class GatewayEntry(NamedTuple):
     def non_empty_optional_fields(self) -> dict[str, Any]:
         """The non-empty fields that earlier sipherd versions do not know, as a dict by name."""
         pairs = zip(
-            self._fields[_FIELD_COUNT_IN_OLD_VERSIONS:],
-            tuple(self)[_FIELD_COUNT_IN_OLD_VERSIONS:],
-            strict=True,
+            self._fields[_FIELD_COUNT_IN_OLD_VERSIONS:], tuple(self)[_FIELD_COUNT_IN_OLD_VERSIONS:], strict=True
         )
         return {name: value for name, value in pairs if value}
 
@@ -112,9 +108,7 @@ class Gateway:
     `state_table_row` is its index in the shared gateway state table.
     """
 
-    def __init__(
-        self, definition: GatewayEntry, state_table_row: int, keeps_request_uri: bool = False
-    ) -> None:
+    def __init__(self, definition: GatewayEntry, state_table_row: int, keeps_request_uri: bool = False) -> None:
         self.definition = definition
         self.state_table_row = state_table_row
         self.keeps_request_uri = keeps_request_uri  # forward the Request-URI unchanged
@@ -147,9 +141,7 @@ class Gateway:
         target.our_name = self.advertised_hostport
         return target
 
-    def build_target(
-        self, request_uri: bytes, user: bytes, skip_strip_and_prefix: bool = False
-    ) -> Target:
+    def build_target(self, request_uri: bytes, user: bytes, skip_strip_and_prefix: bool = False) -> Target:
         """Return the target for sending a request for the number `user` to this gateway.
 
         The gateway's `strip` and `prefix` settings are applied to the number, unless
@@ -201,10 +193,7 @@ class GatewaySet:
     """
 
     def __init__(
-        self,
-        members: list[Gateway],
-        selection_strategy: int,
-        balances_across_priorities: bool = False,
+        self, members: list[Gateway], selection_strategy: int, balances_across_priorities: bool = False
     ) -> None:
         self.members = members
         self.selection_strategy = selection_strategy

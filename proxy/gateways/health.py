@@ -26,9 +26,7 @@ _DOWN_GATEWAY_TRIAL_INTERVAL_MS = 30_000
 _MAX_RETRY_AFTER_S = 300  # maximum Retry-After that is honoured
 
 
-def record_gateway_success(
-    table: GatewayTable, row: int, now_ms: int, wall_ms: int, is_ping: bool = False
-) -> bool:
+def record_gateway_success(table: GatewayTable, row: int, now_ms: int, wall_ms: int, is_ping: bool = False) -> bool:
     """Record a gateway's response to a ping or call; return True if it is now up again."""
     table.write_u64(row, LAST_RESPONSE_AT_FIELD, now_ms)
     if is_ping:
@@ -45,33 +43,23 @@ def record_gateway_success(
     return set_gateway_health(table, row, False, b"", wall_ms)
 
 
-def record_gateway_failure(
-    table: GatewayTable, row: int, reason: bytes, wall_ms: int, is_ping: bool = False
-) -> bool:
+def record_gateway_failure(table: GatewayTable, row: int, reason: bytes, wall_ms: int, is_ping: bool = False) -> bool:
     """Record a failed call or ping; return True if the gateway has now gone down.
 
     Some carriers accept calls but ignore OPTIONS. Failed pings are therefore ignored for a gateway
     that has responded to a call but never to a ping.
     """
-    if (
-        is_ping
-        and table.read_u64(row, LAST_RESPONSE_AT_FIELD)
-        and not table.read_u32(row, RESPONDS_TO_OPTIONS_FIELD)
-    ):
+    if is_ping and table.read_u64(row, LAST_RESPONSE_AT_FIELD) and not table.read_u32(row, RESPONDS_TO_OPTIONS_FIELD):
         return False
     timeout_count = table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD) + 1
     table.write_u32(row, CONSECUTIVE_TIMEOUTS_FIELD, timeout_count)
     if table.read_u32(row, IS_DOWN_FIELD):
         table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, 0)
         return False
-    return timeout_count >= _FAILURES_TO_MARK_DOWN and set_gateway_health(
-        table, row, True, reason, wall_ms
-    )
+    return timeout_count >= _FAILURES_TO_MARK_DOWN and set_gateway_health(table, row, True, reason, wall_ms)
 
 
-def set_gateway_health(
-    table: GatewayTable, row: int, is_down: bool, reason: bytes, wall_ms: int
-) -> bool:
+def set_gateway_health(table: GatewayTable, row: int, is_down: bool, reason: bytes, wall_ms: int) -> bool:
     """Mark a gateway as down or up, and return True if that changed its state.
 
     If several processes report the same change, only one of them gets True.

@@ -33,22 +33,15 @@ class RouteTable:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        geometry = layout.read_shared_file_header(
-            arena, _SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION
-        ).sizes_and_offsets
+        geometry = layout.read_shared_file_header(arena, _SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets
         _, self._bucket_count, self._buckets_offset, self._records_offset = geometry[:4]
-        self._metadata_offset, self._metadata_size_bytes, self._used_prefix_lengths_bitmap = (
-            geometry[4:7]
-        )
+        self._metadata_offset, self._metadata_size_bytes, self._used_prefix_lengths_bitmap = geometry[4:7]
         if self._metadata_offset + self._metadata_size_bytes > arena.size:
             raise ShmError(f"{arena.path} has an inconsistent header")
 
     @staticmethod
     def create_table_file(
-        path: str | None,
-        rules: Mapping[tuple[int, bytes], bytes],
-        time_condition_count: int,
-        extra_data: bytes,
+        path: str | None, rules: Mapping[tuple[int, bytes], bytes], time_condition_count: int, extra_data: bytes
     ) -> RouteTable:
         """Create the shared file that holds the prefix routing rules, and return it as a table.
 
@@ -66,9 +59,7 @@ class RouteTable:
         records_at = slots_at + 8 * count
         text_at = records_at
         for (group, prefix), value in rules.items():
-            text_at += _record_size_with_header_and_padding(
-                len(_prefix_key(group, prefix)) + len(value)
-            )
+            text_at += _record_size_with_header_and_padding(len(_prefix_key(group, prefix)) + len(value))
         size = text_at + len(extra_data) + 8
         arena = Arena.anonymous(size) if path is None else Arena.create(path, size)
         for number in range(time_condition_count):
@@ -90,15 +81,7 @@ class RouteTable:
         arena.put(slots_at, slots.tobytes())
         arena.put(text_at, extra_data)
         mask = sum([1 << length for length in lengths])
-        geometry = (
-            time_condition_count,
-            count,
-            slots_at,
-            records_at,
-            text_at,
-            len(extra_data),
-            mask,
-        )
+        geometry = (time_condition_count, count, slots_at, records_at, text_at, len(extra_data), mask)
         layout.write_file_header(arena, _SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION, geometry)
         return RouteTable(arena)
 
@@ -131,9 +114,7 @@ class RouteTable:
                 offset = self._records_offset + 8 * ((bucket & _MASK32) - 1)
                 length = self.arena.u32(offset)
                 if length == len(key) and self.arena.equals(offset + _RECORD_HEADER_BYTES, key):
-                    return self.arena.copy(
-                        offset + _RECORD_HEADER_BYTES + length, self.arena.u32(offset + 4)
-                    )
+                    return self.arena.copy(offset + _RECORD_HEADER_BYTES + length, self.arena.u32(offset + 4))
             index = (index + 1) % self._bucket_count
         return None
 

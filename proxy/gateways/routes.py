@@ -45,9 +45,7 @@ class Carrier(NamedTuple):
 class Routes(GatewaySet):
     """The gateways for one call, in failover order. The object is false if it is empty."""
 
-    def __init__(
-        self, members: list[Gateway], prefix: str = "", rule: DynamicRoutingRule | None = None
-    ) -> None:
+    def __init__(self, members: list[Gateway], prefix: str = "", rule: DynamicRoutingRule | None = None) -> None:
         GatewaySet.__init__(self, members, ORDER_AS_LISTED)
         self.prefix = prefix
         self.rule = rule
@@ -93,9 +91,8 @@ class DynamicRouter:
             if not prefix and digits.startswith(b"+"):
                 break  # no rule matched with the +, so retry without it
             for rule in self._rule_decoder(value):  # in order of decreasing priority
-                if (
-                    rule.time_window_index == NO_TIME_RECURRENCE
-                    or self.route_table.is_time_window_active(rule.time_window_index)
+                if rule.time_window_index == NO_TIME_RECURRENCE or self.route_table.is_time_window_active(
+                    rule.time_window_index
                 ):
                     return prefix.decode(), rule
         return self.find_rule(number.lstrip("+"), group) if digits.startswith(b"+") else None
@@ -109,17 +106,13 @@ class DynamicRouter:
             return Routes([])
         prefix, rule = match
         members: list[Gateway] = []
-        for name in order_destinations(
-            rule.destinations, rule.destination_sort_algorithm, random_float
-        ):
+        for name in order_destinations(rule.destinations, rule.destination_sort_algorithm, random_float):
             for gateway in self._gateways_of_destination(name, random_float):
                 if gateway not in members:
                     members.append(gateway)
         return Routes(members, prefix, rule)
 
-    def _gateways_of_destination(
-        self, name: str, random_float: RandomFloatFunction
-    ) -> list[Gateway]:
+    def _gateways_of_destination(self, name: str, random_float: RandomFloatFunction) -> list[Gateway]:
         """Return the gateways for one name in a routing rule's destination list. The name is that
         of a gateway or of a carrier. Undefined gateways and disabled carriers are skipped.
         """
@@ -128,9 +121,7 @@ class DynamicRouter:
         carrier = self.carriers.get(name[1:])
         if carrier is None or not self._is_carrier_enabled(name[1:]):
             return []
-        names = order_destinations(
-            carrier.gateway_names, carrier.gateway_sort_algorithm, random_float
-        )
+        names = order_destinations(carrier.gateway_names, carrier.gateway_sort_algorithm, random_float)
         if carrier.use_only_first_gateway:
             del names[1:]
         return [self.gateways[item] for item in names if item in self.gateways]

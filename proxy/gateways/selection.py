@@ -24,19 +24,11 @@ if not cython.compiled:
 ORDER_BY_WEIGHT = 0  # random, in proportion to weight
 ORDER_BY_FREE_CAPACITY = 1  # largest fraction of free capacity
 ORDER_AS_LISTED = 2  # configuration order
-SELECTION_ORDERS_BY_NAME = {
-    "weight": ORDER_BY_WEIGHT,
-    "free": ORDER_BY_FREE_CAPACITY,
-    "listed": ORDER_AS_LISTED,
-}
+SELECTION_ORDERS_BY_NAME = {"weight": ORDER_BY_WEIGHT, "free": ORDER_BY_FREE_CAPACITY, "listed": ORDER_AS_LISTED}
 ORDER_BY_KEY_HASH = 3  # the same key always selects the same gateway
 
 # C constants for compiled code
-_ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY_HASH = (
-    ORDER_BY_WEIGHT,
-    ORDER_AS_LISTED,
-    ORDER_BY_KEY_HASH,
-)
+_ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY_HASH = (ORDER_BY_WEIGHT, ORDER_AS_LISTED, ORDER_BY_KEY_HASH)
 _RECIPROCAL_OF_2_POW_53 = 1.0 / (1 << 53)
 _NO_PRIORITY = 1 << 30  # a value above every real priority
 _MAX_GATEWAYS_COMPARED = 4  # up to this many gateways, all are compared by free capacity
@@ -64,9 +56,7 @@ class GatewaySelector:
         key: bytes | None = None,
     ) -> None:
         group: GatewaySet = cython.declare(GatewaySet, gateways_in_set)
-        self.top_priority_gateways = (
-            group.top_priority_gateways or group.compute_top_priority_gateways()
-        )
+        self.top_priority_gateways = group.top_priority_gateways or group.compute_top_priority_gateways()
         self.cumulative_weights = group.cumulative_weights
         self.gateways_in_set = group.members
         self.selection_order = group.selection_strategy if key is None else _ORDER_BY_KEY_HASH
@@ -94,20 +84,14 @@ class GatewaySelector:
             first_choice = self._pick_top_priority_gateway()
             if not self.gateway_state_table.is_disabled(first_choice.state_table_row) and (
                 self.ignores_health
-                or self.gateway_state_table.is_gateway_available(
-                    first_choice.state_table_row, wall_ms
-                )
+                or self.gateway_state_table.is_gateway_available(first_choice.state_table_row, wall_ms)
             ):
                 self.tried_gateways.append(first_choice)
                 return first_choice
         best: list[Gateway] = []
         priority = _NO_PRIORITY
         for gateway in self.gateways_in_set:
-            level = (
-                0
-                if self.first_try_ignores_priority and not self.tried_gateways
-                else gateway.priority
-            )
+            level = 0 if self.first_try_ignores_priority and not self.tried_gateways else gateway.priority
             if level > priority or gateway in self.tried_gateways:
                 continue
             if self.gateway_state_table.is_disabled(gateway.state_table_row):
@@ -197,9 +181,7 @@ class GatewaySelector:
             if gateway.weight == best.weight:
                 if score <= best_score:
                     continue
-            elif _rendezvous_score(score, gateway.weight) <= _rendezvous_score(
-                best_score, best.weight
-            ):
+            elif _rendezvous_score(score, gateway.weight) <= _rendezvous_score(best_score, best.weight):
                 continue
             best, best_score = gateway, score
         return best

@@ -26,18 +26,14 @@ class _GatewayNetworkIndex:
 
     def __init__(self, gateways: Iterable[Gateway], hosts: Container[bytes]) -> None:
         self.network_gateway_pairs: list[tuple[Network, Gateway]] = [
-            (ipaddress.ip_network(text), item)
-            for item in gateways
-            for text in item.definition.sources
+            (ipaddress.ip_network(text), item) for item in gateways for text in item.definition.sources
         ]
         self.network_gateway_pairs.sort(key=lambda item: -item[0].prefixlen)
         self._gateway_hosts = hosts
         self._gateways_by_host_cache: dict[bytes, tuple[Gateway, ...]] = {}
 
     def __contains__(self, host: object) -> bool:
-        return isinstance(host, bytes) and (
-            host in self._gateway_hosts or bool(self.find_gateways_matching_host(host))
-        )
+        return isinstance(host, bytes) and (host in self._gateway_hosts or bool(self.find_gateways_matching_host(host)))
 
     def find_gateways_matching_host(self, host: bytes) -> tuple[Gateway, ...]:
         """Return the gateways whose networks contain a host, the smallest network first."""
@@ -51,9 +47,7 @@ class _GatewayNetworkIndex:
                 return ()
             if len(self._gateways_by_host_cache) >= _MAX_CACHED_HOSTS:
                 self._gateways_by_host_cache.clear()
-            gateways = tuple(
-                gateway for network, gateway in self.network_gateway_pairs if address in network
-            )
+            gateways = tuple(gateway for network, gateway in self.network_gateway_pairs if address in network)
             self._gateways_by_host_cache[host] = gateways
         return gateways
 
@@ -78,9 +72,7 @@ class GatewaysBySourceAddress:
         self._has_networks = len(self._networks.network_gateway_pairs) > 0
         # a live view of the IP addresses of all gateways; without networks, a plain dict lookup
         self.hosts: Container[bytes] = (
-            self._networks
-            if self._networks.network_gateway_pairs
-            else self._gateways_by_host.keys()
+            self._networks if self._networks.network_gateway_pairs else self._gateways_by_host.keys()
         )
 
     def set_addresses(self, gateway: Gateway, addresses: Iterable[Address]) -> None:
@@ -103,9 +95,7 @@ class GatewaysBySourceAddress:
 
     def addresses_by_gateway_name(self) -> dict[str, tuple[Address, ...]]:
         """Return the addresses of each gateway, by gateway name."""
-        return {
-            gateway.name: addresses for gateway, addresses in self._addresses_by_gateway.items()
-        }
+        return {gateway.name: addresses for gateway, addresses in self._addresses_by_gateway.items()}
 
     def gateways_at_host(self, host: bytes) -> set[Gateway]:
         """Return the gateways at an IP address."""
@@ -116,9 +106,7 @@ class GatewaysBySourceAddress:
 
     def has_host_and_port(self, gateway: Gateway, host: bytes, port: int) -> bool:
         """Return True if one of a gateway's resolved addresses has this host and port."""
-        return gateway in self._gateways_by_host.get(host, {}).get(
-            (_ANY_LISTENER_OR_PORT, port), ()
-        )
+        return gateway in self._gateways_by_host.get(host, {}).get((_ANY_LISTENER_OR_PORT, port), ())
 
     def find_gateway(self, source: Address, socket: bytes) -> Gateway | None:
         """Return the gateway that sent a request from the address `source`, or None.
@@ -133,11 +121,7 @@ class GatewaysBySourceAddress:
             return self._networks.find_gateway(source.host, socket) if self._has_networks else None
         candidates = gateways_by_key.get(_WILDCARD_LISTENER_AND_PORT, {})
         if len(candidates) > 1:
-            for key in (
-                (socket, source.port),
-                (socket, _ANY_LISTENER_OR_PORT),
-                (_ANY_LISTENER_OR_PORT, source.port),
-            ):
+            for key in ((socket, source.port), (socket, _ANY_LISTENER_OR_PORT), (_ANY_LISTENER_OR_PORT, source.port)):
                 if gateways_by_key.get(key):
                     candidates = gateways_by_key[key]
                     break

@@ -576,18 +576,11 @@ STIR_CERTIFICATE_FAILURES: Final = declare_counter("sipherd:stir_certificate_fai
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)
-SHM_COLUMN_BY_COUNTER_NAME: Final = {
-    name: shm_column_for_counter(place) for place, name in enumerate(COUNTER_NAMES)
-}
+SHM_COLUMN_BY_COUNTER_NAME: Final = {name: shm_column_for_counter(place) for place, name in enumerate(COUNTER_NAMES)}
 # Gauges are reset to 0 in the row of a process that has exited.
 SHM_COLUMNS_OF_GAUGES: Final = frozenset(
     {
-        *(
-            TRANSACTIONS_IN_MEMORY,
-            CONNECTIONS_OPEN,
-            TLS_CERTIFICATE_DAYS_LEFT,
-            LOCATION_TABLE_PEAK_BYTES,
-        ),
+        *(TRANSACTIONS_IN_MEMORY, CONNECTIONS_OPEN, TLS_CERTIFICATE_DAYS_LEFT, LOCATION_TABLE_PEAK_BYTES),
         *(
             WORKER_LOAD_PERCENT,
             WORKER_LOAD_PERCENT_1_MIN,

@@ -36,13 +36,7 @@ LOWEST_SIP_STATUS_CODE: Final = 100
 STATUS_CODE_COUNT: Final = 600  # 100 to 699
 
 # Message classes with their own processing time histogram.
-SIP_MESSAGE_TYPES_WITH_HISTOGRAM: Final = (
-    "REGISTER",
-    "INVITE",
-    "OPTIONS",
-    "other request",
-    "response",
-)
+SIP_MESSAGE_TYPES_WITH_HISTOGRAM: Final = ("REGISTER", "INVITE", "OPTIONS", "other request", "response")
 PROCESSING_TIME_HISTOGRAM_COUNT: Final = len(SIP_MESSAGE_TYPES_WITH_HISTOGRAM)
 # Upper bounds of the histogram buckets in microseconds; one more bucket holds the rest.
 HISTOGRAM_BUCKET_BOUNDS_US: Final = (
@@ -68,6 +62,5 @@ SHM_COLUMN_AFTER_HISTOGRAMS: Final = (
 )
 # total, including the counters
 SHM_COLUMNS_FOR_ALL_METRICS: Final = max(
-    SHM_COLUMN_AFTER_HISTOGRAMS,
-    *(column + 1 for column in counters.SHM_COLUMN_BY_COUNTER_NAME.values()),
+    SHM_COLUMN_AFTER_HISTOGRAMS, *(column + 1 for column in counters.SHM_COLUMN_BY_COUNTER_NAME.values())
 )

@@ -126,9 +126,7 @@ class LoadShedder:
         self.shed_fraction = 0.0
         self.silent_drop_fraction = 0.0  # fraction of shed requests that get no response
         self.is_shedding = False  # True if requests may be shed now
-        self.is_message_too_old_to_serve = self.is_message_too_old_for_503 = (
-            False  # for the current message
-        )
+        self.is_message_too_old_to_serve = self.is_message_too_old_for_503 = False  # for the current message
         self.shed_if_received_before_ns = self.drop_if_received_before_ns = 0
         self.standing_queue_delay_s = 0.0
         self.shed_request_count = 0  # since the last controller update
@@ -164,14 +162,10 @@ class LoadShedder:
         if now >= self._shed_fraction_updated_at + _CONTROLLER_UPDATE_INTERVAL_S:
             self._update_shed_fraction(now)
         self.is_shedding = (
-            self.shed_fraction > 0
-            or queue_delay_s > self.target_queue_delay_s
-            or oldest_age_s > self.max_message_age_s
+            self.shed_fraction > 0 or queue_delay_s > self.target_queue_delay_s or oldest_age_s > self.max_message_age_s
         )
 
-    def update_max_queueing_age(
-        self, oldest_age_s: float, queue_delay_s: float, now_ns: int
-    ) -> None:
+    def update_max_queueing_age(self, oldest_age_s: float, queue_delay_s: float, now_ns: int) -> None:
         """Compute the arrival times before which queued messages count as too old to be served.
 
         The cutoffs apply to the current event loop iteration. `oldest_age_s` is the age of the
@@ -180,15 +174,10 @@ class LoadShedder:
         """
         self.is_message_too_old_to_serve = self.is_message_too_old_for_503 = False
         self.drop_if_received_before_ns = (
-            now_ns - int(self.max_message_age_s * 1e9)
-            if oldest_age_s > self.max_message_age_s
-            else 0
+            now_ns - int(self.max_message_age_s * 1e9) if oldest_age_s > self.max_message_age_s else 0
         )
         self.shed_if_received_before_ns = self.drop_if_received_before_ns
-        if (
-            self.shed_fraction > 0
-            and queue_delay_s > _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s
-        ):
+        if self.shed_fraction > 0 and queue_delay_s > _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s:
             self.shed_if_received_before_ns = now_ns - int(
                 _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s * 1e9
             )
@@ -230,13 +219,9 @@ class LoadShedder:
         """
         reject_budget = self.max_503s_per_s * elapsed_s
         drop_fraction = (
-            1.0 - reject_budget / self.shed_request_count
-            if self.shed_request_count > reject_budget
-            else 0.0
+            1.0 - reject_budget / self.shed_request_count if self.shed_request_count > reject_budget else 0.0
         )
-        self.silent_drop_fraction = (
-            (self.silent_drop_fraction + drop_fraction) / 2 if drop_fraction else 0.0
-        )
+        self.silent_drop_fraction = (self.silent_drop_fraction + drop_fraction) / 2 if drop_fraction else 0.0
         self.shed_request_count = 0
 
     def _update_thresholds(self) -> None:
@@ -279,16 +264,12 @@ class LoadShedder:
             return _VERDICT_DROP
         high_bits = request_hash >> 16
         threshold = (
-            _SHEDDING_HASH_RANGE
-            if self.is_message_too_old_to_serve
-            else self.shed_thresholds_by_kind[request_kind]
+            _SHEDDING_HASH_RANGE if self.is_message_too_old_to_serve else self.shed_thresholds_by_kind[request_kind]
         )
         if high_bits >= threshold:
             return _VERDICT_ADMIT
         self.shed_request_count += 1
-        return (
-            _VERDICT_DROP if high_bits < threshold * self.silent_drop_fraction else _VERDICT_REJECT
-        )
+        return _VERDICT_DROP if high_bits < threshold * self.silent_drop_fraction else _VERDICT_REJECT
 
     def hash_threshold_for_shedding(self, request_kind: int) -> int:
         """Return the threshold that decides how many requests of one kind are shed under overload.

@@ -41,17 +41,11 @@ def run_pid_controller_step(
     all requests are dropped, so that the controller recovers as soon as the overload ends.
     """
     error = target_load - current_load
-    total = (
-        min(0.0, state.error_integral + error)
-        if state.error_integral < 0 or error < 0
-        else state.error_integral
-    )
+    total = min(0.0, state.error_integral + error) if state.error_integral < 0 or error < 0 else state.error_integral
     if gains.ki < 0:
         total = max(total, 100.0 / gains.ki)
     percent = gains.kp * error + gains.ki * total + gains.kd * (error - state.last_error)
-    return round(min(max(percent, 0.0), 100.0) * DROP_RATE_100_PERCENT / 100), PidControllerState(
-        total, error
-    )
+    return round(min(max(percent, 0.0), 100.0) * DROP_RATE_100_PERCENT / 100), PidControllerState(total, error)
 
 
 def controller_state_from_drop_rate(gains: PidGains, drop_rate: int) -> PidControllerState:

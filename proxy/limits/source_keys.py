@@ -67,7 +67,4 @@ def _source_key_range(network: Network) -> tuple[int, int]:
     first, last = int(network[0]), int(network[-1])
     if isinstance(network, ipaddress.IPv4Network) or first >> 32 == 0xFFFF:  # or IPv4-mapped
         return _IPV4_SOURCE_KEY_PREFIX | first, _IPV4_SOURCE_KEY_PREFIX | last
-    return (
-        first >> 64 or _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX,
-        last >> 64 or _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX,
-    )
+    return (first >> 64 or _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX, last >> 64 or _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX)

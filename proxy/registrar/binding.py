@@ -109,10 +109,7 @@ def decode_bindings(payload: bytes) -> list[Binding]:
     count = binding_count(payload)
     if count < 0:
         raise CorruptRecord(f"corrupt location record of {len(payload)} bytes")
-    return [
-        _decode_binding(payload, HEADER_BYTES + index * BINDING_HEADER_BYTES)
-        for index in range(count)
-    ]
+    return [_decode_binding(payload, HEADER_BYTES + index * BINDING_HEADER_BYTES) for index in range(count)]
 
 
 def _decode_binding(payload: bytes, offset: int) -> Binding:

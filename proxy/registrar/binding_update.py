@@ -40,9 +40,7 @@ class BindingUpdate:
         does not know. Such a removal is stored as a tombstone for the other nodes, unless the
         REGISTER is a retransmission and has stored it already.
         """
-        return self.has_changes or (
-            len(self.removals_of_unknown_contacts) > 0 and not self.retransmitted_contact_count
-        )
+        return self.has_changes or (len(self.removals_of_unknown_contacts) > 0 and not self.retransmitted_contact_count)
 
     @property
     def has_changes(self) -> bool:
@@ -68,9 +66,7 @@ class BindingUpdate:
         return False
 
 
-def compute_binding_update(
-    live_bindings: list[Binding], registration: ParsedRegister
-) -> BindingUpdate:
+def compute_binding_update(live_bindings: list[Binding], registration: ParsedRegister) -> BindingUpdate:
     """Apply a REGISTER to the live bindings; raise `BadMessage` if it must be rejected."""
     update = BindingUpdate(live_bindings)
     if registration.has_wildcard_contact:
@@ -94,17 +90,11 @@ def compute_binding_update(
     return update
 
 
-def _apply_register_contact(
-    update: BindingUpdate, contact: ContactValue, registration: ParsedRegister
-) -> None:
+def _apply_register_contact(update: BindingUpdate, contact: ContactValue, registration: ParsedRegister) -> None:
     uri = validate_contact(contact)
     seconds = registration.requested_expires(contact)
     binding = _find_binding(update.bindings, contact, uri, registration)
-    if (
-        binding is not None
-        and seconds == 0
-        and _is_removal_of_former_flow_contact(binding, uri, registration)
-    ):
+    if binding is not None and seconds == 0 and _is_removal_of_former_flow_contact(binding, uri, registration):
         return
     if (
         binding is not None
@@ -148,9 +138,7 @@ def _remove_binding(update: BindingUpdate, binding: Binding) -> None:
     update.removed_count += 1
 
 
-def _is_removal_of_former_flow_contact(
-    binding: Binding, uri: Uri, registration: ParsedRegister
-) -> bool:
+def _is_removal_of_former_flow_contact(binding: Binding, uri: Uri, registration: ParsedRegister) -> bool:
     """Return True if a REGISTER removes only the former Contact of an outbound flow.
 
     A phone whose address changes registers its new contact and removes the old one, in one request
@@ -300,9 +288,7 @@ def _evict_bindings(update: BindingUpdate, registration: ParsedRegister) -> None
     other_bindings: list[Binding] = []
     for binding in update.bindings:
         if not update.is_binding_updated(binding):
-            (bindings if binding.call_id == registration.call_id else other_bindings).append(
-                binding
-            )
+            (bindings if binding.call_id == registration.call_id else other_bindings).append(binding)
     bindings.sort(key=_age_sort_key)
     other_bindings.sort(key=_age_sort_key)
     evictable = bindings + other_bindings if rules.replaces_binding_at_max_contacts else bindings

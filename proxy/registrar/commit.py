@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 from proxy.registrar.binding import Binding, encode_bindings
-from proxy.registrar.record import (
-    binding_count,
-    count_bindings_without_tombstones,
-    next_binding_cleanup_time,
-)
+from proxy.registrar.record import binding_count, count_bindings_without_tombstones, next_binding_cleanup_time
 from proxy.shm.table import SharedHashTable
 
 
-def commit_location_record(
-    table: SharedHashTable, aor: bytes, cas_token: int, record: bytes | None
-) -> bool:
+def commit_location_record(table: SharedHashTable, aor: bytes, cas_token: int, record: bytes | None) -> bool:
     """Replace an AoR's location record, or delete it if `record` is None.
 
     Return False without writing if another process has changed the record since it was read. Such a
@@ -32,13 +26,9 @@ def commit_location_record(
     )
 
 
-def commit_bindings(
-    table: SharedHashTable, aor: bytes, cas_token: int, bindings: list[Binding]
-) -> bool:
+def commit_bindings(table: SharedHashTable, aor: bytes, cas_token: int, bindings: list[Binding]) -> bool:
     """Write an AoR's bindings to the location table. `cas_token` is the change marker that was
     returned when the record was read. Return False without writing if another process has changed
     the record since.
     """
-    return commit_location_record(
-        table, aor, cas_token, encode_bindings(bindings) if bindings else None
-    )
+    return commit_location_record(table, aor, cas_token, encode_bindings(bindings) if bindings else None)

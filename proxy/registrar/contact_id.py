@@ -27,9 +27,7 @@ def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     return row_id | crc32(call_id, crc32(contact)) & _CONTACT_HASH_MASK
 
 
-def compute_opensips_contact_ids(
-    aor: bytes, uri_and_call_id_pairs: Iterable[tuple[bytes, bytes]]
-) -> list[int]:
+def compute_opensips_contact_ids(aor: bytes, uri_and_call_id_pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
     """Return a distinct value of OpenSIPS' `contact_id` column for each of a user's contacts.
 
     `uri_and_call_id_pairs` holds pairs of contact URI and Call-ID, where the Call-ID may be empty.

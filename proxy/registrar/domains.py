@@ -35,9 +35,7 @@ class Domains:
     ) -> None:
         self.configured_domains = [normalize_domain(domain) for domain in configured_domains]
         self.machine_host_names: list[bytes] = []
-        self.default_domain = next(
-            (name for name in self.configured_domains if not is_ip_address(name)), b""
-        )
+        self.default_domain = next((name for name in self.configured_domains if not is_ip_address(name)), b"")
         self.has_per_domain_users = has_per_domain_users
         self.accepts_any_domain = accepts_any_domain
         self._domain_of_machine = self.default_domain or b"".join(self.configured_domains[:1])
@@ -51,9 +49,7 @@ class Domains:
     def add_hosts(self, hosts: Iterable[bytes]) -> None:
         """Add host names of this machine to the names that count as local."""
         known_hosts = (*self.configured_domains, *self.machine_host_names)
-        self.machine_host_names += [
-            host for host in dict.fromkeys(hosts) if host not in known_hosts
-        ]
+        self.machine_host_names += [host for host in dict.fromkeys(hosts) if host not in known_hosts]
         self.load_rows(self.domain_table_rows)
 
     def load_rows(self, rows: Sequence[Sequence[bytes | None]]) -> None:
@@ -70,9 +66,7 @@ class Domains:
         self.wildcard_domains = frozenset(parent_domains)  # domains whose subdomains are local too
         domain_by_host = dict.fromkeys(self.machine_host_names, self._domain_of_machine)
         for name in (*self.configured_domains, *domains):
-            domain_by_host[name] = (
-                self.default_domain if self.default_domain and is_ip_address(name) else name
-            )
+            domain_by_host[name] = self.default_domain if self.default_domain and is_ip_address(name) else name
         self.domain_by_host = domain_by_host
         self.served = frozenset(domain_by_host)  # replaced by a new object on every change
         # Other hosts under which a user may be registered: addresses, and domains unless they have
@@ -130,9 +124,7 @@ class Domains:
         if not uri.is_sip or not uri.user or self.local_domain_for_host(uri.host) is None:
             return aors
         aor = self.aor_key_for_uri(uri)
-        keys = [aor_key_of_version_0_1_0(uri)] + [
-            aor_key(uri, domain) for domain in self.fallback_domains
-        ]
+        keys = [aor_key_of_version_0_1_0(uri)] + [aor_key(uri, domain) for domain in self.fallback_domains]
         for key in keys:
             if key != aor and key not in aors:
                 aors.append(key)

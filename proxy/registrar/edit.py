@@ -23,9 +23,7 @@ MAX_COMMIT_ATTEMPTS = 64  # high, so that an operator's command wins against a b
 class LocationEditor:
     """Adds, changes and removes bindings in this node's location table outside REGISTER."""
 
-    def __init__(
-        self, table: SharedHashTable, registrar_rules: RegistrarRules, clock: HybridClock
-    ) -> None:
+    def __init__(self, table: SharedHashTable, registrar_rules: RegistrarRules, clock: HybridClock) -> None:
         self.table = table
         self.registrar_rules = registrar_rules
         self.clock = clock
@@ -39,14 +37,7 @@ class LocationEditor:
             binding.replication_version = self._next_version(stored, now_ms)
             binding.modified_at = now
             replaced = [old for old in live if old.contact == binding.contact]
-            if self._commit(
-                aor,
-                cas_token,
-                stored,
-                [*bindings, binding],
-                replaced,
-                binding.replication_version,
-            ):
+            if self._commit(aor, cas_token, stored, [*bindings, binding], replaced, binding.replication_version):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to add a binding")
 
@@ -60,29 +51,16 @@ class LocationEditor:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, cas_token = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
-            bindings = [
-                binding for binding in live if _matches_contact(binding, contact, source_address)
-            ]
+            bindings = [binding for binding in live if _matches_contact(binding, contact, source_address)]
             if not bindings:
                 return False
-            remaining = [
-                binding
-                for binding in live
-                if not _matches_contact(binding, contact, source_address)
-            ]
-            if self._commit(
-                aor, cas_token, stored, remaining, bindings, self._next_version(stored, now_ms)
-            ):
+            remaining = [binding for binding in live if not _matches_contact(binding, contact, source_address)]
+            if self._commit(aor, cas_token, stored, remaining, bindings, self._next_version(stored, now_ms)):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
 
     def set_contact_unresponsive(
-        self,
-        aor: bytes,
-        contact: bytes,
-        is_unresponsive: bool,
-        now_ms: int,
-        received_address: bytes | None = None,
+        self, aor: bytes, contact: bytes, is_unresponsive: bool, now_ms: int, received_address: bytes | None = None
     ) -> bool:
         """Mark a registered contact as responding or not responding to NAT keepalive pings.
 
@@ -94,15 +72,8 @@ class LocationEditor:
             version = self._next_version(stored, now_ms)
             is_found = False
             for binding in stored:
-                if (
-                    _matches_contact(binding, contact, received_address)
-                    and not binding.flags & TOMBSTONE_FLAG
-                ):
-                    binding.is_unresponsive, binding.replication_version, is_found = (
-                        is_unresponsive,
-                        version,
-                        True,
-                    )
+                if _matches_contact(binding, contact, received_address) and not binding.flags & TOMBSTONE_FLAG:
+                    binding.is_unresponsive, binding.replication_version, is_found = (is_unresponsive, version, True)
             if not is_found:
                 return False
             if commit_bindings(self.table, aor, cas_token, stored):
@@ -118,16 +89,11 @@ class LocationEditor:
         latest_expiry = now_ms // 1_000 + self.registrar_rules.max_expires
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, cas_token = self._read_bindings(aor)
-            bindings = [
-                item for item in stored if item.optional_fields.get(PUSH_TOKEN_FIELD) == token
-            ]
+            bindings = [item for item in stored if item.optional_fields.get(PUSH_TOKEN_FIELD) == token]
             version = self._next_version(stored, now_ms)
             for item in bindings:
                 set_push_token(item, b"")
-                item.expires_at, item.replication_version = (
-                    min(item.expires_at, latest_expiry),
-                    version,
-                )
+                item.expires_at, item.replication_version = (min(item.expires_at, latest_expiry), version)
             if not bindings or commit_bindings(self.table, aor, cas_token, stored):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to forget a token")
@@ -140,9 +106,7 @@ class LocationEditor:
             if cas_token == 0 or (stored and not bindings):
                 return False
             version = self._next_version(stored, now_ms)
-            if self._commit(
-                aor, cas_token, stored, [], make_bindings_for_wildcard_contact(), version
-            ):
+            if self._commit(aor, cas_token, stored, [], make_bindings_for_wildcard_contact(), version):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
@@ -160,9 +124,7 @@ class LocationEditor:
         """
         now = now_ms // 1_000
         for source in merged_records:
-            max_bindings = max(
-                max_bindings, sum(item.is_live(now) for item in decode_bindings(source))
-            )
+            max_bindings = max(max_bindings, sum(item.is_live(now) for item in decode_bindings(source)))
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, cas_token = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
@@ -194,9 +156,7 @@ class LocationEditor:
             return [], cas_token  # a corrupt record is overwritten
 
     def _next_version(self, stored_bindings: list[Binding], now_ms: int) -> int:
-        return self.clock.next_version(
-            now_ms, max([old.replication_version for old in stored_bindings], default=0)
-        )
+        return self.clock.next_version(now_ms, max([old.replication_version for old in stored_bindings], default=0))
 
     def _commit(
         self,
@@ -210,23 +170,14 @@ class LocationEditor:
         if self.registrar_rules.replicated:
             now = (version >> 16) // 1_000
             remaining = combine_bindings_and_tombstones(
-                remaining,
-                stored,
-                make_binding_tombstones(removed, now, self.registrar_rules.node),
-                version,
+                remaining, stored, make_binding_tombstones(removed, now, self.registrar_rules.node), version
             )
         return commit_bindings(self.table, aor, cas_token, remaining)
 
 
 def _retention_rank(binding: Binding) -> tuple[bool, int, int, int, bytes]:
     is_permanent = binding.expires_at == 0
-    return (
-        is_permanent,
-        binding.modified_at,
-        binding.replication_version,
-        binding.origin_node,
-        binding_key(binding),
-    )
+    return (is_permanent, binding.modified_at, binding.replication_version, binding.origin_node, binding_key(binding))
 
 
 def _matches_contact(binding: Binding, contact: bytes, received: bytes | None) -> bool:

@@ -26,18 +26,13 @@ class BindingExpiryCutoffs(NamedTuple):
 
     local_node_id: int
     now: int  # Unix time
-    grace_for_peer_node_bindings_s: (
-        int  # bindings registered on other nodes expire this many seconds later
-    )
+    grace_for_peer_node_bindings_s: int  # bindings registered on other nodes expire this many seconds later
     tombstone_cutoff: int  # tombstones with lower versions can be dropped
 
     def is_expired(self, expires: int, origin_node: int) -> bool:
         """Return True if a binding registered on `origin_node` has expired."""
         return (
-            0
-            < expires
-            <= self.now
-            - (0 if origin_node == self.local_node_id else self.grace_for_peer_node_bindings_s)
+            0 < expires <= self.now - (0 if origin_node == self.local_node_id else self.grace_for_peer_node_bindings_s)
         )
 
 
@@ -78,6 +73,5 @@ def _count_bindings(record: bytes | None) -> int:
     return (
         0
         if record is None
-        else count_bindings_without_tombstones(record, binding_count(record))
-        % COUNT_INCREMENT_PER_UNREGISTERED_AOR
+        else count_bindings_without_tombstones(record, binding_count(record)) % COUNT_INCREMENT_PER_UNREGISTERED_AOR
     )

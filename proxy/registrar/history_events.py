@@ -43,6 +43,4 @@ def expiry_event(aor: bytes, binding: Binding) -> HistoryEvent:
     contact_hostport = binding.contact.partition(b":")[2].rpartition(b"@")[2].partition(b";")[0]
     source = binding.received or contact_hostport
     user_agent = binding.user_agent
-    return HistoryEvent(
-        EventKind.EXPIRED, binding.expires_at * 1_000, aor, source=source, phrase=user_agent
-    )
+    return HistoryEvent(EventKind.EXPIRED, binding.expires_at * 1_000, aor, source=source, phrase=user_agent)

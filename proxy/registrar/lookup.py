@@ -93,11 +93,7 @@ class Target:
 
 
 def lookup(
-    table: SharedHashTable,
-    aor_key: bytes,
-    method: str,
-    now: int,
-    error_counts: LocationErrorCounts | None = None,
+    table: SharedHashTable, aor_key: bytes, method: str, now: int, error_counts: LocationErrorCounts | None = None
 ) -> list[Target]:
     """Return targets for an AoR's live contacts that allow `method`, highest q first.
 
@@ -123,9 +119,7 @@ def lookup(
                 target = _target_from_binding(payload, offset, methods)
                 target.aor = aor_key
                 if get_u32(payload, offset + REG_ID_OFFSET):
-                    target.instance_id = read_binding_text_field(
-                        payload, offset, SIP_INSTANCE_STRING_INDEX
-                    ).lower()
+                    target.instance_id = read_binding_text_field(payload, offset, SIP_INSTANCE_STRING_INDEX).lower()
                     target.version = get_u64(payload, offset + BINDING_VERSION_OFFSET)
                     flows += 1
                 if target.uri.endswith(PUSH_CONTACT_URI_SUFFIX):
@@ -188,9 +182,7 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     target.push_notification_data = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
     target.source_hosts_of_register = read_source_hosts_of_binding(payload, offset)
-    target.uri_source_flags = (
-        TARGET_FROM_REGISTRATION_FLAG if target.source_hosts_of_register else 0
-    )
+    target.uri_source_flags = TARGET_FROM_REGISTRATION_FLAG if target.source_hosts_of_register else 0
     return target
 
 

@@ -68,11 +68,7 @@ def parse_ping_response(data: bytes) -> int:
         return -1
     line_end = find_byte(data, 12, _MIN_PING_RESPONSE_BYTES, ord("\n"))
     offset = (
-        -1
-        if line_end < 0
-        else find_byte(
-            data, line_end, min(len(data), line_end + _MIN_PING_RESPONSE_BYTES), ord(";")
-        )
+        -1 if line_end < 0 else find_byte(data, line_end, min(len(data), line_end + _MIN_PING_RESPONSE_BYTES), ord(";"))
     )
     digits = offset + len(_BRANCH_PARAMETER)
     end = digits + 8
@@ -173,9 +169,7 @@ class NatPingScheduler:
                     if self._needs_ping(payload, offset, now, interval):
                         self._queue_ping(aor, payload, offset, now, call_id, pings)
                     offset += BINDING_HEADER_BYTES
-            self.next_table_bucket = self.table.next_used_bucket(
-                self.next_table_bucket + 1, end_bucket
-            )
+            self.next_table_bucket = self.table.next_used_bucket(self.next_table_bucket + 1, end_bucket)
 
     def _needs_ping(self, payload: bytes, offset: int, now: int, interval: int) -> bool:
         """Return True if this node must send NAT keepalive pings to the binding at `offset`.
@@ -205,13 +199,7 @@ class NatPingScheduler:
         )
 
     def _queue_ping(
-        self,
-        aor: bytes,
-        payload: bytes,
-        offset: int,
-        now: int,
-        call_id: bytes,
-        pings: list[NatPing],
+        self, aor: bytes, payload: bytes, offset: int, now: int, call_id: bytes, pings: list[NatPing]
     ) -> None:
         """Append an OPTIONS ping for the binding at `offset` to the list `pings`.
 
@@ -250,22 +238,14 @@ class NatPingScheduler:
         modified = get_u32(payload, offset + MODIFIED_TIME_OFFSET)
         expires = get_u32(payload, offset + EXPIRES_OFFSET)
         received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
-        is_overdue = (
-            expires != 0 and now > modified + (expires - modified) * _EXPIRES_FRACTION_UNTIL_OVERDUE
-        )
+        is_overdue = expires != 0 and now > modified + (expires - modified) * _EXPIRES_FRACTION_UNTIL_OVERDUE
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be suspended
-            if (
-                missed_pings >= _MAX_MISSED_PINGS
-                and is_overdue
-                and not contact.endswith(PUSH_CONTACT_URI_SUFFIX)
-            ):
+            if missed_pings >= _MAX_MISSED_PINGS and is_overdue and not contact.endswith(PUSH_CONTACT_URI_SUFFIX):
                 self.location_editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True
             if not get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
-                self.location_editor.set_contact_unresponsive(
-                    aor, contact, True, now * 1_000, received
-                )
+                self.location_editor.set_contact_unresponsive(aor, contact, True, now * 1_000, received)
         return False
 
     def _build_options(self, contact: bytes, socket: bytes, ping_id: int, call_id: bytes) -> bytes:
@@ -319,20 +299,14 @@ class NatPingScheduler:
         foreign_ids: list[int] = []
         for ping_id in ping_ids:
             short_id = ping_id & 0xFFFFFFFF
-            if (
-                self.missed_ping_counts.pop(short_id, 0)
-                + self.missed_pings_in_previous_cycle.pop(short_id, 0)
-                == 0
-            ):
+            if self.missed_ping_counts.pop(short_id, 0) + self.missed_pings_in_previous_cycle.pop(short_id, 0) == 0:
                 foreign_ids.append(short_id)
                 continue
-            unresponsive = self.unresponsive_contacts.pop(
+            unresponsive = self.unresponsive_contacts.pop(short_id, None) or self.unresponsive_in_previous_cycle.pop(
                 short_id, None
-            ) or self.unresponsive_in_previous_cycle.pop(short_id, None)
+            )
             if unresponsive is not None:
                 aor, contact, received = unresponsive
                 with suppress(ShmError):  # retried on the next response
-                    self.location_editor.set_contact_unresponsive(
-                        aor, contact, False, wall_ms, received
-                    )
+                    self.location_editor.set_contact_unresponsive(aor, contact, False, wall_ms, received)
         return foreign_ids

@@ -13,9 +13,7 @@ LocationRow = dict[str, Any]
 NAT_FLAG_NAME: Final = "NAT"
 SIPHERD_FLAGS_KV_KEY: Final = "_fl"
 # The kv_store keys that rows.py writes, apart from those for text too long for its column.
-_SIPHERD_KV_STORE_KEYS: Final = frozenset(
-    {"_v", "_rc", "_q", "_ri", "_on", "_st", "_la", SIPHERD_FLAGS_KV_KEY}
-)
+_SIPHERD_KV_STORE_KEYS: Final = frozenset({"_v", "_rc", "_q", "_ri", "_on", "_st", "_la", SIPHERD_FLAGS_KV_KEY})
 
 
 class OpensipsContactData(NamedTuple):
@@ -71,17 +69,13 @@ class OpensipsColumnCache:
     def __init__(self) -> None:
         self._data_by_aor: dict[bytes, dict[str, OpensipsContactData]] = {}
 
-    def cache_opensips_only_columns(
-        self, aor: bytes, binding_to_location_row: Mapping[str, Any]
-    ) -> None:
+    def cache_opensips_only_columns(self, aor: bytes, binding_to_location_row: Mapping[str, Any]) -> None:
         """Cache the fields of a `location` row that only OpenSIPS uses, so that they can be put
         back when sipherd rewrites the row.
         """
         opensips_data = extract_opensips_data(binding_to_location_row)
         if opensips_data != NO_OPENSIPS_DATA:
-            self._data_by_aor.setdefault(aor, {})[str(binding_to_location_row["contact"])] = (
-                opensips_data
-            )
+            self._data_by_aor.setdefault(aor, {})[str(binding_to_location_row["contact"])] = opensips_data
         elif aor in self._data_by_aor:  # drop what was stored earlier
             self._data_by_aor[aor].pop(str(binding_to_location_row["contact"]), None)
 

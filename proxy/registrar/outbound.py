@@ -29,9 +29,7 @@ def build_require_outbound_header(request: Message, accepts_path: bool) -> bytes
     - The first hop is this server, or an edge proxy whose Path has the `ob` parameter. The Path
       counts only if `accepts_path` is True.
     """
-    if not _has_outbound_option_tag(request, SUPPORTED) and not _has_outbound_option_tag(
-        request, REQUIRE
-    ):
+    if not _has_outbound_option_tag(request, SUPPORTED) and not _has_outbound_option_tag(request, REQUIRE):
         return b""
     if request.via_count > 1 and not (accepts_path and _has_path_with_ob_param(request)):
         return b""

@@ -26,11 +26,7 @@ from proxy.registrar.layout import (
     PUSH_TOKEN_FIELD,
     RECEIVED_ADDRESS_STRING_INDEX,
 )
-from proxy.registrar.record import (
-    offset_after_binding_strings,
-    offset_of_binding_string,
-    read_binding_text_field,
-)
+from proxy.registrar.record import offset_after_binding_strings, offset_of_binding_string, read_binding_text_field
 from proxy.shm.named_values import decode_pairs
 
 if TYPE_CHECKING:
@@ -52,19 +48,8 @@ _PUSH_TOKEN_PARAMETERS: Final = {
     b"app-id": 1,
     b"pn-tok": 2,
 }
-_UNSTORED_PUSH_PARAMETERS: Final = (
-    b"pn-purr",
-    b"pn-timeout",
-    b"pn-silent",
-    b"pn-msg-str",
-    b"pn-call-str",
-)
-_PUSH_PROVIDER_BY_LEGACY_NAME: Final = {
-    b"apple": b"apns",
-    b"android": b"fcm",
-    b"firebase": b"fcm",
-    b"google": b"fcm",
-}
+_UNSTORED_PUSH_PARAMETERS: Final = (b"pn-purr", b"pn-timeout", b"pn-silent", b"pn-msg-str", b"pn-call-str")
+_PUSH_PROVIDER_BY_LEGACY_NAME: Final = {b"apple": b"apns", b"android": b"fcm", b"firebase": b"fcm", b"google": b"fcm"}
 
 # Characters allowed in provider, param and prid after unescaping, because they go into URLs and
 # headers.
@@ -127,9 +112,7 @@ class PushRecipient(NamedTuple):
         return {"provider": provider, "param": param, "prid": prid}
 
 
-def _select_apns_destination(
-    provider: str, param: str, prid: str, event: str
-) -> tuple[str, str, str]:
+def _select_apns_destination(provider: str, param: str, prid: str, event: str) -> tuple[str, str, str]:
     """Return the provider, topic and device token for an Apple push notification.
 
     The `event` "message" needs a token of type `remote`, and any other event one of type `voip`. If
@@ -165,10 +148,7 @@ def _select_apns_destination(
 
 
 def parse_push_contact(
-    contact: ContactValue,
-    requested_expires: int,
-    rejects_short_expires_with_423: bool,
-    rules: PushRules,
+    contact: ContactValue, requested_expires: int, rejects_short_expires_with_423: bool, rules: PushRules
 ) -> ContactWithPushParams:
     """Split a Contact URI into the URI to store and its push parameters (RFC 8599).
 
@@ -204,23 +184,17 @@ def parse_push_contact(
     if not all(_TOKEN_CHARACTERS_PATTERN.fullmatch(unquote_to_bytes(part)) for part in values):
         raise BadMessage("Invalid characters in push parameters", 400)
     if rejects_short_expires_with_423 and requested_expires < _MIN_PUSH_EXPIRES_S:
-        raise RequestRejected(
-            "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % _MIN_PUSH_EXPIRES_S
-        )
+        raise RequestRejected("Interval Too Brief", 423, b"Min-Expires: %d\r\n" % _MIN_PUSH_EXPIRES_S)
     return ContactWithPushParams(stripped_uri + PUSH_CONTACT_URI_SUFFIX, token, features)
 
 
 def _feature_caps_lines(providers: tuple[bytes, ...], with_pnsreg: bool) -> bytes:
     """Return Feature-Caps lines (RFC 6809) for providers, with `sip.pnsreg` if `with_pnsreg`."""
     pnsreg = b';+sip.pnsreg="%d"' % _REFRESH_BEFORE_EXPIRY_S if with_pnsreg else b""
-    return b"".join(
-        b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (provider, pnsreg) for provider in providers
-    )
+    return b"".join(b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (provider, pnsreg) for provider in providers)
 
 
-def find_push_binding(
-    bindings: list[Binding], contact: ContactValue, token: bytes
-) -> Binding | None:
+def find_push_binding(bindings: list[Binding], contact: ContactValue, token: bytes) -> Binding | None:
     """Return the binding that has the push token `token`, or None.
 
     If `token` is empty, the phone is recognised by the +sip.instance of `contact` instead. Only
@@ -229,8 +203,7 @@ def find_push_binding(
     for binding in bindings:
         stored_token = binding.optional_fields.get(PUSH_TOKEN_FIELD)
         if stored_token and (
-            stored_token == token
-            or (not token and contact.instance.lower() == binding.instance.lower() != b"")
+            stored_token == token or (not token and contact.instance.lower() == binding.instance.lower() != b"")
         ):
             return binding
     return None
@@ -243,9 +216,9 @@ def read_binding_push_data(payload: bytes, offset: int, aor: bytes) -> PushRecip
     extensions = dict(
         decode_pairs(
             payload[
-                offset_of_binding_string(
-                    payload, offset, BINDING_STRING_COUNT
-                ) : offset_after_binding_strings(payload, offset)
+                offset_of_binding_string(payload, offset, BINDING_STRING_COUNT) : offset_after_binding_strings(
+                    payload, offset
+                )
             ]
         )
     )

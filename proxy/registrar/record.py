@@ -99,17 +99,13 @@ def read_binding_text_field(location_record: bytes, binding_offset: int, field_i
     return p[start : start + get_u16(p, binding_offset + STRING_LENGTHS_OFFSET + 2 * field_index)]
 
 
-def _append_binding_text_field(
-    draft: BytesBuilder, payload: bytes, offset: int, string_index: int
-) -> None:
+def _append_binding_text_field(draft: BytesBuilder, payload: bytes, offset: int, string_index: int) -> None:
     """Append a text field of the binding at `offset` to the buffer `draft`. `string_index` selects
     the field, for example `CONTACT_STRING_INDEX`.
     """
     p = payload
     start = offset_of_binding_string(p, offset, string_index)
-    draft.add_slice(
-        payload, start, start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)
-    )
+    draft.add_slice(payload, start, start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index))
 
 
 def binding_text_field_equals(payload: bytes, offset: int, string_index: int, value: bytes) -> bool:
@@ -156,9 +152,7 @@ def next_binding_cleanup_time(location_record: bytes, binding_count: int) -> int
     for _ in range(binding_count):
         expires = get_u32(p, offset + EXPIRES_OFFSET)
         if get_u16(p, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
-            removable_at = (
-                get_u64(p, offset + BINDING_VERSION_OFFSET) >> 16
-            ) // 1000 + MIN_TOMBSTONE_AGE_S
+            removable_at = (get_u64(p, offset + BINDING_VERSION_OFFSET) >> 16) // 1000 + MIN_TOMBSTONE_AGE_S
             expires = removable_at if removable_at < NEVER_EXPIRES else NEVER_EXPIRES
         if expires != 0 and expires < earliest:
             earliest = expires
@@ -190,15 +184,7 @@ def count_bindings_without_tombstones(payload: bytes, entry_count: int) -> int:
 
 
 def copy_with_refreshed_binding(
-    payload: bytes,
-    offset: int,
-    version: int,
-    expires: int,
-    cseq: int,
-    modified: int,
-    methods: int,
-    q: int,
-    origin: int,
+    payload: bytes, offset: int, version: int, expires: int, cseq: int, modified: int, methods: int, q: int, origin: int
 ) -> bytes:
     """Return a copy of the encoded location record `payload` in which the binding at `offset` has
     been refreshed by a REGISTER. The other arguments are the binding's new values. Its strings are

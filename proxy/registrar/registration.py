@@ -67,9 +67,7 @@ class ParsedRegister:
         Toll fraud protection needs them for a binding that points to another host. The result is
         empty if requests for the binding go to the host that sent the REGISTER.
         """
-        if is_next_hop_the_register_sender(
-            contact.uri, self.received_address, self.path, self.source
-        ):
+        if is_next_hop_the_register_sender(contact.uri, self.received_address, self.path, self.source):
             return b""
         return source_and_via_hosts(self.request, self.source)
 
@@ -90,12 +88,7 @@ class ParsedRegister:
 
 
 def parse_register_request(
-    request: Message,
-    source: Address,
-    listener: bytes,
-    now: int,
-    now_ms: int,
-    rules: RegistrarRules,
+    request: Message, source: Address, listener: bytes, now: int, now_ms: int, rules: RegistrarRules
 ) -> ParsedRegister:
     """Parse and validate a REGISTER; raise `BadMessage` or `RequestRejected` to reject it."""
     # Bypass the constructor: a call with six arguments has a measurable cost per REGISTER.
@@ -132,9 +125,7 @@ def parse_register_request(
         _check_request_uri_domain(request.uri, parsed_to_uri.host, rules)
     if request.has(CONTACT):
         _read_contacts(registration, request)
-        if not registration.path and (
-            source.transport or is_behind_nat(request, source, registration.contacts)
-        ):
+        if not registration.path and (source.transport or is_behind_nat(request, source, registration.contacts)):
             registration.received_address = source.hostport_with_uri_params
     return registration
 
@@ -235,9 +226,7 @@ def _read_contacts(registration: ParsedRegister, request: Message) -> None:
     rules = registration.registrar_rules
     contacts = parse_contacts(request.headers(CONTACT))
     expires = request.header(EXPIRES)
-    registration.default_expires = (
-        rules.default_expires if expires is None else parse_expires(expires)
-    )
+    registration.default_expires = rules.default_expires if expires is None else parse_expires(expires)
     registration.contacts = contacts
     for contact in contacts:
         if rules.push is not None and contains_text(contact.uri, b";pn-"):
@@ -259,9 +248,7 @@ def _read_contacts(registration: ParsedRegister, request: Message) -> None:
     user_agent = request.header(USER_AGENT)
     if user_agent is not None:
         registration.user_agent = (
-            user_agent
-            if len(user_agent) <= MAX_USER_AGENT_BYTES
-            else user_agent[:MAX_USER_AGENT_BYTES]
+            user_agent if len(user_agent) <= MAX_USER_AGENT_BYTES else user_agent[:MAX_USER_AGENT_BYTES]
         )
 
 
@@ -270,10 +257,7 @@ def _read_push_parameters(registration: ParsedRegister, contact: ContactValue) -
     rules = registration.registrar_rules
     assert rules.push is not None
     push = parse_push_contact(
-        contact,
-        registration.requested_expires(contact),
-        rules.rejects_short_expires_with_423,
-        rules.push,
+        contact, registration.requested_expires(contact), rules.rejects_short_expires_with_423, rules.push
     )
     contact.uri = push.contact
     if not registration.push_tokens:

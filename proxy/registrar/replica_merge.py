@@ -78,10 +78,7 @@ def binding_merge_key(payload: bytes, offset: int) -> bytes:
     reg_id = get_u32(payload, offset + REG_ID_OFFSET)
     if reg_id == 0:
         return read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
-    return (
-        read_binding_text_field(payload, offset, SIP_INSTANCE_STRING_INDEX).lower()
-        + b"\0%d" % reg_id
-    )
+    return read_binding_text_field(payload, offset, SIP_INSTANCE_STRING_INDEX).lower() + b"\0%d" % reg_id
 
 
 def _binding_fingerprint(payload: bytes, offset: int) -> int:
@@ -94,17 +91,11 @@ def _binding_fingerprint(payload: bytes, offset: int) -> int:
         value = fnv1a(binding_merge_key(payload, offset), 0)
     else:
         start = get_u32(payload, offset + STRINGS_START_OFFSET)
-        value = fnv1a_slice(
-            payload, start, start + get_u16(payload, offset + STRING_LENGTHS_OFFSET), 0
-        )
+        value = fnv1a_slice(payload, start, start + get_u16(payload, offset + STRING_LENGTHS_OFFSET), 0)
     expires = get_u32(payload, offset + EXPIRES_OFFSET)
     expires = expires << 32 | get_u32(payload, offset + CSEQ_OFFSET)
     version = get_u64(payload, offset)
-    return mix64(
-        mix64(version ^ value ^ mix64(expires))
-        ^ get_u16(payload, offset + ORIGIN_NODE_OFFSET)
-        ^ value
-    )
+    return mix64(mix64(version ^ value ^ mix64(expires)) ^ get_u16(payload, offset + ORIGIN_NODE_OFFSET) ^ value)
 
 
 def _is_peer_binding_newer(remote: bytes, offset: int, local: bytes, local_offset: int) -> bool:
@@ -139,11 +130,7 @@ def _tie_break_key(payload: bytes, offset: int) -> tuple[bool, bytes, bytes]:
 
 
 def _raw_string_fields_of_binding(payload: bytes, offset: int) -> bytes:
-    return payload[
-        get_u32(payload, offset + STRINGS_START_OFFSET) : offset_after_binding_strings(
-            payload, offset
-        )
-    ]
+    return payload[get_u32(payload, offset + STRINGS_START_OFFSET) : offset_after_binding_strings(payload, offset)]
 
 
 def _merge_location_records(local: bytes, remote: bytes) -> bytes:
@@ -158,9 +145,7 @@ def _merge_location_records(local: bytes, remote: bytes) -> bytes:
         _keep_newer_binding(newest_bindings, local, HEADER_BYTES + index * BINDING_HEADER_BYTES)
     remote_wins = 0
     for index in range(count):
-        remote_wins += _keep_newer_binding(
-            newest_bindings, remote, HEADER_BYTES + index * BINDING_HEADER_BYTES
-        )
+        remote_wins += _keep_newer_binding(newest_bindings, remote, HEADER_BYTES + index * BINDING_HEADER_BYTES)
     if remote_wins == 0:
         return local
     if WILDCARD_CONTACT in newest_bindings:
@@ -170,9 +155,7 @@ def _merge_location_records(local: bytes, remote: bytes) -> bytes:
     return _build_merged_record(newest_bindings)
 
 
-def _apply_wildcard_removal(
-    newest_bindings: dict[bytes, tuple[bytes, int]], local: bytes, remote: bytes
-) -> bytes:
+def _apply_wildcard_removal(newest_bindings: dict[bytes, tuple[bytes, int]], local: bytes, remote: bytes) -> bytes:
     """Build the merged location record, without the bindings that a `Contact: *` has removed.
 
     `local` is this node's record and `remote` is the peer's. For each binding in either record,
@@ -204,14 +187,10 @@ def _is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: i
     other_value = get_u64(other, other_offset)
     if value != other_value:
         return value < other_value
-    return get_u16(payload, offset + ORIGIN_NODE_OFFSET) < get_u16(
-        other, other_offset + ORIGIN_NODE_OFFSET
-    )
+    return get_u16(payload, offset + ORIGIN_NODE_OFFSET) < get_u16(other, other_offset + ORIGIN_NODE_OFFSET)
 
 
-def _keep_newer_binding(
-    newest_bindings: dict[bytes, tuple[bytes, int]], payload: bytes, offset: int
-) -> bool:
+def _keep_newer_binding(newest_bindings: dict[bytes, tuple[bytes, int]], payload: bytes, offset: int) -> bool:
     merge_key = binding_merge_key(payload, offset)
     current = newest_bindings.get(merge_key)
     if current is not None and not _is_peer_binding_newer(payload, offset, current[0], current[1]):
@@ -227,16 +206,12 @@ def _build_merged_record(newest_bindings: dict[bytes, tuple[bytes, int]]) -> byt
     """
     names = sorted(newest_bindings)
     if _count_bindings_that_fit(newest_bindings, names) < len(names):
-        names.sort(
-            key=lambda name: _binding_priority_if_record_full(*newest_bindings[name]), reverse=True
-        )
+        names.sort(key=lambda name: _binding_priority_if_record_full(*newest_bindings[name]), reverse=True)
         names = sorted(names[: _count_bindings_that_fit(newest_bindings, names)])
     return _build_location_record([newest_bindings[name] for name in names])
 
 
-def _count_bindings_that_fit(
-    newest_bindings: dict[bytes, tuple[bytes, int]], binding_keys: list[bytes]
-) -> int:
+def _count_bindings_that_fit(newest_bindings: dict[bytes, tuple[bytes, int]], binding_keys: list[bytes]) -> int:
     """Return how many of the bindings, in the given order, fit into one location record (at least
     1).
     """
@@ -265,9 +240,7 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
     size = len(head)
     header_offset = HEADER_BYTES
     for payload, offset in bindings:
-        head[header_offset : header_offset + BINDING_HEADER_BYTES] = payload[
-            offset : offset + BINDING_HEADER_BYTES
-        ]
+        head[header_offset : header_offset + BINDING_HEADER_BYTES] = payload[offset : offset + BINDING_HEADER_BYTES]
         text = _raw_string_fields_of_binding(payload, offset)
         put_u32(head, header_offset + STRINGS_START_OFFSET, size)
         pieces.append(text)
@@ -283,10 +256,7 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
 def _is_valid_delta(encoded_record: bytes) -> bool:
     p = encoded_record
     size = len(encoded_record)
-    if (
-        size < HEADER_BYTES + BINDING_HEADER_BYTES + _DELTA_RECORD_HASH_BYTES
-        or get_u32(p, 4) != size
-    ):
+    if size < HEADER_BYTES + BINDING_HEADER_BYTES + _DELTA_RECORD_HASH_BYTES or get_u32(p, 4) != size:
         return False
     if size != HEADER_BYTES + p[1] * BINDING_HEADER_BYTES + _DELTA_RECORD_HASH_BYTES:
         return False
@@ -312,19 +282,14 @@ class BindingsCodec(RecordCodec):
         count = binding_count(encoded_record)
         for index in range(count):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
-            if (
-                get_u64(encoded_record, offset) == 0
-                or get_u16(encoded_record, offset + ORIGIN_NODE_OFFSET) == 0
-            ):
+            if get_u64(encoded_record, offset) == 0 or get_u16(encoded_record, offset + ORIGIN_NODE_OFFSET) == 0:
                 return False
             if (
                 get_u32(encoded_record, offset + REG_ID_OFFSET) == 0
                 and get_u16(encoded_record, offset + STRING_LENGTHS_OFFSET) == 0
             ):
                 return False
-            extensions_offset = offset_of_binding_string(
-                encoded_record, offset, BINDING_STRING_COUNT
-            )
+            extensions_offset = offset_of_binding_string(encoded_record, offset, BINDING_STRING_COUNT)
             if (
                 validate_and_count_name_value_pairs(
                     encoded_record,
@@ -360,9 +325,7 @@ class BindingsCodec(RecordCodec):
         for index in range(binding_count(encoded_record)):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
             if get_u16(encoded_record, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
-                tombstone_hash = (
-                    tombstone_hash + _binding_fingerprint(encoded_record, offset)
-                ) & _U64_MASK
+                tombstone_hash = (tombstone_hash + _binding_fingerprint(encoded_record, offset)) & _U64_MASK
             else:
                 live_hash = (live_hash + _binding_fingerprint(encoded_record, offset)) & _U64_MASK
         self.live_data_fingerprint = live_hash
@@ -393,9 +356,7 @@ class BindingsCodec(RecordCodec):
         put_u64(q, end, static_fields_hash)
         return draft.to_bytes()
 
-    def rebuild_record_from_delta(
-        self, encoded_record: bytes, local_record: bytes | None
-    ) -> bytes | None:
+    def rebuild_record_from_delta(self, encoded_record: bytes, local_record: bytes | None) -> bytes | None:
         """Rebuild a full location record from a delta record that a peer has sent.
 
         A delta record replicates a registration refresh. It carries a hash in place of the
@@ -428,12 +389,7 @@ class BindingsCodec(RecordCodec):
         return _merge_location_records(local, remote)
 
     def copy_without_expired_entries(
-        self,
-        encoded_record: bytes,
-        local_node_id: int,
-        now_s: int,
-        grace_s: int,
-        tombstone_cutoff: int,
+        self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return a location record without its expired bindings; None if nothing is left.
 
@@ -457,22 +413,15 @@ class BindingsCodec(RecordCodec):
         selected: list[tuple[bytes, int]] = []
         for index in range(count):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
-            if not _is_expired(
-                encoded_record, offset, local_node_id, now_s, grace_s, tombstone_cutoff
-            ):
+            if not _is_expired(encoded_record, offset, local_node_id, now_s, grace_s, tombstone_cutoff):
                 selected.append((encoded_record, offset))
         return _build_location_record(selected) if selected else None
 
 
-def _is_expired(
-    payload: bytes, offset: int, local_node: int, now_s: int, grace_s: int, tombstone_cutoff: int
-) -> bool:
+def _is_expired(payload: bytes, offset: int, local_node: int, now_s: int, grace_s: int, tombstone_cutoff: int) -> bool:
     if get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
         return get_u64(payload, offset) < tombstone_cutoff
     expires = get_u32(payload, offset + EXPIRES_OFFSET)
     if expires == 0:
         return False
-    return (
-        expires + (0 if get_u16(payload, offset + ORIGIN_NODE_OFFSET) == local_node else grace_s)
-        <= now_s
-    )
+    return expires + (0 if get_u16(payload, offset + ORIGIN_NODE_OFFSET) == local_node else grace_s) <= now_s

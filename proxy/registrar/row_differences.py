@@ -44,9 +44,7 @@ class CachedRowVersionsOfAor(NamedTuple):
     @property
     def versions_by_row_id(self) -> dict[int, int]:
         """The version of each row, by row ID."""
-        return dict(
-            zip(self.row_ids_and_versions[::2], self.row_ids_and_versions[1::2], strict=True)
-        )
+        return dict(zip(self.row_ids_and_versions[::2], self.row_ids_and_versions[1::2], strict=True))
 
 
 class RowChanges(NamedTuple):
@@ -71,9 +69,7 @@ NO_KNOWN_ROWS: Final = CachedRowVersionsOfAor(())
 
 
 def make_cached_row_versions(
-    row_id_version_pairs: Iterable[tuple[int, int]],
-    static_fields_digest: int = 0,
-    newest_tombstone_version: int = 0,
+    row_id_version_pairs: Iterable[tuple[int, int]], static_fields_digest: int = 0, newest_tombstone_version: int = 0
 ) -> CachedRowVersionsOfAor:
     """Build a `CachedRowVersionsOfAor`, which records the rows that the database holds for one AoR.
 
@@ -84,9 +80,7 @@ def make_cached_row_versions(
         newest_tombstone_version: The version of the last binding removal written to the database.
     """
     return CachedRowVersionsOfAor(
-        tuple(item for pair in row_id_version_pairs for item in pair),
-        static_fields_digest,
-        newest_tombstone_version,
+        tuple(item for pair in row_id_version_pairs for item in pair), static_fields_digest, newest_tombstone_version
     )
 
 
@@ -117,19 +111,13 @@ def compute_row_changes(
     versions = known.versions_by_row_id
     live = [binding for binding in bindings if not binding.flags & TOMBSTONE_FLAG]
     tombstones = [binding for binding in bindings if binding.flags & TOMBSTONE_FLAG]
-    removed = [
-        tombstone
-        for tombstone in tombstones
-        if tombstone.replication_version > known.newest_tombstone_version
-    ]
+    removed = [tombstone for tombstone in tombstones if tombstone.replication_version > known.newest_tombstone_version]
     is_equal = sorted(versions.values()) == sorted(binding.replication_version for binding in live)
     if is_equal and not removed and known.static_fields_digest != COMMIT_OUTCOME_UNKNOWN_SENTINEL:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
     name = user if default_domain else key
-    binding_by_id = dict(
-        zip(compute_contact_ids_for_bindings(name, live, by_call_id), live, strict=True)
-    )
+    binding_by_id = dict(zip(compute_contact_ids_for_bindings(name, live, by_call_id), live, strict=True))
     rows = [
         binding_to_location_row(key, binding, identity, to_db_time)
         for identity, binding in binding_by_id.items()
@@ -194,9 +182,7 @@ def merge_cached_row_versions(
     rows = old.versions_by_row_id
     for identity, version in new.versions_by_row_id.items():
         rows[identity] = max(version, rows.get(identity, 0))
-    return make_cached_row_versions(
-        rows.items(), COMMIT_OUTCOME_UNKNOWN_SENTINEL, old.newest_tombstone_version
-    )
+    return make_cached_row_versions(rows.items(), COMMIT_OUTCOME_UNKNOWN_SENTINEL, old.newest_tombstone_version)
 
 
 def merge_database_bindings(
@@ -213,9 +199,7 @@ def merge_database_bindings(
     """
     merged = list(in_memory)
     has_changed = False
-    removal_version = max(
-        [old.replication_version for old in in_memory if is_wildcard_tombstone(old)], default=0
-    )
+    removal_version = max([old.replication_version for old in in_memory if is_wildcard_tombstone(old)], default=0)
     for row in from_database:
         if row.replication_version <= removal_version:
             continue

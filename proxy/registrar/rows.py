@@ -88,9 +88,7 @@ def binding_to_location_row(
         "username": truncate_to_column_width("username", user, kv_items),
         "domain": truncate_to_column_width("domain", domain, kv_items) if domain else None,
         "contact": truncate_to_column_width("contact", binding.contact, kv_items),
-        "received": truncate_to_column_width("received", b"sip:" + binding.received, kv_items)
-        if behind_nat
-        else None,
+        "received": truncate_to_column_width("received", b"sip:" + binding.received, kv_items) if behind_nat else None,
         "path": truncate_to_column_width("path", binding.path, kv_items) if binding.path else None,
         "expires": binding.expires_at,
         "q": binding.q / 1_000 if binding.q >= 0 else -1.0,
@@ -201,10 +199,7 @@ class LocationRowReader:
     """
 
     def __init__(
-        self,
-        default_domain: bytes,
-        db_to_unix_time_converter: Callable[[Any], int],
-        is_domain_column_used: bool = True,
+        self, default_domain: bytes, db_to_unix_time_converter: Callable[[Any], int], is_domain_column_used: bool = True
     ) -> None:
         self.default_domain = default_domain
         # an empty domain in a row written by sipherd means no domain
@@ -228,25 +223,20 @@ class LocationRowReader:
         """
         kv_items = parse_kv_store(row["kv_store"])
         binding = Binding(_bytes_from_column("contact", row, kv_items))
-        binding.call_id = (
-            _bytes_from_column("callid", row, kv_items) or _CALL_ID_FOR_ROWS_WITHOUT_ONE.encode()
-        )
+        binding.call_id = _bytes_from_column("callid", row, kv_items) or _CALL_ID_FOR_ROWS_WITHOUT_ONE.encode()
         binding.cseq = _int_from_column(row["cseq"], 0x7FFF_FFFF)
         binding.expires_at = _parse_expires(row["expires"])
         binding.path = _bytes_from_column("path", row, kv_items)
         binding.user_agent = _bytes_from_column("user_agent", row, kv_items)
         binding.instance = _bytes_from_column("sip_instance", row, kv_items).strip(b'"')
-        binding.socket = convert_from_opensips_socket_name(
-            _bytes_from_column("socket", row, kv_items)
-        )
+        binding.socket = convert_from_opensips_socket_name(_bytes_from_column("socket", row, kv_items))
         binding.allowed_methods_mask = (
             _ALL_SIP_METHODS_MASK if row["methods"] is None else _int_from_column(row["methods"])
         )
         binding.replication_version = parse_binding_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
-        modified_at = (
-            binding.replication_version // BINDING_VERSION_TICKS_PER_SECOND
-            or self.db_to_unix_time_converter(row["last_modified"])
+        modified_at = binding.replication_version // BINDING_VERSION_TICKS_PER_SECOND or self.db_to_unix_time_converter(
+            row["last_modified"]
         )
         binding.modified_at = min(max(modified_at, 0), MAX_TIMESTAMP)
         binding.sharing_tag = kv_items.get("_st", "").encode("latin-1", "ignore")
@@ -327,13 +317,10 @@ def _received_address(uri: bytes) -> bytes:
     return uri.rpartition(b"@")[2].removeprefix(b"sip:").replace(b";transport=udp", b"")
 
 
-def compute_contact_ids_for_bindings(
-    aor: bytes, bindings: list[Binding], include_call_id: bool
-) -> list[int]:
+def compute_contact_ids_for_bindings(aor: bytes, bindings: list[Binding], include_call_id: bool) -> list[int]:
     """Return the value of the `location` table's `contact_id` column for each binding of the AoR
     `aor`. If `include_call_id` is True, the value depends on the binding's Call-ID too.
     """
     return compute_opensips_contact_ids(
-        aor,
-        [(binding.contact, binding.call_id if include_call_id else b"") for binding in bindings],
+        aor, [(binding.contact, binding.call_id if include_call_id else b"") for binding in bindings]
     )

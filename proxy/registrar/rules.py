@@ -52,11 +52,7 @@ class RegistrarRules:
         any_domain: bool = False,
         push: PushRules | None = None,
     ) -> None:
-        self.domains = (
-            domains
-            if isinstance(domains, Domains)
-            else Domains(domains, use_domain, hosts, any_domain)
-        )
+        self.domains = domains if isinstance(domains, Domains) else Domains(domains, use_domain, hosts, any_domain)
         self.default_expires = default_expires
         self.min_expires = min_expires
         self.max_expires = max_expires or MAX_EXPIRES_SECONDS
@@ -79,16 +75,11 @@ class RegistrarRules:
         self._method_mask_by_allow_header: dict[bytes, int] = {}
         self._validate_settings(when_full, short_expires, path_mode, retry_after)
 
-    def _validate_settings(
-        self, when_full: str, short_expires: str, path_mode: str, retry_after: int
-    ) -> None:
+    def _validate_settings(self, when_full: str, short_expires: str, path_mode: str, retry_after: int) -> None:
         max_expires = self.max_expires
         for is_valid, message in (
             (0 <= self.min_expires <= max_expires, "min_expires must be between 0 and max_expires"),
-            (
-                max_expires <= MAX_EXPIRES_SECONDS,
-                f"max_expires must be at most {MAX_EXPIRES_SECONDS}",
-            ),
+            (max_expires <= MAX_EXPIRES_SECONDS, f"max_expires must be at most {MAX_EXPIRES_SECONDS}"),
             (
                 self.min_expires <= self.default_expires <= max_expires,
                 "default_expires must be between min_expires and max_expires",
@@ -105,10 +96,7 @@ class RegistrarRules:
             (retry_after >= 0, "retry_after must not be negative"),
             (self.cseq_delay >= 0, "cseq_delay must not be negative"),
             (0 < self.node <= 0xFFFF, "the node's id must be between 1 and 65535"),
-            (
-                len(self.tag) <= MAX_SHARING_TAG_BYTES,
-                f"a tag must have at most {MAX_SHARING_TAG_BYTES} bytes",
-            ),
+            (len(self.tag) <= MAX_SHARING_TAG_BYTES, f"a tag must have at most {MAX_SHARING_TAG_BYTES} bytes"),
         ):
             if not is_valid:
                 raise ValueError(message)

@@ -103,9 +103,7 @@ class Registrar:
         # Called before the commit when a contact is added (1), moved (2) or removed (3).
         self.on_binding_event = on_binding_event
 
-    def save(
-        self, request: Message, source: Address, listener: bytes, now_ms: int
-    ) -> RegisterResult:
+    def save(self, request: Message, source: Address, listener: bytes, now_ms: int) -> RegisterResult:
         """Add, refresh, remove or list bindings for a REGISTER and return the response.
 
         An invalid request yields an error response, not an exception. Status 0 means that the
@@ -132,10 +130,7 @@ class Registrar:
                 fast_refresh.commit_conflict_count = 0
             registration = parse_register_request(request, source, listener, now, now_ms, rules)
             aor = registration.aor
-            if (
-                registration.aor_key_of_release_0_1
-                and table.read(registration.aor_key_of_release_0_1) is not None
-            ):
+            if registration.aor_key_of_release_0_1 and table.read(registration.aor_key_of_release_0_1) is not None:
                 LocationEditor(table, rules, self.record_version_clock).move_bindings(
                     registration.aor_key_of_release_0_1, aor, now, now_ms
                 )
@@ -162,9 +157,7 @@ class Registrar:
         addresses (`Domains.alternative_aor_keys`). An empty `method` matches every contact.
         """
         domains = self.rules.domains
-        targets = lookup(
-            self.location_table, domains.aor_key_for_uri(uri), method, now, self.error_counts
-        )
+        targets = lookup(self.location_table, domains.aor_key_for_uri(uri), method, now, self.error_counts)
         if not targets:
             for key in domains.alternative_aor_keys(uri):
                 targets = lookup(self.location_table, key, method, now, self.error_counts)
@@ -186,9 +179,7 @@ class Registrar:
                 self.error_counts.corrupt_records += 1
                 count = 0
         is_single_refresh = (
-            len(registration.contacts) == 1
-            and not registration.has_wildcard_contact
-            and not registration.push_tokens
+            len(registration.contacts) == 1 and not registration.has_wildcard_contact and not registration.push_tokens
         )
         if payload is not None and count and is_single_refresh:
             offset = _find_refreshed_binding(payload, count, registration)
@@ -199,12 +190,7 @@ class Registrar:
         return self._update_bindings(registration, payload, count, cas_token)
 
     def _refresh_binding(
-        self,
-        registration: ParsedRegister,
-        payload: bytes,
-        count: int,
-        cas_token: int,
-        offset: int,
+        self, registration: ParsedRegister, payload: bytes, count: int, cas_token: int, offset: int
     ) -> RegisterResult | None:
         """Renew the expiry of one binding, write its location record and return the 200 result.
 
@@ -216,9 +202,7 @@ class Registrar:
         record = copy_with_refreshed_binding(
             payload,
             offset,
-            self.record_version_clock.next_version(
-                registration.now_ms, highest_replication_version(payload, count)
-            ),
+            self.record_version_clock.next_version(registration.now_ms, highest_replication_version(payload, count)),
             registration.expiry_time(contact),
             registration.cseq,
             registration.now_s,
@@ -228,9 +212,7 @@ class Registrar:
         )
         next_expiry_at = next_binding_cleanup_time(record, count)
         gauge_value = count_bindings_without_tombstones(record, count)
-        if not self.location_table.commit(
-            registration.aor, cas_token, record, next_expiry_at, gauge_value
-        ):
+        if not self.location_table.commit(registration.aor, cas_token, record, next_expiry_at, gauge_value):
             return None
         result = _make_200_ok_result(registration, record, count)
         result.is_record_changed = True
@@ -250,37 +232,23 @@ class Registrar:
         # Create the tombstones first, because `compute_binding_update` modifies the bindings in
         # place.
         needs_tombstones = rules.replicated and not registration.has_wildcard_contact
-        tombstones = (
-            make_binding_tombstones(live, registration.now_s, rules.node)
-            if needs_tombstones
-            else []
-        )
+        tombstones = make_binding_tombstones(live, registration.now_s, rules.node) if needs_tombstones else []
         update = compute_binding_update(live, registration)
         if not update.needs_write:
             return _make_200_ok_result(registration, payload, count)
-        if (
-            payload is None
-            and not update.has_changes
-            and has_excess_tombstones(self.location_table)
-        ):
+        if payload is None and not update.has_changes and has_excess_tombstones(self.location_table):
             # no space for the tombstone of a binding that only other nodes may have
             return _make_200_ok_result(registration, None, 0)
-        version = self.record_version_clock.next_version(
-            registration.now_ms, _highest_version(stored)
-        )
+        version = self.record_version_clock.next_version(registration.now_ms, _highest_version(stored))
         for binding in update.changed_bindings:
             binding.replication_version = version
         bindings = update.bindings
         if rules.replicated:
-            tombstones += make_binding_tombstones(
-                update.removals_of_unknown_contacts, registration.now_s, rules.node
-            )
+            tombstones += make_binding_tombstones(update.removals_of_unknown_contacts, registration.now_s, rules.node)
             bindings = combine_bindings_and_tombstones(bindings, stored, tombstones, version)
         record = encode_bindings(bindings) if bindings else None
         on_event = self.on_binding_event if update.event_type_for_history else None
-        has_capacity = (
-            payload is not None or self.location_table.count < self.location_table.capacity
-        )
+        has_capacity = payload is not None or self.location_table.count < self.location_table.capacity
         if on_event is not None and has_capacity:
             # before the commit, so that a crash here causes a retransmission
             on_event(update.event_type_for_history, registration)
@@ -306,21 +274,14 @@ def _find_refreshed_binding(payload: bytes, count: int, registration: ParsedRegi
         and is_binding_live(payload, offset, registration.now_s)
         and registration.cseq > get_u32(payload, offset + CSEQ_OFFSET)
         and binding_text_field_equals(payload, offset, CALL_ID_STRING_INDEX, registration.call_id)
-        and binding_text_field_equals(
-            payload, offset, RECEIVED_ADDRESS_STRING_INDEX, registration.received_address
-        )
+        and binding_text_field_equals(payload, offset, RECEIVED_ADDRESS_STRING_INDEX, registration.received_address)
         and binding_text_field_equals(payload, offset, SOCKET_STRING_INDEX, registration.socket)
         and binding_text_field_equals(payload, offset, PATH_STRING_INDEX, registration.path)
         and binding_text_field_equals(payload, offset, SIP_INSTANCE_STRING_INDEX, contact.instance)
         and get_u32(payload, offset + REG_ID_OFFSET) == contact_reg_id(contact)
-        and binding_text_field_equals(
-            payload, offset, USER_AGENT_STRING_INDEX, registration.user_agent
-        )
-        and binding_text_field_equals(
-            payload, offset, SHARING_TAG_STRING_INDEX, registration.registrar_rules.tag
-        )
-        and read_source_hosts_of_binding(payload, offset)
-        == registration.source_hosts_for_fraud_check(contact)
+        and binding_text_field_equals(payload, offset, USER_AGENT_STRING_INDEX, registration.user_agent)
+        and binding_text_field_equals(payload, offset, SHARING_TAG_STRING_INDEX, registration.registrar_rules.tag)
+        and read_source_hosts_of_binding(payload, offset) == registration.source_hosts_for_fraud_check(contact)
     ):
         return offset
     return 0
@@ -339,22 +300,14 @@ def _highest_version(stored_bindings: list[Binding]) -> int:
     return max([binding.replication_version for binding in stored_bindings], default=0)
 
 
-def _make_200_ok_result(
-    registration: ParsedRegister, record: bytes | None, count: int
-) -> RegisterResult:
+def _make_200_ok_result(registration: ParsedRegister, record: bytes | None, count: int) -> RegisterResult:
     """Return the 200 with all live bindings, and the Path if the phone supports it."""
     headers = b""
     if record is not None and count:
         headers = build_contact_header_lines(record, count, registration.now_s)
         if _may_use_outbound(registration.request, headers):
-            headers += build_require_outbound_header(
-                registration.request, registration.registrar_rules.accepts_path
-            )
-    if (
-        registration.path
-        and registration.supports_path
-        and registration.registrar_rules.echoes_path
-    ):
+            headers += build_require_outbound_header(registration.request, registration.registrar_rules.accepts_path)
+    if registration.path and registration.supports_path and registration.registrar_rules.echoes_path:
         headers += b"Path: " + registration.path + b"\r\nSupported: path\r\n"
     if registration.feature_caps:
         headers += registration.feature_caps

@@ -34,9 +34,7 @@ def source_and_via_hosts(request: Message, source: Address) -> bytes:
     return b" ".join(hosts)
 
 
-def is_next_hop_the_register_sender(
-    contact: bytes, received: bytes, path: bytes, source: Address
-) -> bool:
+def is_next_hop_the_register_sender(contact: bytes, received: bytes, path: bytes, source: Address) -> bool:
     """Return True if requests for a binding go to the host that registered it."""
     if path:
         return False

@@ -12,11 +12,7 @@ stays until it expires.
 from __future__ import annotations
 
 from proxy.errors import LockTimeout
-from proxy.registrar.record import (
-    binding_count,
-    count_bindings_without_tombstones,
-    highest_replication_version,
-)
+from proxy.registrar.record import binding_count, count_bindings_without_tombstones, highest_replication_version
 from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.table import SharedHashTable
 
@@ -37,9 +33,7 @@ def _count_excess_tombstones(table: SharedHashTable) -> int:
     """
     tombstone_count = table.total_item_count // COUNT_INCREMENT_PER_UNREGISTERED_AOR
     max_tombstones = table.capacity // _TABLE_RECORDS_PER_ALLOWED_TOMBSTONE
-    free_records = (
-        table.capacity - table.capacity // _TABLE_RECORDS_PER_RECORD_KEPT_FREE - table.count
-    )
+    free_records = table.capacity - table.capacity // _TABLE_RECORDS_PER_RECORD_KEPT_FREE - table.count
     return max(tombstone_count - max_tombstones, -free_records)
 
 
@@ -63,9 +57,7 @@ class TombstoneCollector:
         """True while a scan of the table is in progress."""
         return self._scan_cursor != 0
 
-    def delete_excess_in_next_batch(
-        self, fully_replicated_version: int, records_to_scan: int
-    ) -> int:
+    def delete_excess_in_next_batch(self, fully_replicated_version: int, records_to_scan: int) -> int:
         """Scan about `records_to_scan` location records, and delete excess tombstones (removal
         markers).
 
@@ -73,10 +65,7 @@ class TombstoneCollector:
         every node has all changes.
         """
         table = self.table
-        if (
-            not has_excess_tombstones(table)
-            or table.total_item_count < COUNT_INCREMENT_PER_UNREGISTERED_AOR
-        ):
+        if not has_excess_tombstones(table) or table.total_item_count < COUNT_INCREMENT_PER_UNREGISTERED_AOR:
             self._scan_cursor = self._delete_below_version = 0
             self._scanned_versions.clear()
             return 0
@@ -84,11 +73,7 @@ class TombstoneCollector:
         removed = 0
         for key, payload in rows:
             count = binding_count(payload)
-            if (
-                count > 0
-                and count_bindings_without_tombstones(payload, count)
-                == COUNT_INCREMENT_PER_UNREGISTERED_AOR
-            ):
+            if count > 0 and count_bindings_without_tombstones(payload, count) == COUNT_INCREMENT_PER_UNREGISTERED_AOR:
                 version = highest_replication_version(payload, count)
                 if version >= max(fully_replicated_version, self._delete_below_version):
                     self._scanned_versions.append(version)
@@ -96,9 +81,7 @@ class TombstoneCollector:
                     removed += 1
                     self.deleted_before_replication_count += version >= fully_replicated_version
         if self._scan_cursor == 0:
-            self._delete_below_version = self._cutoff_version_to_delete_oldest(
-                _count_excess_tombstones(table)
-            )
+            self._delete_below_version = self._cutoff_version_to_delete_oldest(_count_excess_tombstones(table))
         return removed
 
     def _remove_if_unchanged(self, key: bytes, scanned_payload: bytes) -> bool:

@@ -86,10 +86,7 @@ def make_binding_tombstones(bindings: list[Binding], now: int, node: int) -> lis
 
 
 def combine_bindings_and_tombstones(
-    live_bindings: list[Binding],
-    previous_entries: list[Binding],
-    new_tombstones: list[Binding],
-    version: int,
+    live_bindings: list[Binding], previous_entries: list[Binding], new_tombstones: list[Binding], version: int
 ) -> list[Binding]:
     """Return the entries to store for an AoR: the live bindings and the tombstones.
 

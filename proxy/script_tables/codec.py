@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 from proxy.errors import CorruptRecord
-from proxy.script_tables.record import (
-    NEVER_EXPIRES,
-    decode_script_table_record,
-    encode_script_table_record,
-)
+from proxy.script_tables.record import NEVER_EXPIRES, decode_script_table_record, encode_script_table_record
 from proxy.shm.hash_functions import hash_64bit_words
 from proxy.versions.record_codec import RecordCodec
 
@@ -39,9 +35,7 @@ class KeyValueRecordCodec(RecordCodec):
         """
         fingerprint = hash_64bit_words(encoded_record, 0) or 1
         self.live_data_fingerprint, self.tombstone_fingerprint = (
-            (fingerprint, 0)
-            if decode_script_table_record(encoded_record).node_values
-            else (0, fingerprint)
+            (fingerprint, 0) if decode_script_table_record(encoded_record).node_values else (0, fingerprint)
         )
         return 0
 
@@ -57,12 +51,7 @@ class KeyValueRecordCodec(RecordCodec):
         return local if merged == local else remote if merged == remote else merged
 
     def copy_without_expired_entries(
-        self,
-        encoded_record: bytes,
-        local_node_id: int,
-        now_s: int,
-        grace_s: int,
-        tombstone_cutoff: int,
+        self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return the encoded script table record unchanged, or None if it expired at least
         `grace_s` seconds ago.

@@ -68,11 +68,7 @@ class NodeShareOfTableValue:
     """
 
     def __init__(
-        self,
-        version_at_creation: VersionAndNodeId,
-        change_count: int,
-        expires_at_ms: int,
-        value: TableValue,
+        self, version_at_creation: VersionAndNodeId, change_count: int, expires_at_ms: int, value: TableValue
     ) -> None:
         self.version_at_creation = version_at_creation
         self.change_count = change_count
@@ -136,11 +132,7 @@ class ScriptTableRecord:
         """The replication version of the newest value in this record, or that of its deletion if it
         has no value.
         """
-        return (
-            self.node_values[-1].version_at_creation
-            if self.node_values
-            else self.deleted_up_to_version
-        )[0]
+        return (self.node_values[-1].version_at_creation if self.node_values else self.deleted_up_to_version)[0]
 
     @property
     def expires_at_ms(self) -> int:
@@ -189,9 +181,7 @@ class ScriptTableRecord:
         """
         part = NodeShareOfTableValue(node_version, 1, expires_at_ms, value)
         cleared = self.as_tombstone((node_version[0], node_version[1] - 1), now_ms)
-        return ScriptTableRecord(
-            cleared.deleted_up_to_version, cleared.tombstone_expires_at_ms, (part,)
-        )
+        return ScriptTableRecord(cleared.deleted_up_to_version, cleared.tombstone_expires_at_ms, (part,))
 
     def as_tombstone(self, node_version: VersionAndNodeId, now_ms: int) -> ScriptTableRecord:
         """Return a deletion marker (tombstone) for this record.
@@ -205,12 +195,7 @@ class ScriptTableRecord:
         return ScriptTableRecord(node_version, until_ms)
 
     def with_counter_incremented(
-        self,
-        amount: int,
-        expires_at_ms: int,
-        node_version: VersionAndNodeId,
-        now_ms: int,
-        reset_expiry: bool = False,
+        self, amount: int, expires_at_ms: int, node_version: VersionAndNodeId, now_ms: int, reset_expiry: bool = False
     ) -> ScriptTableRecord:
         """Return a copy of the counter record with `amount` added.
 
@@ -226,9 +211,7 @@ class ScriptTableRecord:
             if not _INTEGER_PATTERN.fullmatch(part.value):
                 raise ValueError("the stored value is a string, not a number")
             expires_at_ms = expires_at_ms if reset_expiry else part.expires_at_ms
-            return self.with_value(
-                _check_integer_range(int(part.value) + amount), expires_at_ms, node_version, now_ms
-            )
+            return self.with_value(_check_integer_range(int(part.value) + amount), expires_at_ms, node_version, now_ms)
         own_part, shared_expiry_ms = None, 0
         for part in live:
             if isinstance(part.value, int):
@@ -239,15 +222,11 @@ class ScriptTableRecord:
             expires_at_ms = shared_expiry_ms if own_part is None else own_part.expires_at_ms
         if own_part is None:
             return self._with_node_value(
-                NodeShareOfTableValue(node_version, 1, expires_at_ms, _check_integer_range(amount)),
-                live,
+                NodeShareOfTableValue(node_version, 1, expires_at_ms, _check_integer_range(amount)), live
             )
         total = _check_integer_range(_int_or_zero(own_part.value) + amount)
         return self._with_node_value(
-            NodeShareOfTableValue(
-                own_part.version_at_creation, own_part.change_count + 1, expires_at_ms, total
-            ),
-            live,
+            NodeShareOfTableValue(own_part.version_at_creation, own_part.change_count + 1, expires_at_ms, total), live
         )
 
     def _with_node_value(
@@ -276,9 +255,7 @@ class ScriptTableRecord:
         """Return the merge of this record with another node's copy."""
         deleted_up_to = max(self.deleted_up_to_version, other.deleted_up_to_version)
         parts = {
-            part.version_at_creation: part
-            for part in self.node_values
-            if part.version_at_creation > deleted_up_to
+            part.version_at_creation: part for part in self.node_values if part.version_at_creation > deleted_up_to
         }
         for part in other.node_values:
             if part.version_at_creation > deleted_up_to:
@@ -286,9 +263,7 @@ class ScriptTableRecord:
                     parts.get(part.version_at_creation, part), part, key=_precedence_in_merge
                 )
         return ScriptTableRecord(
-            deleted_up_to,
-            max(self.tombstone_expires_at_ms, other.tombstone_expires_at_ms),
-            _sorted_node_values(parts),
+            deleted_up_to, max(self.tombstone_expires_at_ms, other.tombstone_expires_at_ms), _sorted_node_values(parts)
         )
 
 
@@ -306,9 +281,7 @@ def _int_or_zero(value: TableValue) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _sorted_node_values(
-    parts: dict[VersionAndNodeId, NodeShareOfTableValue],
-) -> tuple[NodeShareOfTableValue, ...]:
+def _sorted_node_values(parts: dict[VersionAndNodeId, NodeShareOfTableValue]) -> tuple[NodeShareOfTableValue, ...]:
     return tuple(parts[part] for part in sorted(parts)[-MAX_NODES_INCREMENTING_ONE_COUNTER:])
 
 
@@ -316,9 +289,7 @@ def encode_script_table_record(record: ScriptTableRecord) -> bytes:
     """Serialize a script table record for storage and replication."""
     size = _RECORD_HEADER_BYTES
     for part in record.node_values:
-        size += _NODE_VALUE_HEADER_BYTES + (
-            len(part.value) if isinstance(part.value, bytes) else _INTEGER_VALUE_BYTES
-        )
+        size += _NODE_VALUE_HEADER_BYTES + (len(part.value) if isinstance(part.value, bytes) else _INTEGER_VALUE_BYTES)
     body = zeroed_buffer(size)
     p = body
     put_u64(p, 0, record.deleted_up_to_version[0])
@@ -361,14 +332,8 @@ def decode_script_table_record(body: bytes) -> ScriptTableRecord:
             raise CorruptRecord("a table record has an invalid part")
         if end - start > MAX_SCRIPT_TABLE_VALUE_BYTES:
             raise CorruptRecord("a table record has a string that is too long")
-        value = (
-            _to_signed_64(get_u64(p, start))
-            if size == _INTEGER_VALUE_MARKER
-            else slice_bytes(body, start, end)
-        )
-        parts.append(
-            NodeShareOfTableValue(created, get_u32(p, offset + 12), get_u64(p, offset + 16), value)
-        )
+        value = _to_signed_64(get_u64(p, start)) if size == _INTEGER_VALUE_MARKER else slice_bytes(body, start, end)
+        parts.append(NodeShareOfTableValue(created, get_u32(p, offset + 12), get_u64(p, offset + 16), value))
         offset, previous = end, created
     return ScriptTableRecord(deleted_up_to, get_u64(p, 12), tuple(parts))
 

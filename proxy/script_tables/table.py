@@ -10,11 +10,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from proxy.errors import CorruptRecord, LockTimeout, TableFull
-from proxy.limits.bounds import (
-    MAX_SCRIPT_TABLE_INTEGER,
-    MAX_SCRIPT_TABLE_KEY_BYTES,
-    MAX_SCRIPT_TABLE_VALUE_BYTES,
-)
+from proxy.limits.bounds import MAX_SCRIPT_TABLE_INTEGER, MAX_SCRIPT_TABLE_KEY_BYTES, MAX_SCRIPT_TABLE_VALUE_BYTES
 from proxy.limits.counters import LOCK_TIMEOUTS, SCRIPT_TABLE_EVICTIONS
 from proxy.script_tables.codec import KeyValueRecordCodec
 from proxy.script_tables.record import (
@@ -60,11 +56,7 @@ class ScriptTable:
     """A named key-value table for policies, shared by all workers and nodes."""
 
     def __init__(
-        self,
-        name: str,
-        records: SharedKeyValueStore,
-        default_ttl_s: int,
-        writer: KeyValueTableContext,
+        self, name: str, records: SharedKeyValueStore, default_ttl_s: int, writer: KeyValueTableContext
     ) -> None:
         self.records = records
         self._before_write_hook: Callable[[], object] | None = None
@@ -85,9 +77,7 @@ class ScriptTable:
 
     def get(self, key: StrOrBytes, default: TableValue | None = None) -> TableValue | None:
         """Return the bytes or integer stored under `key`, or `default` if there is none."""
-        value = decode_record_or_default(self.records.read(self._storage_key(key))).value(
-            self._context.now_ms()
-        )
+        value = decode_record_or_default(self.records.read(self._storage_key(key))).value(self._context.now_ms())
         return default if value is None else value
 
     def get_with_expiry(self, key: StrOrBytes) -> tuple[TableValue, int] | None:
@@ -95,37 +85,24 @@ class ScriptTable:
         record = decode_record_or_default(self.records.read(self._storage_key(key)))
         now_ms = self._context.now_ms()
         value = record.value(now_ms)
-        return (
-            None
-            if value is None
-            else (value, record.unexpired_per_node_values(now_ms)[-1].expires_at_ms)
-        )
+        return None if value is None else (value, record.unexpired_per_node_values(now_ms)[-1].expires_at_ms)
 
     def set(self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None) -> None:
         """Store a text or an integer; `seconds` overrides the table's default lifetime."""
         now_ms = self._context.now_ms()
         stored_value, expires_at_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
         self._update_record(
-            key,
-            lambda record, version: record.with_value(stored_value, expires_at_ms, version, now_ms),
+            key, lambda record, version: record.with_value(stored_value, expires_at_ms, version, now_ms)
         )
 
-    def setdefault(
-        self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None
-    ) -> TableValue:
+    def setdefault(self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None) -> TableValue:
         """Return the value of `key`, first storing `value` if absent; atomic across workers."""
         now_ms = self._context.now_ms()
         stored_value, expires_at_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
 
-        def set_if_missing(
-            record: ScriptTableRecord, version: VersionAndNodeId
-        ) -> ScriptTableRecord:
+        def set_if_missing(record: ScriptTableRecord, version: VersionAndNodeId) -> ScriptTableRecord:
             exists = record.value(now_ms) is not None
-            return (
-                record
-                if exists
-                else record.with_value(stored_value, expires_at_ms, version, now_ms)
-            )
+            return record if exists else record.with_value(stored_value, expires_at_ms, version, now_ms)
 
         stored = self._update_record(key, set_if_missing).value(now_ms)
         return stored_value if stored is None else stored
@@ -142,9 +119,7 @@ class ScriptTable:
         expires_at_ms = self._expiry_ms(seconds, now_ms)
         updated = self._update_record(
             key,
-            lambda record, version: record.with_counter_incremented(
-                by, expires_at_ms, version, now_ms, reset_expiry
-            ),
+            lambda record, version: record.with_counter_incremented(by, expires_at_ms, version, now_ms, reset_expiry),
         )
         value = updated.value(now_ms)
         return value if isinstance(value, int) else by
@@ -229,9 +204,7 @@ def validate_value(value: StrOrBytes | int) -> TableValue:
         raise TypeError(f"a table value must be str, bytes or int, not {value!r}")
     text = as_bytes(value)
     if len(text) > MAX_SCRIPT_TABLE_VALUE_BYTES:
-        raise ValueError(
-            f"a string in a table must not exceed {MAX_SCRIPT_TABLE_VALUE_BYTES} bytes"
-        )
+        raise ValueError(f"a string in a table must not exceed {MAX_SCRIPT_TABLE_VALUE_BYTES} bytes")
     return text
 
 
@@ -248,11 +221,7 @@ def _validate_number(value: int) -> int:
 
 
 def write_record_evicting_if_full(
-    table: SharedKeyValueStore,
-    key: bytes,
-    cas_token: int,
-    encoded_record: bytes | None,
-    counters: Counters,
+    table: SharedKeyValueStore, key: bytes, cas_token: int, encoded_record: bytes | None, counters: Counters
 ) -> bool:
     """Write or delete one record of a policy's key-value table (script table).
 
@@ -301,10 +270,7 @@ def _commit_decoded_record(
 
 
 def delete_expired_records(
-    records: SharedKeyValueStore,
-    expiry_cutoffs: tuple[int, int, int],
-    now_ms: int,
-    on_batch_done: Callable[[], object],
+    records: SharedKeyValueStore, expiry_cutoffs: tuple[int, int, int], now_ms: int, on_batch_done: Callable[[], object]
 ) -> None:
     """Delete the expired and corrupt records of a script table.
 
@@ -313,16 +279,12 @@ def delete_expired_records(
     of records.
     """
     local_node, grace_s, tombstone_cutoff = expiry_cutoffs
-    for names in iter_batches(
-        partial(records.scan_expired, now_ms - 1_000 * grace_s), _SWEEP_BATCH_SIZE
-    ):
+    for names in iter_batches(partial(records.scan_expired, now_ms - 1_000 * grace_s), _SWEEP_BATCH_SIZE):
         for name in names:
             body, cas_token = records.read_with_cas_token(name)
             if body is None:
                 continue
-            if not _SCRIPT_RECORD_CODEC.is_valid_body(
-                body
-            ) or not _SCRIPT_RECORD_CODEC.copy_without_expired_entries(
+            if not _SCRIPT_RECORD_CODEC.is_valid_body(body) or not _SCRIPT_RECORD_CODEC.copy_without_expired_entries(
                 body, local_node, now_ms // 1_000, grace_s, tombstone_cutoff
             ):
                 records.commit(name, cas_token, None, 0, 0)

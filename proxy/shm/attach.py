@@ -79,9 +79,7 @@ class FileBackedHashTable(SharedHashTable):
         Raise ShmError if the file cannot be trusted.
         """
         arena = Arena.open_exclusive(path)
-        header = layout.read_shared_file_header(
-            arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION
-        )
+        header = layout.read_shared_file_header(arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION)
         table = open_table(cls, arena, header)
         layout.set_clean_shutdown_flag(arena, False)
         layout.set_boot_id(arena, boot_id)
@@ -98,27 +96,17 @@ class FileBackedHashTable(SharedHashTable):
         No recovery is run, and the memory is not modified.
         """
         return open_table(
-            cls,
-            arena,
-            layout.read_shared_file_header(
-                arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION
-            ),
+            cls, arena, layout.read_shared_file_header(arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION)
         )
 
 
-def open_table(
-    table_class: type[HashTableT], arena: Arena, header: layout.FileHeader
-) -> HashTableT:
+def open_table(table_class: type[HashTableT], arena: Arena, header: layout.FileHeader) -> HashTableT:
     """Return a table object of the class `table_class` for an existing shared memory mapping.
 
     The sizes in the file header are validated first. The memory is not modified.
     """
-    geometry, size = layout.compute_table_layout(
-        header.sizes_and_offsets[0], header.sizes_and_offsets[9]
-    )
-    layout.raise_if_file_header_invalid(
-        arena, geometry != header.sizes_and_offsets or size != arena.size
-    )
+    geometry, size = layout.compute_table_layout(header.sizes_and_offsets[0], header.sizes_and_offsets[9])
+    layout.raise_if_file_header_invalid(arena, geometry != header.sizes_and_offsets or size != arena.size)
     return table_class(arena, header.sizes_and_offsets, header.hash_seed)
 
 
@@ -150,9 +138,7 @@ def _recover_table(table: SharedHashTable) -> layout.TableRecoveryResult:
         table.remove_corrupt_records_in_stripe(stripe)
     table.recount_records()
     records = table.count
-    return layout.TableRecoveryResult(
-        records, dropped - adopted, freed, was_clean=False, same_boot=False
-    )
+    return layout.TableRecoveryResult(records, dropped - adopted, freed, was_clean=False, same_boot=False)
 
 
 def _zero_unused_pages(table: SharedHashTable) -> int:
@@ -231,10 +217,7 @@ def _sweep_unlinked_slots(
         offset = slabs.pages_offset + page * _PAGE_BYTES
         end = offset + _PAGE_BYTES
         while offset + size <= end:
-            if (
-                table.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE
-                and not linked_slots[offset >> 5]
-            ):
+            if table.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE and not linked_slots[offset >> 5]:
                 bucket = table.arena.u32(offset + _SLOT_HASH_OFFSET) & table.bucket_mask
                 if damaged_buckets[bucket] and _relink_record(table, offset, bucket):
                     # count it only against a record lost from the same bucket
@@ -262,8 +245,6 @@ def _relink_record(table: SharedHashTable, slot_offset: int, bucket: int) -> boo
         if table.read_slot_key(offset) == key:
             return False
         offset = table.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
-    table.arena.put_u32(
-        slot_offset + _SLOT_NEXT_LINK_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
-    )
+    table.arena.put_u32(slot_offset + _SLOT_NEXT_LINK_OFFSET, table.arena.u32(table.bucket_head_offset(bucket)))
     table.arena.put_u32(table.bucket_head_offset(bucket), slot_offset >> 5)
     return True

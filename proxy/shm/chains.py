@@ -44,9 +44,7 @@ class HashChains:
     """
 
     def __init__(self, arena: Arena, geometry: tuple[int, ...], hash_seed: int) -> None:
-        (self.capacity, buckets, stripes, pages, stripes_at, lists_at, table_at, buckets_at) = (
-            geometry[:8]
-        )
+        (self.capacity, buckets, stripes, pages, stripes_at, lists_at, table_at, buckets_at) = geometry[:8]
         self.arena = arena
         self.bucket_mask = buckets - 1
         self.lock_stripe_mask = stripes - 1
@@ -149,17 +147,13 @@ class HashChains:
 
     def read_slot_key(self, offset: int) -> bytes:
         """Return the key of the record in the slot at `offset`."""
-        return self.arena.copy(
-            offset + _SLOT_HEADER_BYTES, self.arena.u32(offset + _KEY_LENGTH_OFFSET)
-        )
+        return self.arena.copy(offset + _SLOT_HEADER_BYTES, self.arena.u32(offset + _KEY_LENGTH_OFFSET))
 
     def compute_record_checksum(self, offset: int, length: int) -> int:
         """Compute the checksum of the record at `offset`; `length` covers key and payload."""
         return (
             self.arena.hash_range(
-                offset + _SLOT_HASH_OFFSET,
-                _SLOT_HEADER_BYTES - _SLOT_HASH_OFFSET + length,
-                self.hash_seed,
+                offset + _SLOT_HASH_OFFSET, _SLOT_HEADER_BYTES - _SLOT_HASH_OFFSET + length, self.hash_seed
             )
             & _MASK32
         )
@@ -222,9 +216,7 @@ class HashChains:
                 link_offset = offset + _SLOT_NEXT_LINK_OFFSET
             else:
                 next_link = (
-                    self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET)
-                    if self.slabs.slot_size_at_offset(offset)
-                    else 0
+                    self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET) if self.slabs.slot_size_at_offset(offset) else 0
                 )
                 self.arena.put_u32(link_offset, next_link)
                 dropped += 1
@@ -246,7 +238,5 @@ class HashChains:
     def _sum_stripe_record_counts(self) -> int:
         total = 0
         for stripe in range(self.lock_stripe_mask + 1):
-            total += self.arena.u32(
-                self.lock_stripes_offset + stripe * _CACHE_LINE_BYTES + _STRIPE_RECORD_COUNT_OFFSET
-            )
+            total += self.arena.u32(self.lock_stripes_offset + stripe * _CACHE_LINE_BYTES + _STRIPE_RECORD_COUNT_OFFSET)
         return total

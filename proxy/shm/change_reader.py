@@ -39,11 +39,7 @@ class TableChange:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, TableChange):
             return NotImplemented
-        return (self.table, self.key, self.lock_stripe_index) == (
-            other.table,
-            other.key,
-            other.lock_stripe_index,
-        )
+        return (self.table, self.key, self.lock_stripe_index) == (other.table, other.key, other.lock_stripe_index)
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -106,9 +102,7 @@ class TableChangeLogReader:
                 stripe = int.from_bytes(ring.last_read_key, "little")
                 table_changes.append(make_change_log_entry(ring.last_read_table_id, b"", stripe))
             else:
-                table_changes.append(
-                    make_change_log_entry(ring.last_read_table_id, ring.last_read_key)
-                )
+                table_changes.append(make_change_log_entry(ring.last_read_table_id, ring.last_read_key))
         return table_changes
 
     def read_next_entry(self, now_ms: int) -> int:
@@ -130,9 +124,7 @@ class TableChangeLogReader:
             if state == _ENTRY_OVERWRITTEN:
                 self.has_missed_changes = True
             elif state == _ENTRY_NOT_YET_WRITTEN:
-                if self.position == ring.head_position or not self._has_stalled_writer_timed_out(
-                    now_ms
-                ):
+                if self.position == ring.head_position or not self._has_stalled_writer_timed_out(now_ms):
                     return _ENTRY_NOT_YET_WRITTEN
                 # on the next read it is either skipped or published
                 ring.skip_incomplete_entry(self.position)

@@ -146,9 +146,7 @@ class ChangeLogRingBuffer:
             position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, slot_count)
             offset = self._ring_slot_offset(position)
             slot_header = self.arena.u64(offset)
-            self.arena.put_u32(
-                offset + _ENTRY_CHECKSUM_OFFSET, self._checksum(position, table_id, key_length, key)
-            )
+            self.arena.put_u32(offset + _ENTRY_CHECKSUM_OFFSET, self._checksum(position, table_id, key_length, key))
             self.arena.put_u16(offset + _ENTRY_TABLE_ID_OFFSET, table_id)
             self.arena.put_u16(offset + _ENTRY_KEY_LENGTH_OFFSET, key_length)
             if slot_count == 1:
@@ -166,17 +164,13 @@ class ChangeLogRingBuffer:
         return self._record_lost_change()
 
     def _write_long_key(self, position: int, key: bytes) -> int:
-        self.arena.put(
-            self._ring_slot_offset(position) + _ENTRY_KEY_OFFSET, key[:_KEY_BYTES_IN_FIRST_SLOT]
-        )
+        self.arena.put(self._ring_slot_offset(position) + _ENTRY_KEY_OFFSET, key[:_KEY_BYTES_IN_FIRST_SLOT])
         copied = _KEY_BYTES_IN_FIRST_SLOT
         while copied < len(key):
             position += 1
             offset = self._ring_slot_offset(position)
             self.arena.put(offset + 8, key[copied : copied + _KEY_BYTES_IN_CONTINUATION_SLOT])
-            self.arena.put_u64(
-                offset, position << _RING_SLOT_STATE_BIT_COUNT | _RING_SLOT_CONTINUATION
-            )
+            self.arena.put_u64(offset, position << _RING_SLOT_STATE_BIT_COUNT | _RING_SLOT_CONTINUATION)
             copied += _KEY_BYTES_IN_CONTINUATION_SLOT
         return 0
 
@@ -223,9 +217,7 @@ class ChangeLogRingBuffer:
         slot_header = self.arena.u64(offset)
         if slot_header >> _RING_SLOT_STATE_BIT_COUNT != position:
             return (
-                _ENTRY_OVERWRITTEN
-                if slot_header >> _RING_SLOT_STATE_BIT_COUNT > position
-                else _ENTRY_NOT_YET_WRITTEN
+                _ENTRY_OVERWRITTEN if slot_header >> _RING_SLOT_STATE_BIT_COUNT > position else _ENTRY_NOT_YET_WRITTEN
             )
         self.next_read_position = position + 1
         if slot_header & 3 != _RING_SLOT_PUBLISHED:
@@ -236,17 +228,13 @@ class ChangeLogRingBuffer:
         if size > _MAX_KEY_BYTES:
             return _ENTRY_OVERWRITTEN
         key = self._read_key(position, size)
-        if self.arena.u32(offset + _ENTRY_CHECKSUM_OFFSET) != self._checksum(
-            position, table, length, key
-        ):
+        if self.arena.u32(offset + _ENTRY_CHECKSUM_OFFSET) != self._checksum(position, table, length, key):
             return _ENTRY_OVERWRITTEN
         self.next_read_position = position + change_log_entry_size_in_slots(key)
         self.last_read_table_id = table
         self.last_read_key = key
         return (
-            _ENTRY_ANY_RECORD_IN_STRIPE_CHANGED
-            if length == _KEY_LENGTH_MARKING_LOCK_STRIPE
-            else _ENTRY_RECORD_CHANGED
+            _ENTRY_ANY_RECORD_IN_STRIPE_CHANGED if length == _KEY_LENGTH_MARKING_LOCK_STRIPE else _ENTRY_RECORD_CHANGED
         )
 
     def skip_incomplete_entry(self, position: int) -> bool:
@@ -264,16 +252,12 @@ class ChangeLogRingBuffer:
         )
 
     def _read_key(self, position: int, size: int) -> bytes:
-        key = self.arena.copy(
-            self._ring_slot_offset(position) + _ENTRY_KEY_OFFSET,
-            min(size, _KEY_BYTES_IN_FIRST_SLOT),
-        )
+        key = self.arena.copy(self._ring_slot_offset(position) + _ENTRY_KEY_OFFSET, min(size, _KEY_BYTES_IN_FIRST_SLOT))
         copied = _KEY_BYTES_IN_FIRST_SLOT
         while copied < size:
             position += 1
             key += self.arena.copy(
-                self._ring_slot_offset(position) + 8,
-                min(size - copied, _KEY_BYTES_IN_CONTINUATION_SLOT),
+                self._ring_slot_offset(position) + 8, min(size - copied, _KEY_BYTES_IN_CONTINUATION_SLOT)
             )
             copied += _KEY_BYTES_IN_CONTINUATION_SLOT
         return key
@@ -344,6 +328,5 @@ def change_log_entry_size_in_slots(key: bytes) -> int:
         1
         if size <= _KEY_BYTES_IN_FIRST_SLOT
         else 1
-        + (size - _KEY_BYTES_IN_FIRST_SLOT + _KEY_BYTES_IN_CONTINUATION_SLOT - 1)
-        // _KEY_BYTES_IN_CONTINUATION_SLOT
+        + (size - _KEY_BYTES_IN_FIRST_SLOT + _KEY_BYTES_IN_CONTINUATION_SLOT - 1) // _KEY_BYTES_IN_CONTINUATION_SLOT
     )

@@ -14,9 +14,7 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
 FILE_TYPE_TAG = b"rows"
-FILE_LAYOUT_DESCRIPTION = (
-    "list: lock generation | 2 halves: length checksum bytes; rows: count, then length + bytes"
-)
+FILE_LAYOUT_DESCRIPTION = "list: lock generation | 2 halves: length checksum bytes; rows: count, then length + bytes"
 _NULL_FIELD_LENGTH = 0xFFFFFFFF  # length value that encodes NULL
 
 _ROW_LISTS_OFFSET = layout.HEADER_BYTES
@@ -51,9 +49,7 @@ class SharedDatabaseTableCache:
         arena = layout.allocate_shared_file(path, size)
         row_lists = SharedDatabaseTableCache(arena, list_count, max_list_bytes)
         row_lists._init_locks()
-        layout.write_file_header(
-            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (list_count, max_list_bytes)
-        )
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (list_count, max_list_bytes))
         return row_lists
 
     @staticmethod
@@ -68,13 +64,9 @@ class SharedDatabaseTableCache:
         """Attach to the database table copies in an existing shared memory mapping, without
         modifying them.
         """
-        geometry = layout.read_shared_file_header(
-            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
-        ).sizes_and_offsets
+        geometry = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets
         row_lists = SharedDatabaseTableCache(arena, geometry[0], geometry[1])
-        layout.raise_if_file_header_invalid(
-            arena, row_lists._list_offset(row_lists.list_count) != arena.size
-        )
+        layout.raise_if_file_header_invalid(arena, row_lists._list_offset(row_lists.list_count) != arena.size)
         return row_lists
 
     def table_version(self, table_index: int) -> int:
@@ -94,10 +86,7 @@ class SharedDatabaseTableCache:
     def publish_encoded_rows(self, table_index: int, data: bytes) -> None:
         """Replace the shared copy of a database table with rows already encoded by `pack_rows`."""
         if len(data) > self.max_list_bytes:
-            raise ShmError(
-                f"{self.arena.path}: a list of {len(data)} bytes exceeds the limit of "
-                f"{self.max_list_bytes}"
-            )
+            raise ShmError(f"{self.arena.path}: a list of {len(data)} bytes exceeds the limit of {self.max_list_bytes}")
         offset = self._list_offset(table_index)
         if self.arena.lock(offset):
             self.arena.mark_consistent(offset)  # no repair needed: the generation is stored last
@@ -154,11 +143,7 @@ class SharedDatabaseTableCache:
         )
 
     def _buffer_offset(self, offset: int, generation: int) -> int:
-        return (
-            offset
-            + layout.CACHE_LINE_BYTES
-            + generation % 2 * (_LENGTH_AND_CHECKSUM_BYTES + self.max_list_bytes)
-        )
+        return offset + layout.CACHE_LINE_BYTES + generation % 2 * (_LENGTH_AND_CHECKSUM_BYTES + self.max_list_bytes)
 
 
 def pack_rows(rows: DatabaseRows) -> bytes:

@@ -61,8 +61,7 @@ class CallIdsOfDrainingWorker:
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
             arena,
-            header.sizes_and_offsets[0] != HASH_SLOT_COUNT
-            or arena.size != _HASH_TABLE_OFFSET + _HASH_TABLE_BYTES,
+            header.sizes_and_offsets[0] != HASH_SLOT_COUNT or arena.size != _HASH_TABLE_OFFSET + _HASH_TABLE_BYTES,
         )
         return CallIdsOfDrainingWorker(arena)
 

@@ -18,9 +18,7 @@ _SLOT_EXPIRY_OFFSET = layout.SLOT_EXPIRY_OFFSET
 _EXPIRY_BYTES = 8
 
 
-def scan_for_earliest_record_expiry(
-    table: SharedHashTable, cursor: int, max_buckets: int
-) -> tuple[int, int]:
+def scan_for_earliest_record_expiry(table: SharedHashTable, cursor: int, max_buckets: int) -> tuple[int, int]:
     """Return the earliest record expiry time in part of a table, and the cursor to continue at.
 
     `max_buckets` buckets are examined from `cursor` on, as in `SharedHashTable.scan`. The time is

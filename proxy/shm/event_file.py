@@ -89,9 +89,7 @@ class EventRingFile:
                 return
             size = ring.event_size(position)
             ring.discard_events_before(position + 1)
-            ring.arena.zero(
-                ring.file_offset(position) + EVENT_HEADER_BYTES, size - EVENT_HEADER_BYTES
-            )
+            ring.arena.zero(ring.file_offset(position) + EVENT_HEADER_BYTES, size - EVENT_HEADER_BYTES)
 
     def copy_events_from(self, old_history: Self) -> None:
         """Copy the events of `old_history`, which this file replaces. Subclasses must implement

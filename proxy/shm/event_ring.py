@@ -65,9 +65,7 @@ class EventRing:
         """
         ring = EventRing(layout.allocate_shared_file(path, size))
         ring.arena.cache_as_single_pages()
-        ring.arena.put_u64(
-            _WRITE_POSITION_OFFSET, ring.capacity_bytes
-        )  # position 0 is reserved to mean "none"
+        ring.arena.put_u64(_WRITE_POSITION_OFFSET, ring.capacity_bytes)  # position 0 is reserved to mean "none"
         ring.arena.put_u64(_OLDEST_EVENT_POSITION_OFFSET, ring.capacity_bytes)
         layout.write_file_header(ring.arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, ())
         return ring
@@ -88,14 +86,7 @@ class EventRing:
 
     # -- writing ----------------------------------------------------------------------------------
 
-    def append(
-        self,
-        body: bytes,
-        user_bucket: int,
-        peer_bucket: int,
-        source_bucket: int,
-        call_id_bucket: int,
-    ) -> None:
+    def append(self, body: bytes, user_bucket: int, peer_bucket: int, source_bucket: int, call_id_bucket: int) -> None:
         """Append an event to the ring, overwriting the oldest events if space is needed.
 
         The event is added to four hash index buckets, so that it can be found later: `user_bucket`
@@ -146,11 +137,7 @@ class EventRing:
 
     def has_event(self, position: int) -> bool:
         """Return True if the event at `position` is committed and not yet overwritten."""
-        return (
-            self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET)
-            <= position
-            < self.arena.u64(_WRITE_POSITION_OFFSET)
-        )
+        return self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET) <= position < self.arena.u64(_WRITE_POSITION_OFFSET)
 
     def newest_position_in_bucket(self, bucket: int) -> int:
         """Return the ring position of the newest event in a bucket of the search index. That event
@@ -174,9 +161,7 @@ class EventRing:
         """Return the body of the event at `position`, or b"" if it has been overwritten."""
         size = self.event_size(position)
         body = (
-            self.arena.copy(
-                self.file_offset(position) + _EVENT_HEADER_BYTES, size - _EVENT_HEADER_BYTES
-            )
+            self.arena.copy(self.file_offset(position) + _EVENT_HEADER_BYTES, size - _EVENT_HEADER_BYTES)
             if size > _EVENT_HEADER_BYTES
             else b""
         )

@@ -21,9 +21,7 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 
 FILE_TYPE_TAG = b"sources"
-FILE_LAYOUT_DESCRIPTION = (
-    "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of its source, u64 0"
-)
+FILE_LAYOUT_DESCRIPTION = "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of its source, u64 0"
 
 VERDICT_SOURCE_ALLOWED = 0
 VERDICT_SOURCE_OVER_LIMIT = 1  # the source has just exceeded the limit; the caller decides on a ban
@@ -56,12 +54,7 @@ class FloodSourceTable:
     """
 
     def __init__(
-        self,
-        arena: Arena,
-        bucket_count: int,
-        seed: int,
-        sampling_interval_ms: int,
-        max_datagrams_per_interval: int,
+        self, arena: Arena, bucket_count: int, seed: int, sampling_interval_ms: int, max_datagrams_per_interval: int
     ) -> None:
         self.arena = arena
         self.bucket_count = bucket_count
@@ -71,12 +64,7 @@ class FloodSourceTable:
 
     @staticmethod
     def create(
-        path: str | None,
-        capacity: int,
-        *,
-        sampling_interval_ms: int,
-        max_datagrams_per_interval: int,
-        seed: int = 0,
+        path: str | None, capacity: int, *, sampling_interval_ms: int, max_datagrams_per_interval: int, seed: int = 0
     ) -> FloodSourceTable:
         """Create an empty table for `capacity` sources, rounded up to a power of two."""
         if capacity < 1 or sampling_interval_ms < 1 or max_datagrams_per_interval < 1:
@@ -93,9 +81,7 @@ class FloodSourceTable:
             (bucket_count, sampling_interval_ms, max_datagrams_per_interval),
             seed=seed,
         )
-        return FloodSourceTable(
-            arena, bucket_count, seed, sampling_interval_ms, max_datagrams_per_interval
-        )
+        return FloodSourceTable(arena, bucket_count, seed, sampling_interval_ms, max_datagrams_per_interval)
 
     @staticmethod
     def from_shared_memory(arena: Arena) -> FloodSourceTable:
@@ -165,9 +151,7 @@ class FloodSourceTable:
         if source == 0:
             return 0
         if self._is_banned(offset, source, now_ms):
-            return _BANNED_SOURCE_EVICTION_COST + (
-                self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16
-            )
+            return _BANNED_SOURCE_EVICTION_COST + (self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16)
         counter = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
         return counter & _MASK32 if counter >> 32 == interval_number else 0
 
@@ -180,20 +164,14 @@ class FloodSourceTable:
         interval_number &= _MASK32
         for _ in range(_MAX_CAS_ATTEMPTS):
             counter = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
-            new_counter = (
-                counter + 1 if counter >> 32 == interval_number else interval_number << 32 | 1
-            )
+            new_counter = counter + 1 if counter >> 32 == interval_number else interval_number << 32 | 1
             if self.arena.compare_swap_u64(offset + _DATAGRAM_COUNT_OFFSET, counter, new_counter):
                 return new_counter & _MASK32
         return 0
 
     def _is_banned(self, offset: int, source: int, now_ms: int) -> bool:
         ban = self.arena.u64(offset + _BAN_EXPIRY_OFFSET)
-        return (
-            ban != 0
-            and ban & _SOURCE_HASH_MASK == self._source_hash16(source)
-            and now_ms < ban >> 16
-        )
+        return ban != 0 and ban & _SOURCE_HASH_MASK == self._source_hash16(source) and now_ms < ban >> 16
 
     def _bucket_offset_for_source(self, source: int) -> int:
         mixed = ((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64
@@ -219,9 +197,7 @@ class FloodSourceTable:
         """Ban a source address until `until_ms`; return False if it is not in the flood table."""
         offset = self._find_slot(source)
         if offset:
-            self.arena.put_u64(
-                offset + _BAN_EXPIRY_OFFSET, until_ms << 16 | self._source_hash16(source)
-            )
+            self.arena.put_u64(offset + _BAN_EXPIRY_OFFSET, until_ms << 16 | self._source_hash16(source))
             # reset the count, so that the limit can trigger again in this interval
             self.arena.put_u64(offset + _DATAGRAM_COUNT_OFFSET, 0)
         return offset != 0
@@ -247,9 +223,7 @@ class FloodSourceTable:
     def list_bans(self, now_ms: int) -> list[tuple[int, int]]:
         """Return (source, remaining ms) for every banned source."""
         bans = []
-        for offset in range(
-            _BUCKETS_OFFSET, _BUCKETS_OFFSET + self.bucket_count * _BUCKET_BYTES, _SLOT_BYTES
-        ):
+        for offset in range(_BUCKETS_OFFSET, _BUCKETS_OFFSET + self.bucket_count * _BUCKET_BYTES, _SLOT_BYTES):
             source = self.arena.u64(offset)
             if source != 0 and self._is_banned(offset, source, now_ms):
                 bans.append((source, (self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16) - now_ms))

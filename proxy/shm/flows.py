@@ -14,8 +14,7 @@ from proxy.shm.arena import Arena
 
 FILE_TYPE_TAG: Final = b"flows"
 FILE_LAYOUT_DESCRIPTION: Final = (
-    "u32 serial state top | slots of 64: u32 serial bound opened, u16 listener, u8 transport ours, "
-    "u16 length, sockaddr"
+    "u32 serial state top | slots of 64: u32 serial bound opened, u16 listener, u8 transport ours, u16 length, sockaddr"
 )
 _MAX_FLOWS_PER_PROCESS: Final = 1 << 17
 STREAMS_PROCESS_STATE_STOPPED: Final = 0  # process state: not running
@@ -71,9 +70,7 @@ class FlowTable:
                 ID unique.
         """
         arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + _MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
-        layout.write_file_header(
-            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (_MAX_FLOWS_PER_PROCESS, process_index)
-        )
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (_MAX_FLOWS_PER_PROCESS, process_index))
         arena.put_u32(_LAST_FLOW_SERIAL_OFFSET, initial_flow_serial & _MASK32)
         return FlowTable(arena, process_index)
 
@@ -99,9 +96,7 @@ class FlowTable:
         this when it starts.
         """
         self.set_owner_process_state(STREAMS_PROCESS_STATE_STOPPED)
-        self.arena.zero(
-            _FLOW_SLOTS_OFFSET, self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET) * _FLOW_SLOT_BYTES
-        )
+        self.arena.zero(_FLOW_SLOTS_OFFSET, self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET) * _FLOW_SLOT_BYTES)
         self.arena.put_u32(_SLOT_HIGH_WATER_MARK_OFFSET, 0)
         self.set_owner_process_state(STREAMS_PROCESS_STATE_ACCEPTING)
 
@@ -140,9 +135,7 @@ class FlowTable:
 
     def mark_half_closed(self, slot: int) -> None:
         """Mark a connection as half-closed by the peer, so that only responses are sent on it."""
-        self.arena.put_u32(
-            _slot_offset(slot) + _SERIAL_IF_HALF_CLOSED_OFFSET, self.arena.u32(_slot_offset(slot))
-        )
+        self.arena.put_u32(_slot_offset(slot) + _SERIAL_IF_HALF_CLOSED_OFFSET, self.arena.u32(_slot_offset(slot)))
         self.arena.put_u32(_slot_offset(slot), 0)
 
     def mark_connection_closed(self, slot: int) -> None:
@@ -175,30 +168,20 @@ class FlowTable:
         if self.is_open(flow_id):
             return True
         slot = flow_id >> 32 & _SLOT_INDEX_MASK
-        if (
-            slot >= _MAX_FLOWS_PER_PROCESS
-            or self.owner_process_state == STREAMS_PROCESS_STATE_STOPPED
-        ):
+        if slot >= _MAX_FLOWS_PER_PROCESS or self.owner_process_state == STREAMS_PROCESS_STATE_STOPPED:
             return False
-        return (
-            0
-            < self.arena.u32(_slot_offset(slot) + _SERIAL_IF_HALF_CLOSED_OFFSET)
-            == flow_id & _MASK32
-        )
+        return 0 < self.arena.u32(_slot_offset(slot) + _SERIAL_IF_HALF_CLOSED_OFFSET) == flow_id & _MASK32
 
     def mark_flow_as_used_by_registration(self, flow_id: int) -> None:
         """Record that a contact has registered over this open flow."""
         self.arena.put_u32(
-            _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _SERIAL_IF_REGISTERED_OFFSET,
-            flow_id & _MASK32,
+            _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _SERIAL_IF_REGISTERED_OFFSET, flow_id & _MASK32
         )
 
     def has_registration(self, flow_id: int) -> bool:
         """Return True if a contact has registered over this flow."""
         return (
-            self.arena.u32(
-                _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _SERIAL_IF_REGISTERED_OFFSET
-            )
+            self.arena.u32(_slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _SERIAL_IF_REGISTERED_OFFSET)
             == flow_id & _MASK32
         )
 
@@ -228,9 +211,7 @@ class FlowTable:
             bool(kind >> 8),
             arena.copy(
                 offset + _SOCKADDR_OFFSET,
-                min(
-                    arena.u16(offset + _SOCKADDR_LENGTH_OFFSET), _FLOW_SLOT_BYTES - _SOCKADDR_OFFSET
-                ),
+                min(arena.u16(offset + _SOCKADDR_LENGTH_OFFSET), _FLOW_SLOT_BYTES - _SOCKADDR_OFFSET),
             ),
         )
 
@@ -254,9 +235,7 @@ class FlowTables:
     def can_send_responses(self, flow_id: int) -> bool:
         """Return True if responses can still be sent on this flow (open or half-closed)."""
         process_index = flow_id >> 56
-        return process_index < len(self.tables) and self.tables[process_index].can_send_responses(
-            flow_id
-        )
+        return process_index < len(self.tables) and self.tables[process_index].can_send_responses(flow_id)
 
     def mark_flow_as_used_by_registration(self, flow_id: int) -> None:
         """Record that a contact has registered over this flow, if it is open."""

@@ -101,9 +101,7 @@ class GatewayTable:
     @staticmethod
     def from_shared_memory(arena: Arena) -> GatewayTable:
         """Return the gateway table in an existing mapping, without modifying it."""
-        rows = layout.read_shared_file_header(
-            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
-        ).sizes_and_offsets[0]
+        rows = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[0]
         layout.raise_if_file_header_invalid(arena, _ROWS_OFFSET + rows * _ROW_BYTES != arena.size)
         return GatewayTable(arena, rows)
 
@@ -204,10 +202,7 @@ class GatewayTable:
         for step in range(self.row_count):
             row = (hash32 + step) % self.row_count
             offset = _ROWS_OFFSET + row * _ROW_BYTES
-            if (
-                self.arena.u32(offset + _NAME_HASH_OFFSET) == 0
-                or self.arena.u32(offset + _NAME_LENGTH_OFFSET) == 0
-            ):
+            if self.arena.u32(offset + _NAME_HASH_OFFSET) == 0 or self.arena.u32(offset + _NAME_LENGTH_OFFSET) == 0:
                 oldest_row = row
                 break
             used_at = self.arena.u32(offset + _LAST_USE_TIME_OFFSET)
@@ -272,9 +267,7 @@ class GatewayTable:
 
     def down_reason(self, row: int) -> bytes:
         """Return a short text that says why the gateway is down."""
-        return self.arena.copy(
-            self._row_offset(row) + _DOWN_REASON_OFFSET, _DOWN_REASON_BYTES
-        ).rstrip(b"\0")
+        return self.arena.copy(self._row_offset(row) + _DOWN_REASON_OFFSET, _DOWN_REASON_BYTES).rstrip(b"\0")
 
     def set_down_reason(self, row: int, reason: bytes) -> int:
         """Store a short text that says why the gateway is down."""
@@ -298,9 +291,7 @@ class GatewayTable:
         start = self._row_offset(row) + _STATUS_CODE_COUNTERS_OFFSET
         for offset in range(start, start + 8 * _MAX_STATUS_CODE_COUNTERS, 8):
             entry = self.arena.u64(offset)
-            if entry == 0 and self.arena.compare_swap_u64(
-                offset, 0, (code << _STATUS_CODE_SHIFT) + 1
-            ):
+            if entry == 0 and self.arena.compare_swap_u64(offset, 0, (code << _STATUS_CODE_SHIFT) + 1):
                 return 0
             if self.arena.u64(offset) >> _STATUS_CODE_SHIFT == code:
                 self.arena.add_u64(offset, 1)
@@ -311,13 +302,8 @@ class GatewayTable:
     def failures_by_code(self, row: int) -> dict[int, int]:
         """Return the gateway's failure counts by status code."""
         start = self._row_offset(row) + _STATUS_CODE_COUNTERS_OFFSET
-        entries = [
-            self.arena.u64(offset)
-            for offset in range(start, start + 8 * _MAX_STATUS_CODE_COUNTERS, 8)
-        ]
-        return {
-            entry >> _STATUS_CODE_SHIFT: entry & _FAILURE_COUNT_MASK for entry in entries if entry
-        }
+        entries = [self.arena.u64(offset) for offset in range(start, start + 8 * _MAX_STATUS_CODE_COUNTERS, 8)]
+        return {entry >> _STATUS_CODE_SHIFT: entry & _FAILURE_COUNT_MASK for entry in entries if entry}
 
     def _row_offset(self, row: int) -> int:
         if row >= self.row_count:

@@ -11,12 +11,7 @@ from typing import Final, NamedTuple, Self
 from proxy.errors import ShmError
 from proxy.shm import history_codec
 from proxy.shm.event_file import EventRingFile, split_text_fields
-from proxy.shm.event_ring import (
-    EVENT_HEADER_BYTES,
-    hash_search_term_to_bucket,
-    normalize_search_term,
-    strip_port,
-)
+from proxy.shm.event_ring import EVENT_HEADER_BYTES, hash_search_term_to_bucket, normalize_search_term, strip_port
 from proxy.shm.history_codec import (
     CATEGORY_LIST_HEADS_OFFSET,
     EVENT_KIND_CALL,
@@ -76,12 +71,7 @@ class EventCategory(IntEnum):
 _NON_FAILURE_STATUS_CODES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))
 # Those statuses do count as failures if one of our own limits caused them.
 _LIMIT_REJECTION_PREFIXES: Final = (b"limit ", b"pipe ")
-_FAILURE_EVENT_KINDS: Final = {
-    EventKind.REFUSED,
-    EventKind.BANNED,
-    EventKind.GATEWAY_DOWN,
-    EventKind.NODE_LOST,
-}
+_FAILURE_EVENT_KINDS: Final = {EventKind.REFUSED, EventKind.BANNED, EventKind.GATEWAY_DOWN, EventKind.NODE_LOST}
 
 
 UNREGISTRATION_EVENT_KINDS: Final = {EventKind.EXPIRED, EventKind.UNREGISTERED}
@@ -121,14 +111,10 @@ class HistoryEvent(NamedTuple):
         """Parse a serialized event, ignoring fields from newer versions; ShmError if truncated."""
         if len(body) < _EVENT_STRUCT.size:
             raise ShmError("truncated event")
-        kind, account, code, node, transferor, details, at_ms, *numbers = _EVENT_STRUCT.unpack_from(
-            body
-        )
+        kind, account, code, node, transferor, details, at_ms, *numbers = _EVENT_STRUCT.unpack_from(body)
         sizes = [*numbers[3:], account, transferor, details]
         *texts, account, transferor, details = split_text_fields(body, _EVENT_STRUCT.size, sizes)
-        return cls._make(
-            [kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details]
-        )
+        return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details])
 
     @property
     def duration_s(self) -> int:
@@ -151,11 +137,7 @@ class HistoryEvent(NamedTuple):
             return EventCategory.FAILURES
         if self.gateways:
             return EventCategory.GATEWAY_CALLS
-        return (
-            EventCategory.LOST_REGISTRATIONS
-            if self.kind in UNREGISTRATION_EVENT_KINDS
-            else EventCategory.NONE
-        )
+        return EventCategory.LOST_REGISTRATIONS if self.kind in UNREGISTRATION_EVENT_KINDS else EventCategory.NONE
 
     @property
     def caller(self) -> bytes:
@@ -201,8 +183,7 @@ class HistoryEvent(NamedTuple):
         `_REPEAT_MERGE_WINDOW_MS`. An answered call is never a repeat.
         """
         return (
-            (self.kind, self.user, self.callee_aor)
-            == (earlier.kind, earlier.user, earlier.callee_aor)
+            (self.kind, self.user, self.callee_aor) == (earlier.kind, earlier.user, earlier.callee_aor)
             and strip_port(self.source) == strip_port(earlier.source)
             and self.code == earlier.code != 200
             and (self.rejected_by, self.phrase) == (earlier.rejected_by, earlier.phrase)
@@ -220,9 +201,7 @@ class HistoryEvent(NamedTuple):
         """
         gap_ms = self.at_ms - earlier_event.last_occurrence_ms
         return self.call_id not in (b"", earlier_event.call_id) and gap_ms >= (
-            0
-            if earlier_event.occurrences < _MIN_REPEATS_FOR_CALL_FLOOD
-            else _MAX_MS_BETWEEN_CALLS_IN_FLOOD
+            0 if earlier_event.occurrences < _MIN_REPEATS_FOR_CALL_FLOOD else _MAX_MS_BETWEEN_CALLS_IN_FLOOD
         )
 
 
@@ -246,9 +225,7 @@ class CallAndRegistrationHistory(EventRingFile):
         body = event.encode()
         if is_answered_call(body):
             return add_answered_call_to_history(self.ring_buffer, body)
-        if (
-            len(body) >= _EVENT_STRUCT.size + MAX_BYTES_PER_TEXT_FIELD
-        ):  # a text field may have been truncated
+        if len(body) >= _EVENT_STRUCT.size + MAX_BYTES_PER_TEXT_FIELD:  # a text field may have been truncated
             event = HistoryEvent.decode(body)
         match = self.find_event_to_merge_with(event)
         if match is None:
@@ -258,14 +235,10 @@ class CallAndRegistrationHistory(EventRingFile):
         if event.is_duplicate_of(earlier):
             return False
         offset, arena = self.ring_buffer.file_offset(position), self.ring_buffer.arena
-        until_s = (
-            max(event.last_occurrence_ms, earlier.last_occurrence_ms) - earlier.at_ms
-        ) // 1_000
+        until_s = (max(event.last_occurrence_ms, earlier.last_occurrence_ms) - earlier.at_ms) // 1_000
         occurrences = earlier.occurrences + event.occurrences
         if event.should_overwrite_earlier_call_attempt(earlier):
-            event = event._replace(
-                at_ms=earlier.at_ms, repeat_span_s=until_s, occurrences=occurrences
-            )
+            event = event._replace(at_ms=earlier.at_ms, repeat_span_s=until_s, occurrences=occurrences)
             append_and_index_history_event(self.ring_buffer, event.encode(), event.category)
             if self.ring_buffer.has_event(position):  # unless the new event has overwritten it
                 arena.put_u32(offset + _OCCURRENCE_COUNT_OFFSET, 0)
@@ -279,9 +252,7 @@ class CallAndRegistrationHistory(EventRingFile):
         arena = self.ring_buffer.arena
         position = arena.u64(CATEGORY_LIST_HEADS_OFFSET + 8 * category)
         while self.ring_buffer.has_event(position):
-            distance = arena.u32(
-                self.ring_buffer.file_offset(position) + PREVIOUS_EVENT_IN_CATEGORY_OFFSET
-            )
+            distance = arena.u32(self.ring_buffer.file_offset(position) + PREVIOUS_EVENT_IN_CATEGORY_OFFSET)
             body = self.ring_buffer.read_event_body(position)
             if not body:
                 return
@@ -301,9 +272,7 @@ class CallAndRegistrationHistory(EventRingFile):
             self.ring_buffer, event.encode(), MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1
         ):
             earlier = HistoryEvent.decode(body)
-            if event.is_duplicate_of(earlier) or (
-                earlier.occurrences and event.is_repeat_of(earlier)
-            ):
+            if event.is_duplicate_of(earlier) or (earlier.occurrences and event.is_repeat_of(earlier)):
                 return position, earlier
         return None
 
@@ -320,9 +289,7 @@ class CallAndRegistrationHistory(EventRingFile):
         """Return the latest events for a user, number, address or Call-ID, newest first."""
         events: list[HistoryEvent] = []
         text = text[:MAX_BYTES_PER_TEXT_FIELD]
-        for bucket in dict.fromkeys(
-            map(hash_search_term_to_bucket, (normalize_search_term(text), strip_port(text)))
-        ):
+        for bucket in dict.fromkeys(map(hash_search_term_to_bucket, (normalize_search_term(text), strip_port(text)))):
             events += islice(self._matching_events(bucket, text), max_events)
         return sorted(events, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
 
@@ -360,27 +327,19 @@ class CallAndRegistrationHistory(EventRingFile):
         digit_runs = set()
         for offset in range(0, ring.capacity_bytes, SCAN_CHUNK_BYTES):
             data = ring.arena.copy(
-                ring.file_offset(offset),
-                min(SCAN_CHUNK_BYTES + MAX_BYTES_PER_TEXT_FIELD, ring.capacity_bytes - offset),
+                ring.file_offset(offset), min(SCAN_CHUNK_BYTES + MAX_BYTES_PER_TEXT_FIELD, ring.capacity_bytes - offset)
             )
             position = data.find(needle)
             while position >= 0:
-                digit_runs.add(
-                    data[max(0, position - MAX_PHONE_NUMBER_DIGITS) : position + len(suffix)]
-                )
+                digit_runs.add(data[max(0, position - MAX_PHONE_NUMBER_DIGITS) : position + len(suffix)])
                 position = data.find(needle, position + 1)
         digits = {digit_run[len(digit_run.rstrip(_ASCII_DIGITS)) :] for digit_run in digit_runs}
         for number in {
-            digit_run[position:]
-            for digit_run in digits
-            for position in range(len(digit_run) - len(suffix) + 1)
+            digit_run[position:] for digit_run in digits for position in range(len(digit_run) - len(suffix) + 1)
         }:
             for event in self.search(number, 1):
                 users = (event.user, event.callee_aor, event.transferred_by)
-                yield next(
-                    (user for user in users if normalize_search_term(user) == number),
-                    event.callee_aor,
-                )
+                yield next((user for user in users if normalize_search_term(user) == number), event.callee_aor)
 
     def oldest_event_ms(self) -> int:
         """Return the time of the oldest event in Unix ms, or 0 if there is none."""

@@ -21,15 +21,7 @@ from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, hash_byte_range_
 from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
 
 if not cython.compiled:
-    from proxy.shm.little_endian import (
-        get_u16,
-        get_u64,
-        immutable_copy,
-        put_u16,
-        put_u32,
-        put_u64,
-        zeroed_buffer,
-    )
+    from proxy.shm.little_endian import get_u16, get_u64, immutable_copy, put_u16, put_u32, put_u64, zeroed_buffer
     from proxy.sip.bytes_builder import put_bytes
     from proxy.sip.grammar import find_byte, ranges_equal
 
@@ -132,9 +124,7 @@ def split_events(batch: bytes) -> list[bytes]:
 
 
 def _truncated_text_length(text: bytes, field_index: int) -> int:
-    return min(
-        len(text), _MAX_DETAILS_BYTES if field_index == _DETAILS_TEXT_INDEX else _MAX_TEXT_BYTES
-    )
+    return min(len(text), _MAX_DETAILS_BYTES if field_index == _DETAILS_TEXT_INDEX else _MAX_TEXT_BYTES)
 
 
 def _text_offset(event: bytes, field_index: int) -> int:
@@ -153,9 +143,7 @@ def _text_offset(event: bytes, field_index: int) -> int:
 def is_answered_call(encoded_event: bytes) -> bool:
     """Return True if the encoded history event is not truncated and describes an answered call."""
     p = encoded_event
-    if len(encoded_event) < _TEXT_FIELDS_OFFSET or len(encoded_event) < _text_offset(
-        p, _TEXT_FIELD_COUNT
-    ):
+    if len(encoded_event) < _TEXT_FIELDS_OFFSET or len(encoded_event) < _text_offset(p, _TEXT_FIELD_COUNT):
         return False
     return p[0] == EVENT_KIND_CALL and get_u16(p, _STATUS_CODE_OFFSET) == _STATUS_OK
 
@@ -168,13 +156,11 @@ def add_answered_call_to_history(ring: EventRing, body: bytes) -> bool:
     for _ in range(_MAX_EVENTS_CHECKED_FOR_DUPLICATE):
         if not ring.has_event(position):
             break
-        if ring.arena.u64(
-            ring.file_offset(position) + EVENT_HEADER_BYTES + _TIMESTAMP_OFFSET
-        ) == get_u64(p, _TIMESTAMP_OFFSET):
+        if ring.arena.u64(ring.file_offset(position) + EVENT_HEADER_BYTES + _TIMESTAMP_OFFSET) == get_u64(
+            p, _TIMESTAMP_OFFSET
+        ):
             earlier = ring.read_event_body(position)
-            if _have_same_parties(body, earlier) and _have_same_text(
-                body, earlier, _CALL_ID_TEXT_INDEX
-            ):
+            if _have_same_parties(body, earlier) and _have_same_text(body, earlier, _CALL_ID_TEXT_INDEX):
                 return False
         position = ring.previous_event_in_hash_chain(position, bucket)
     has_gateways = _text_offset(p, _GATEWAYS_TEXT_INDEX + 1) > _text_offset(p, _GATEWAYS_TEXT_INDEX)
@@ -182,9 +168,7 @@ def add_answered_call_to_history(ring: EventRing, body: bytes) -> bool:
     return True
 
 
-def find_similar_recent_events(
-    ring: EventRing, encoded_event: bytes, search_depth: int
-) -> list[tuple[int, bytes]]:
+def find_similar_recent_events(ring: EventRing, encoded_event: bytes, search_depth: int) -> list[tuple[int, bytes]]:
     """Find recent history events that `encoded_event` repeats or duplicates.
 
     Return a list of (position, encoded event). A match has the same kind and parties as
@@ -202,11 +186,7 @@ def find_similar_recent_events(
             break
         earlier = ring.read_event_body(position)
         if _have_same_parties(encoded_event, earlier):
-            is_repeat = (
-                get_u16(earlier, _STATUS_CODE_OFFSET)
-                == get_u16(p, _STATUS_CODE_OFFSET)
-                != _STATUS_OK
-            )
+            is_repeat = get_u16(earlier, _STATUS_CODE_OFFSET) == get_u16(p, _STATUS_CODE_OFFSET) != _STATUS_OK
             if is_repeat or get_u64(earlier, _TIMESTAMP_OFFSET) == get_u64(p, _TIMESTAMP_OFFSET):
                 events.append((position, earlier))
         position = ring.previous_event_in_hash_chain(position, bucket)
@@ -219,9 +199,7 @@ def _have_same_parties(body: bytes, other_body: bytes) -> bool:
     """
     if len(other_body) < _TEXT_FIELDS_OFFSET or body[0] != other_body[0]:
         return False
-    return _have_same_text(body, other_body, _USER_TEXT_INDEX) and _have_same_text(
-        body, other_body, _CALLEE_TEXT_INDEX
-    )
+    return _have_same_text(body, other_body, _USER_TEXT_INDEX) and _have_same_text(body, other_body, _CALLEE_TEXT_INDEX)
 
 
 def _have_same_text(body: bytes, other_body: bytes, field_index: int) -> bool:
@@ -243,13 +221,7 @@ def append_and_index_history_event(ring: EventRing, encoded_event: bytes, catego
     """
     p = encoded_event
     has_transferor_aor = (
-        find_byte(
-            p,
-            _text_offset(p, _TRANSFEROR_TEXT_INDEX),
-            _text_offset(p, _DETAILS_TEXT_INDEX),
-            _AT_SIGN,
-        )
-        >= 0
+        find_byte(p, _text_offset(p, _TRANSFEROR_TEXT_INDEX), _text_offset(p, _DETAILS_TEXT_INDEX), _AT_SIGN) >= 0
     )
     source = (
         _search_bucket_for_text_field(p, _TRANSFEROR_TEXT_INDEX)
@@ -280,19 +252,14 @@ def _search_bucket_for_text_field(event: bytes, field_index: int) -> int:
     The text is normalized as in `normalize_search_term`.
     """
     offset, end = _text_offset(event, field_index), _text_offset(event, field_index + 1)
-    return hash_byte_range_to_bucket(
-        event, offset + 1 if offset < end and event[offset] == _PLUS_SIGN else offset, end
-    )
+    return hash_byte_range_to_bucket(event, offset + 1 if offset < end and event[offset] == _PLUS_SIGN else offset, end)
 
 
 def _search_bucket_for_source_host(event: bytes) -> int:
     """Return the hash bucket in which a search of the history by source host finds this encoded
     event. The port and any IPv6 brackets are ignored.
     """
-    offset, end = (
-        _text_offset(event, _SOURCE_ADDRESS_TEXT_INDEX),
-        _text_offset(event, _SOURCE_ADDRESS_TEXT_INDEX + 1),
-    )
+    offset, end = (_text_offset(event, _SOURCE_ADDRESS_TEXT_INDEX), _text_offset(event, _SOURCE_ADDRESS_TEXT_INDEX + 1))
     colon = end - 1
     while colon > offset and event[colon] != _COLON:
         colon -= 1

@@ -36,9 +36,7 @@ from proxy.shm import layout
 from proxy.shm.arena import BUSY, OWNER_DIED, Arena
 
 FILE_TYPE_TAG = b"inbox"
-FILE_LAYOUT_DESCRIPTION = (
-    "lock head | tail sleeping | ring: need listener address_length length 0 received_ns bytes"
-)
+FILE_LAYOUT_DESCRIPTION = "lock head | tail sleeping | ring: need listener address_length length 0 received_ns bytes"
 NORMAL_LOCK_TIMEOUT_NS = 200_000_000  # allows for a lock holder that has been descheduled
 STUCK_LOCK_TIMEOUT_NS = 500_000  # applies once the long timeout has expired
 
@@ -96,9 +94,7 @@ class InterProcessQueue:
     def from_shared_memory(arena: Arena) -> InterProcessQueue:
         """Attach to the inbox in an existing shared memory mapping, without modifying it."""
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
-        layout.raise_if_file_header_invalid(
-            arena, header.sizes_and_offsets[0] + _RING_DATA_OFFSET != arena.size
-        )
+        layout.raise_if_file_header_invalid(arena, header.sizes_and_offsets[0] + _RING_DATA_OFFSET != arena.size)
         return InterProcessQueue(arena)
 
     @staticmethod
@@ -110,9 +106,7 @@ class InterProcessQueue:
         """Discard all queued messages. The inbox must have no consumer."""
         self.arena.put_u64(_READ_POSITION_OFFSET, self.arena.u64(_WRITE_POSITION_OFFSET))
 
-    def push(
-        self, listener_id: int, source_sockaddr: bytes, received_at_ns: int, data: bytes
-    ) -> bool:
+    def push(self, listener_id: int, source_sockaddr: bytes, received_at_ns: int, data: bytes) -> bool:
         """Append a message to the inbox; return False if it is full or its lock timed out.
 
         Afterwards, wake the reading process with
@@ -126,9 +120,7 @@ class InterProcessQueue:
         if not self._lock():
             return False
         try:
-            is_queued = self._append(
-                total_bytes, listener_id, source_sockaddr, received_at_ns, data
-            )
+            is_queued = self._append(total_bytes, listener_id, source_sockaddr, received_at_ns, data)
         finally:
             self.arena.unlock(_LOCK_OFFSET)
         # The owner stores its flag and then reads the head. We stored the head and will read the
@@ -154,17 +146,12 @@ class InterProcessQueue:
             self.is_lock_stuck, self.arena.lock_wait_ns = False, NORMAL_LOCK_TIMEOUT_NS
         return True
 
-    def _append(
-        self, total_bytes: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
-    ) -> bool:
+    def _append(self, total_bytes: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
         head = self.arena.u64(_WRITE_POSITION_OFFSET)
         tail = self.arena.u64(_READ_POSITION_OFFSET)
         bytes_to_end = self.capacity_bytes - (head & (self.capacity_bytes - 1))
         padding = bytes_to_end if bytes_to_end < total_bytes else 0
-        if (
-            total_bytes > self.capacity_bytes
-            or head + padding + total_bytes - tail > self.capacity_bytes
-        ):
+        if total_bytes > self.capacity_bytes or head + padding + total_bytes - tail > self.capacity_bytes:
             return False
         offset = _RING_DATA_OFFSET + (head & (self.capacity_bytes - 1))
         if padding:
@@ -191,9 +178,7 @@ class InterProcessQueue:
             data = self.pop_next()
             if data is None:
                 break
-            messages.append(
-                (self.last_read_listener, self.last_read_sockaddr, self.last_read_received_ns, data)
-            )
+            messages.append((self.last_read_listener, self.last_read_sockaddr, self.last_read_received_ns, data))
         return messages
 
     def pop_next(self) -> bytes | None:
@@ -233,9 +218,7 @@ class InterProcessQueue:
                 tail = head
                 break
             self.last_read_listener = header >> 32 & 0xFFFF
-            self.last_read_sockaddr = self.arena.copy(
-                offset + _MESSAGE_HEADER_BYTES, address_length
-            )
+            self.last_read_sockaddr = self.arena.copy(offset + _MESSAGE_HEADER_BYTES, address_length)
             self.last_read_received_ns = self.arena.u64(offset + 16)
             self.read_position_after_peek = tail + total_bytes
             data: bytes = self.arena.copy(offset + _MESSAGE_HEADER_BYTES + address_length, length)
@@ -290,10 +273,7 @@ class InterProcessQueue:
         """Tell senders that the process which reads this inbox is awake, and so needs no wake-up
         for the next message.
         """
-        self.arena.put_u32(
-            _WAKEUP_REQUEST_OFFSET,
-            (self.arena.u32(_WAKEUP_REQUEST_OFFSET) + 1) & _CLEAR_LOW_BIT_MASK,
-        )
+        self.arena.put_u32(_WAKEUP_REQUEST_OFFSET, (self.arena.u32(_WAKEUP_REQUEST_OFFSET) + 1) & _CLEAR_LOW_BIT_MASK)
         return 0
 
     def pending_wakeup_id(self) -> int:
@@ -307,9 +287,7 @@ class InterProcessQueue:
         `wakeup_id` is the ID from `pending_wakeup_id`; a newer request is not affected. Call this
         after sending the wake-up, not before, because the sending process may crash in between.
         """
-        self.arena.compare_swap_u32(
-            _WAKEUP_REQUEST_OFFSET, wakeup_id, (wakeup_id + 1) & _CLEAR_LOW_BIT_MASK
-        )
+        self.arena.compare_swap_u32(_WAKEUP_REQUEST_OFFSET, wakeup_id, (wakeup_id + 1) & _CLEAR_LOW_BIT_MASK)
 
     @property
     def is_empty(self) -> bool:

@@ -81,8 +81,7 @@ FREE_LISTS_PER_SIZE_CLASS: Final = 4
 MAX_CHAIN_LENGTH: Final = 4_096
 
 SLOT_SIZES: Final = tuple(
-    [128]
-    + [(1 << power) // 4 * (4 + quarter) for power in range(7, 16) for quarter in (1, 2, 3, 4)]
+    [128] + [(1 << power) // 4 * (4 + quarter) for power in range(7, 16) for quarter in (1, 2, 3, 4)]
 )
 
 TABLE_LAYOUT_DESCRIPTION: Final = (
@@ -143,11 +142,7 @@ class TableCheckReport(NamedTuple):
         counts = {"records": self.record_count}
         if self.kind == "location":
             removed, contacts = divmod(self.total_item_count, COUNT_INCREMENT_PER_UNREGISTERED_AOR)
-            counts = {
-                "users": self.record_count - removed,
-                "contacts": contacts,
-                "removed users": removed,
-            }
+            counts = {"users": self.record_count - removed, "contacts": contacts, "removed users": removed}
         return {
             **counts,
             "free": self.free_slots,
@@ -224,25 +219,17 @@ def write_file_header(
         arena.put_u64(_SIZES_AND_OFFSETS_START + 8 * index, value)
     set_boot_id(arena, boot_id)
     arena.put(0, _FILE_MAGIC)
-    arena.put_u64(
-        _HEADER_CHECKSUM_OFFSET, arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, _HEADER_VERSION)
-    )
+    arena.put_u64(_HEADER_CHECKSUM_OFFSET, arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, _HEADER_VERSION))
 
 
-def read_shared_file_header(
-    arena: Arena, expected_file_kind: bytes, expected_record_layout: str
-) -> FileHeader:
+def read_shared_file_header(arena: Arena, expected_file_kind: bytes, expected_record_layout: str) -> FileHeader:
     """Validate and return a file's header; raise ShmError with the reason if it is unusable."""
     path = arena.path
     if arena.size < HEADER_BYTES or arena.copy(0, 8) != _FILE_MAGIC:
         raise ShmError(f"{path} is not a sipherd shared file")
     if arena.u32(8) != _HEADER_VERSION:
-        raise ShmError(
-            f"{path} has layout version {arena.u32(8)}, this program needs {_HEADER_VERSION}"
-        )
-    if arena.u64(_HEADER_CHECKSUM_OFFSET) != arena.hash_range(
-        0, _HEADER_CHECKSUM_OFFSET, _HEADER_VERSION
-    ):
+        raise ShmError(f"{path} has layout version {arena.u32(8)}, this program needs {_HEADER_VERSION}")
+    if arena.u64(_HEADER_CHECKSUM_OFFSET) != arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, _HEADER_VERSION):
         raise ShmError(f"{path} has a damaged header: its checksum is wrong")
     if arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0") != expected_file_kind:
         raise ShmError(f"{path} is not a {expected_file_kind.decode()} file")
@@ -250,9 +237,7 @@ def read_shared_file_header(
         raise ShmError(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE_OFFSET) != arena.size:
         raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE_OFFSET)}")
-    offsets = range(
-        _SIZES_AND_OFFSETS_START, _SIZES_AND_OFFSETS_START + 8 * _SIZES_AND_OFFSETS_FIELD_COUNT, 8
-    )
+    offsets = range(_SIZES_AND_OFFSETS_START, _SIZES_AND_OFFSETS_START + 8 * _SIZES_AND_OFFSETS_FIELD_COUNT, 8)
     return FileHeader(
         sizes_and_offsets=tuple(arena.u64(offset) for offset in offsets),
         hash_seed=arena.u64(_HASH_SEED_OFFSET),

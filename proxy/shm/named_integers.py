@@ -24,9 +24,7 @@ class NamedSharedIntegers:
 
     def __init__(self, arena: Arena, slot_count: int) -> None:
         self.arena = arena
-        self._slot_offsets = range(
-            _SLOTS_OFFSET, _SLOTS_OFFSET + slot_count * _SLOT_BYTES, _SLOT_BYTES
-        )
+        self._slot_offsets = range(_SLOTS_OFFSET, _SLOTS_OFFSET + slot_count * _SLOT_BYTES, _SLOT_BYTES)
 
     @staticmethod
     def create(path: str | None, capacity: int) -> NamedSharedIntegers:
@@ -40,12 +38,8 @@ class NamedSharedIntegers:
         """Attach to the named integers in an existing shared memory mapping, without modifying
         it.
         """
-        capacity = layout.read_shared_file_header(
-            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
-        ).sizes_and_offsets[0]
-        layout.raise_if_file_header_invalid(
-            arena, arena.size < _SLOTS_OFFSET + capacity * _SLOT_BYTES
-        )
+        capacity = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[0]
+        layout.raise_if_file_header_invalid(arena, arena.size < _SLOTS_OFFSET + capacity * _SLOT_BYTES)
         return NamedSharedIntegers(arena, capacity)
 
     def integer_offsets(self) -> list[int]:
@@ -57,9 +51,7 @@ class NamedSharedIntegers:
     def find_integer_offset(self, name: bytes) -> int:
         """Return the memory offset of the shared integer called `name`, or 0 if there is none."""
         name_hash = _hash_name(name)
-        return next(
-            (offset + 8 for offset in self._slot_offsets if self.arena.u64(offset) == name_hash), 0
-        )
+        return next((offset + 8 for offset in self._slot_offsets if self.arena.u64(offset) == name_hash), 0)
 
     def find_or_allocate_integer(self, name: bytes, names_to_keep: Collection[bytes] = ()) -> int:
         """Return the memory offset of the shared integer called `name`, creating it if needed.
@@ -70,13 +62,9 @@ class NamedSharedIntegers:
         arena = self.arena
         while not (existing := self.find_integer_offset(name)):
             name_hash, hashes_in_use = _hash_name(name), {*map(_hash_name, names_to_keep)}
-            slots = [
-                (arena.u64(offset + 8), arena.u64(offset), offset) for offset in self._slot_offsets
-            ]
+            slots = [(arena.u64(offset + 8), arena.u64(offset), offset) for offset in self._slot_offsets]
             if all(slot_hash != name_hash for _, slot_hash, _ in slots):
-                value, slot_hash, offset = min(
-                    slot for slot in slots if slot[1] not in hashes_in_use
-                )
+                value, slot_hash, offset = min(slot for slot in slots if slot[1] not in hashes_in_use)
                 arena.compare_swap_u64(offset + 8, value, 0)
                 arena.compare_swap_u64(offset, slot_hash, name_hash)
         return existing

@@ -20,24 +20,14 @@ _ENTRY_RESERVED_BIT: Final = 1 << 62
 
 def publish_health_value(shared_integers: NamedSharedIntegers, name: bytes, value: int) -> None:
     """Publish a status value for the health check, such as the CDR file's errno, under `name`."""
-    offset = (
-        shared_integers.find_or_allocate_integer(name)
-        if value
-        else shared_integers.find_integer_offset(name)
-    )
+    offset = shared_integers.find_or_allocate_integer(name) if value else shared_integers.find_integer_offset(name)
     if offset:
         shared_integers.arena.compare_swap_u64(
-            offset,
-            shared_integers.arena.u64(offset),
-            value << _STATUS_VALUE_BIT_SHIFT | _ENTRY_RESERVED_BIT,
+            offset, shared_integers.arena.u64(offset), value << _STATUS_VALUE_BIT_SHIFT | _ENTRY_RESERVED_BIT
         )
 
 
 def read_health_indicator(shared_integers: NamedSharedIntegers, name: bytes) -> int:
     """Return the health check status value `name`, or 0 if no process has published it."""
     offset = shared_integers.find_integer_offset(name)
-    return (
-        (shared_integers.arena.u64(offset) & ~_ENTRY_RESERVED_BIT) >> _STATUS_VALUE_BIT_SHIFT
-        if offset
-        else 0
-    )
+    return (shared_integers.arena.u64(offset) & ~_ENTRY_RESERVED_BIT) >> _STATUS_VALUE_BIT_SHIFT if offset else 0

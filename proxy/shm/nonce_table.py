@@ -31,9 +31,7 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 
 FILE_TYPE_TAG = b"nonces"
-FILE_LAYOUT_DESCRIPTION = (
-    "set 512: lock forgotten_ms evicted; 10 places 40: serial issued_ms nc used_s window twin"
-)
+FILE_LAYOUT_DESCRIPTION = "set 512: lock forgotten_ms evicted; 10 places 40: serial issued_ms nc used_s window twin"
 SLOTS_PER_BUCKET = 10
 NONCE_ACCEPTED = 0
 NONCE_REPLAYED = 1
@@ -107,11 +105,7 @@ class NonceTable:
         for index in range(bucket_count):
             arena.init_lock(_BUCKETS_OFFSET + index * _BUCKET_BYTES)
         layout.write_file_header(
-            arena,
-            FILE_TYPE_TAG,
-            FILE_LAYOUT_DESCRIPTION,
-            (bucket_count, lifetime_ms),
-            created_at=now_ms // 1000,
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (bucket_count, lifetime_ms), created_at=now_ms // 1000
         )
         return NonceTable(arena, bucket_count, lifetime_ms)
 
@@ -147,10 +141,7 @@ class NonceTable:
         `NONCE_TOO_OLD` means that the nonce is too old for the table to tell, so the phone needs a
         new one. A retransmission, recognised by `request_hash`, is accepted for 64*T1.
         """
-        if (
-            issued_at_ms < self.table_created_at_ms
-            and issued_at_ms < self._clamp_table_creation_time_ms(now_s)
-        ):
+        if issued_at_ms < self.table_created_at_ms and issued_at_ms < self._clamp_table_creation_time_ms(now_s):
             return _NONCE_TOO_OLD
         bucket_offset = self._bucket_offset_for_serial(nonce_serial)
         self._lock_bucket(bucket_offset)
@@ -179,9 +170,7 @@ class NonceTable:
                 self.arena.u64(offset + _ISSUE_TIME_OFFSET),
                 self.arena.u64(offset + _USED_NC_BITMAP_OFFSET),
             )
-            return NonceUsage(
-                nonce_serial_number, issued_ms, self.arena.u32(offset + _HIGHEST_NC_OFFSET), window
-            )
+            return NonceUsage(nonce_serial_number, issued_ms, self.arena.u32(offset + _HIGHEST_NC_OFFSET), window)
         finally:
             self.arena.unlock(bucket_offset)
 
@@ -196,20 +185,14 @@ class NonceTable:
         count = 0
         for index in range(self.bucket_index_mask + 1):
             first_slot = _BUCKETS_OFFSET + index * _BUCKET_BYTES + _BUCKET_SLOTS_OFFSET
-            slot_offsets = range(
-                first_slot, first_slot + SLOTS_PER_BUCKET * _SLOT_BYTES, _SLOT_BYTES
-            )
+            slot_offsets = range(first_slot, first_slot + SLOTS_PER_BUCKET * _SLOT_BYTES, _SLOT_BYTES)
             count += sum(self.arena.u64(offset) != 0 for offset in slot_offsets)
         return count
 
     @property
     def evicted_nonce_count(self) -> int:
         """The number of nonces that were evicted while still valid."""
-        offsets = range(
-            _BUCKETS_OFFSET,
-            _BUCKETS_OFFSET + (self.bucket_index_mask + 1) * _BUCKET_BYTES,
-            _BUCKET_BYTES,
-        )
+        offsets = range(_BUCKETS_OFFSET, _BUCKETS_OFFSET + (self.bucket_index_mask + 1) * _BUCKET_BYTES, _BUCKET_BYTES)
         return sum(self.arena.u64(offset + _EVICTION_COUNT_OFFSET) for offset in offsets)
 
     def close(self) -> None:
@@ -223,9 +206,7 @@ class NonceTable:
         now. Otherwise all new nonces would look older than the table and be rejected.
         """
         if self.arena.u64(_CREATION_TIME_OFFSET) >= (now_s + 1) * 1000:
-            self.arena.put_u64(
-                _CREATION_TIME_OFFSET, (now_s - _TYPICAL_NONCE_AGE_AT_FIRST_USE_S) * 1000
-            )
+            self.arena.put_u64(_CREATION_TIME_OFFSET, (now_s - _TYPICAL_NONCE_AGE_AT_FIRST_USE_S) * 1000)
         self.table_created_at_ms = self.arena.u64(_CREATION_TIME_OFFSET)
         return self.table_created_at_ms
 
@@ -249,13 +230,7 @@ class NonceTable:
         return 0
 
     def _record_use_locked(
-        self,
-        bucket_offset: int,
-        serial: int,
-        issued_ms: int,
-        nc: int,
-        request_hash: int,
-        now_s: int,
+        self, bucket_offset: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
     ) -> int:
         offset = self._find_nonce_slot(bucket_offset, serial)
         if offset == 0:
@@ -265,9 +240,7 @@ class NonceTable:
             self._advance_nc(offset, highest_nc, nc)
         elif nc == highest_nc:
             is_same_request = self.arena.u64(offset + _REQUEST_HASH_OFFSET) == request_hash
-            is_recent = (
-                now_s <= self.arena.u32(offset + _LAST_USE_TIME_OFFSET) + _RETRANSMISSION_WINDOW_S
-            )
+            is_recent = now_s <= self.arena.u32(offset + _LAST_USE_TIME_OFFSET) + _RETRANSMISSION_WINDOW_S
             return _NONCE_ACCEPTED if is_same_request and is_recent else _NONCE_REPLAYED
         else:
             window_bit = highest_nc - nc - 1
@@ -298,13 +271,7 @@ class NonceTable:
         return 0
 
     def _record_first_use(
-        self,
-        bucket_offset: int,
-        serial: int,
-        issued_ms: int,
-        nc: int,
-        request_hash: int,
-        now_s: int,
+        self, bucket_offset: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
     ) -> int:
         if issued_ms <= self.arena.u64(bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET):
             return _NONCE_TOO_OLD
@@ -321,8 +288,7 @@ class NonceTable:
             is_eviction = old_issued_ms + self.lifetime_ms > now_s * 1000
             if is_eviction:
                 self.arena.put_u64(
-                    bucket_offset + _EVICTION_COUNT_OFFSET,
-                    self.arena.u64(bucket_offset + _EVICTION_COUNT_OFFSET) + 1,
+                    bucket_offset + _EVICTION_COUNT_OFFSET, self.arena.u64(bucket_offset + _EVICTION_COUNT_OFFSET) + 1
                 )
         self.arena.put_u64(offset + _ISSUE_TIME_OFFSET, issued_ms)
         self.arena.put_u32(offset + _HIGHEST_NC_OFFSET, nc)
@@ -350,9 +316,7 @@ class NonceTable:
         for _ in range(_SLOTS_PER_BUCKET):
             if self.arena.u64(offset) == 0:
                 return offset
-            if self.arena.u64(offset + _ISSUE_TIME_OFFSET) < self.arena.u64(
-                oldest + _ISSUE_TIME_OFFSET
-            ):
+            if self.arena.u64(offset + _ISSUE_TIME_OFFSET) < self.arena.u64(oldest + _ISSUE_TIME_OFFSET):
                 oldest = offset
             offset += _SLOT_BYTES
         return oldest

@@ -55,9 +55,7 @@ class EventOutbox(EventRingFile):
         outbox = super().open_exclusive(path)
         outbox.newest_sequence_number = outbox.last_delivered_sequence
         for _, event in outbox._iter_events_from(outbox.ring_buffer.oldest_position()):
-            outbox.newest_sequence_number = max(
-                outbox.newest_sequence_number, event.sequence_number
-            )
+            outbox.newest_sequence_number = max(outbox.newest_sequence_number, event.sequence_number)
         return outbox
 
     @property
@@ -72,9 +70,7 @@ class EventOutbox(EventRingFile):
     @property
     def pending_event_count(self) -> int:
         """The number of queued events that the webhook's server has not accepted yet."""
-        return max(
-            0, self.ring_buffer.arena.u64(_NEWEST_SEQUENCE_OFFSET) - self.last_delivered_sequence
-        )
+        return max(0, self.ring_buffer.arena.u64(_NEWEST_SEQUENCE_OFFSET) - self.last_delivered_sequence)
 
     @property
     def queueing_watermark_ms(self) -> int:
@@ -98,9 +94,7 @@ class EventOutbox(EventRingFile):
         position = ring.newest_position_in_bucket(bucket)
         while ring.has_event(position):
             if (
-                ring.read_event_body(position)[
-                    _SEQUENCE_NUMBER_BYTES : _SEQUENCE_NUMBER_BYTES + EVENT_ID_BYTES
-                ]
+                ring.read_event_body(position)[_SEQUENCE_NUMBER_BYTES : _SEQUENCE_NUMBER_BYTES + EVENT_ID_BYTES]
                 == event_id
             ):
                 return False
@@ -110,18 +104,14 @@ class EventOutbox(EventRingFile):
 
     def copy_events_from(self, old_history: Self) -> None:
         """Copy the pending events and the delivery state from the outbox that this one replaces."""
-        self.newest_sequence_number = self.last_delivered_sequence = (
-            old_history.last_delivered_sequence
-        )
+        self.newest_sequence_number = self.last_delivered_sequence = old_history.last_delivered_sequence
         self.queueing_watermark_ms = old_history.queueing_watermark_ms
         for event in old_history.pending_events(old_history.newest_sequence_number):
             self._append(event)
 
     def _append(self, event: UndeliveredEvent) -> None:
         bucket = hash_search_term_to_bucket(event.id)
-        body = (
-            event.sequence_number.to_bytes(_SEQUENCE_NUMBER_BYTES, "little") + event.id + event.text
-        )
+        body = event.sequence_number.to_bytes(_SEQUENCE_NUMBER_BYTES, "little") + event.id + event.text
         self.ring_buffer.append(body, bucket, bucket, bucket, bucket)
         self.newest_sequence_number = event.sequence_number
         self.ring_buffer.arena.put_u64(_NEWEST_SEQUENCE_OFFSET, event.sequence_number)
@@ -153,9 +143,7 @@ class EventOutbox(EventRingFile):
         """
         return [
             event
-            for _, event in islice(
-                self._iter_events_from(self.ring_buffer.arena.u64(_NEWEST_EVENT_POSITION_OFFSET)), 1
-            )
+            for _, event in islice(self._iter_events_from(self.ring_buffer.arena.u64(_NEWEST_EVENT_POSITION_OFFSET)), 1)
         ]
 
     def _iter_events_from(self, position: int) -> Iterator[tuple[int, UndeliveredEvent]]:
@@ -169,9 +157,7 @@ class EventOutbox(EventRingFile):
             text_at = _SEQUENCE_NUMBER_BYTES + EVENT_ID_BYTES
             yield (
                 position,
-                UndeliveredEvent(
-                    number, body[_SEQUENCE_NUMBER_BYTES:text_at], body[text_at:].rstrip(b"\0")
-                ),
+                UndeliveredEvent(number, body[_SEQUENCE_NUMBER_BYTES:text_at], body[text_at:].rstrip(b"\0")),
             )
             next_position = ring.position_of_next_event(position)
             position = next_position if ring.has_event(position) else 0

@@ -32,11 +32,7 @@ class PeriodicTaskCoordinator:
             self._release_task_if_owned(offset)
 
     def try_begin_task_run(
-        self,
-        task_name: bytes,
-        interval_ms: int,
-        now_ms: int,
-        is_process_alive: Callable[[int], bool],
+        self, task_name: bytes, interval_ms: int, now_ms: int, is_process_alive: Callable[[int], bool]
     ) -> bool:
         """Try to start a run of a periodic policy task in this process.
 
@@ -46,13 +42,9 @@ class PeriodicTaskCoordinator:
         offset = self._task_states.find_or_allocate_integer(task_name)
         state = self._shared_memory.u64(offset)
         runner = state & _TASK_OWNER_BITS_MASK
-        if state and (
-            now_ms < (state >> 16) + interval_ms or (runner and is_process_alive(runner - 1))
-        ):
+        if state and (now_ms < (state >> 16) + interval_ms or (runner and is_process_alive(runner - 1))):
             return False
-        return self._shared_memory.compare_swap_u64(
-            offset, state, now_ms << 16 | self._own_process_index + 1
-        )
+        return self._shared_memory.compare_swap_u64(offset, state, now_ms << 16 | self._own_process_index + 1)
 
     def end_run(self, name: bytes) -> None:
         """Mark this process's run of the named task as finished."""

@@ -23,9 +23,7 @@ class PolicyCounters:
 
     def values(self) -> dict[str, int]:
         """Return the current value of every counter, by name."""
-        return {
-            name: self._arena.u64(offset) for name, offset in self._offset_by_counter_name.items()
-        }
+        return {name: self._arena.u64(offset) for name, offset in self._offset_by_counter_name.items()}
 
     def reset(self, name: str) -> None:
         """Reset a counter to zero."""

@@ -22,9 +22,7 @@ _EVENT_MASK_SHIFT: Final = 16
 _EVICTION_GUARD_BIT: Final = 1 << 62
 
 
-def publish_subscribed_event_names(
-    shared_integers: NamedSharedIntegers, names: Iterable[str]
-) -> None:
+def publish_subscribed_event_names(shared_integers: NamedSharedIntegers, names: Iterable[str]) -> None:
     """Store in shared memory the names of the events for which the policy has handlers.
 
     The timekeeper process needs this list because it does not load the policy itself.
@@ -36,9 +34,7 @@ def publish_subscribed_event_names(
         else shared_integers.find_integer_offset(_POLICY_EVENT_MASK_KEY)
     )
     if offset:
-        shared_integers.arena.compare_swap_u64(
-            offset, shared_integers.arena.u64(offset), bits | _EVICTION_GUARD_BIT
-        )
+        shared_integers.arena.compare_swap_u64(offset, shared_integers.arena.u64(offset), bits | _EVICTION_GUARD_BIT)
 
 
 def read_subscribed_event_names(shared_integers: NamedSharedIntegers) -> frozenset[str]:

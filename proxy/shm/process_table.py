@@ -29,8 +29,7 @@ if not cython.compiled:
 _MASK64 = 0xFFFFFFFFFFFFFFFF  # Cython would compile a literal this large to a Python int
 FILE_TYPE_TAG = b"slots"
 FILE_LAYOUT_DESCRIPTION = (
-    "row 128: pid starts started_at heartbeat role[24] version[32]; "
-    "base row and rows of u64 counters"
+    "row 128: pid starts started_at heartbeat role[24] version[32]; base row and rows of u64 counters"
 )
 
 _ROWS_OFFSET = layout.HEADER_BYTES
@@ -68,11 +67,7 @@ class Counters:
     """
 
     def __init__(
-        self,
-        arena: Arena,
-        first_counter_offset: int,
-        counter_count: int,
-        extension: Counters | None = None,
+        self, arena: Arena, first_counter_offset: int, counter_count: int, extension: Counters | None = None
     ) -> None:
         self._arena = arena
         self.first_counter_offset = first_counter_offset
@@ -114,9 +109,7 @@ class ProcessTable:
         self.row_count = row_count
         self.counter_count = counters
         self.counter_row_bytes = (
-            (8 * counters + layout.CACHE_LINE_BYTES - 1)
-            // layout.CACHE_LINE_BYTES
-            * layout.CACHE_LINE_BYTES
+            (8 * counters + layout.CACHE_LINE_BYTES - 1) // layout.CACHE_LINE_BYTES * layout.CACHE_LINE_BYTES
         )
         self.counter_arrays_offset = _ROWS_OFFSET + row_count * _ROW_BYTES
         # holds the counters that do not fit in this file
@@ -129,16 +122,10 @@ class ProcessTable:
         """
         if rows < 1 or counters < 1:
             raise ShmError("process slots need at least one row and one counter")
-        stride = (
-            (8 * counters + layout.CACHE_LINE_BYTES - 1)
-            // layout.CACHE_LINE_BYTES
-            * layout.CACHE_LINE_BYTES
-        )
+        stride = (8 * counters + layout.CACHE_LINE_BYTES - 1) // layout.CACHE_LINE_BYTES * layout.CACHE_LINE_BYTES
         size = _ROWS_OFFSET + rows * _ROW_BYTES + (rows + 1) * stride
         arena = layout.allocate_shared_file(path, size)
-        layout.write_file_header(
-            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (rows, counters), boot_id=boot_id
-        )
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (rows, counters), boot_id=boot_id)
         return ProcessTable(arena, rows, counters)
 
     @staticmethod
@@ -154,20 +141,12 @@ class ProcessTable:
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         table = ProcessTable(arena, header.sizes_and_offsets[0], header.sizes_and_offsets[1])
         layout.raise_if_file_header_invalid(
-            arena,
-            table.counter_arrays_offset + (table.row_count + 1) * table.counter_row_bytes
-            != arena.size,
+            arena, table.counter_arrays_offset + (table.row_count + 1) * table.counter_row_bytes != arena.size
         )
         return table
 
     def claim_row(
-        self,
-        row: int,
-        pid: int,
-        role: str,
-        started_at: int,
-        version: str = "",
-        program_directory: str = "",
+        self, row: int, pid: int, role: str, started_at: int, version: str = "", program_directory: str = ""
     ) -> None:
         """Register a newly started process in its row of the process table.
 
@@ -180,8 +159,7 @@ class ProcessTable:
         self.arena.put_u64(offset + _START_TIME_OFFSET, started_at)
         self.arena.put_u64(offset + _HEARTBEAT_OFFSET, started_at)
         self.arena.put_u32(
-            offset + _PROCESS_START_COUNT_OFFSET,
-            self.arena.u32(offset + _PROCESS_START_COUNT_OFFSET) + 1,
+            offset + _PROCESS_START_COUNT_OFFSET, self.arena.u32(offset + _PROCESS_START_COUNT_OFFSET) + 1
         )
         self.arena.put_u32(offset + _PID_OFFSET, pid)
 
@@ -190,9 +168,7 @@ class ProcessTable:
         version is installed.
         """
         text = version.encode()[:_PROGRAM_VERSION_BYTES].ljust(_PROGRAM_VERSION_BYTES, b"\0")
-        directory_bytes = program_directory.encode()[-_PROGRAM_DIR_BYTES:].ljust(
-            _PROGRAM_DIR_BYTES, b"\0"
-        )
+        directory_bytes = program_directory.encode()[-_PROGRAM_DIR_BYTES:].ljust(_PROGRAM_DIR_BYTES, b"\0")
         self.arena.put(self._row_offset(row) + _PROGRAM_VERSION_OFFSET, text + directory_bytes)
 
     def release_row(self, row: int) -> None:
@@ -217,9 +193,7 @@ class ProcessTable:
             started_at=self.arena.u64(offset + _START_TIME_OFFSET),
             last_heartbeat_at=self.arena.u64(offset + _HEARTBEAT_OFFSET),
             start_count=self.arena.u32(offset + _PROCESS_START_COUNT_OFFSET),
-            program_version=self._read_string(
-                offset + _PROGRAM_VERSION_OFFSET, _PROGRAM_VERSION_BYTES
-            ),
+            program_version=self._read_string(offset + _PROGRAM_VERSION_OFFSET, _PROGRAM_VERSION_BYTES),
             program_directory=self._read_string(offset + _PROGRAM_DIR_OFFSET, _PROGRAM_DIR_BYTES),
         )
 
@@ -232,10 +206,7 @@ class ProcessTable:
 
     def pids(self) -> dict[int, int]:
         """Return the PID of each occupied row. Cheap enough to call every second."""
-        pid_by_row = {
-            row: self.arena.u32(self._row_offset(row) + _PID_OFFSET)
-            for row in range(self.row_count)
-        }
+        pid_by_row = {row: self.arena.u32(self._row_offset(row) + _PID_OFFSET) for row in range(self.row_count)}
         return {row: pid for row, pid in pid_by_row.items() if pid}
 
     def counters(self, row: int) -> Counters:
@@ -244,9 +215,7 @@ class ProcessTable:
         Only the process that holds the row may change them.
         """
         self._row_offset(row)
-        overflow = (
-            None if self.extra_counters_table is None else self.extra_counters_table.counters(row)
-        )
+        overflow = None if self.extra_counters_table is None else self.extra_counters_table.counters(row)
         offset = self.counter_arrays_offset + (row + 1) * self.counter_row_bytes
         return Counters(self.arena, offset, self.counter_count, overflow)
 
@@ -256,9 +225,7 @@ class ProcessTable:
         into this file and are stored in an additional one.
         """
         return self.counter_count + (
-            0
-            if self.extra_counters_table is None
-            else self.extra_counters_table.counters_per_process
+            0 if self.extra_counters_table is None else self.extra_counters_table.counters_per_process
         )
 
     def counter_total(self, counter: int) -> int:
@@ -266,9 +233,7 @@ class ProcessTable:
         reset.
         """
         if counter >= self.counter_count:
-            return self._require_extra_counters_table(counter).counter_total(
-                counter - self.counter_count
-            )
+            return self._require_extra_counters_table(counter).counter_total(counter - self.counter_count)
         offset = self.counter_arrays_offset + 8 * counter
         total = 0
         for row in range(self.row_count):
@@ -281,10 +246,7 @@ class ProcessTable:
         """Return the sum over all processes for each of the first `number_of_counters` statistics
         counters; by default for all counters.
         """
-        return [
-            self.counter_total(counter)
-            for counter in range(number_of_counters or self.counters_per_process)
-        ]
+        return [self.counter_total(counter) for counter in range(number_of_counters or self.counters_per_process)]
 
     def reset_counter(self, counter: int) -> None:
         """Reset the total of a statistics counter over all processes to zero.

@@ -60,9 +60,7 @@ class DialogProfileCountChangeDetector:
         self.profile_table = profile_table
         # generation and dialog count of each profile entry
         self.previous_dialog_counts = bytearray(8 * profile_table.profile_entry_capacity)
-        self.profile_key_by_entry_index: dict[
-            int, bytes
-        ] = {}  # keys of the groups that had members
+        self.profile_key_by_entry_index: dict[int, bytes] = {}  # keys of the groups that had members
         self.used_profile_entry_count = 0  # groups in use, with local or remote members
 
     def changed_dialog_counts(self) -> dict[bytes, int]:
@@ -89,10 +87,7 @@ class DialogProfileCountChangeDetector:
                 removed_keys.append(self.profile_key_by_entry_index.pop(group))
             if count:
                 key = table.read_entry_key(group)
-                if (
-                    not key
-                    or table.arena.u32(offset + _PROFILE_ENTRY_GENERATION_OFFSET) != generation
-                ):
+                if not key or table.arena.u32(offset + _PROFILE_ENTRY_GENERATION_OFFSET) != generation:
                     count = 0  # the group is being reassigned; check it next time
                 else:
                     self.profile_key_by_entry_index[group] = key

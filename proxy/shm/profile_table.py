@@ -22,9 +22,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
 FILE_TYPE_TAG = b"profiles"
-FILE_LAYOUT_DESCRIPTION = (
-    "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
-)
+FILE_LAYOUT_DESCRIPTION = "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _LOCK_STRIPE_COUNT = 256
@@ -69,17 +67,13 @@ class DialogProfileTable:
     Group keys and dialog IDs are bytes.
     """
 
-    def __init__(
-        self, arena: Arena, profile_entry_capacity: int, member_slot_count: int, hash_seed: int
-    ) -> None:
+    def __init__(self, arena: Arena, profile_entry_capacity: int, member_slot_count: int, hash_seed: int) -> None:
         self.arena = arena
         self.profile_entry_capacity = profile_entry_capacity
         self.member_slot_count = member_slot_count
         self.hash_seed = hash_seed
         self.profile_entries_offset = _KEY_HASH_ARRAY_OFFSET + 4 * profile_entry_capacity
-        self.member_slots_offset = (
-            self.profile_entries_offset + _PROFILE_ENTRY_BYTES * profile_entry_capacity
-        )
+        self.member_slots_offset = self.profile_entries_offset + _PROFILE_ENTRY_BYTES * profile_entry_capacity
 
     @staticmethod
     def create(
@@ -89,12 +83,8 @@ class DialogProfileTable:
         profile values and `max_memberships` memberships of dialogs in them. It is in anonymous
         shared memory if `path` is None.
         """
-        max_profile_values = _round_up_to_power_of_two(
-            max(max_profile_values, _MAX_PROBES_FOR_PROFILE_ENTRY)
-        )
-        max_memberships = _round_up_to_power_of_two(
-            max(max_memberships, _MAX_PROBES_FOR_MEMBER_SLOT)
-        )
+        max_profile_values = _round_up_to_power_of_two(max(max_profile_values, _MAX_PROBES_FOR_PROFILE_ENTRY))
+        max_memberships = _round_up_to_power_of_two(max(max_memberships, _MAX_PROBES_FOR_MEMBER_SLOT))
         size = (
             _KEY_HASH_ARRAY_OFFSET
             + max_profile_values * (4 + _PROFILE_ENTRY_BYTES)
@@ -104,11 +94,7 @@ class DialogProfileTable:
         for stripe in range(_LOCK_STRIPE_COUNT):
             arena.init_lock(_LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES)
         layout.write_file_header(
-            arena,
-            FILE_TYPE_TAG,
-            FILE_LAYOUT_DESCRIPTION,
-            (max_profile_values, max_memberships),
-            seed=hash_seed,
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (max_profile_values, max_memberships), seed=hash_seed
         )
         return DialogProfileTable(arena, max_profile_values, max_memberships, hash_seed)
 
@@ -121,23 +107,14 @@ class DialogProfileTable:
         groups, members = header.sizes_and_offsets[:2]
         layout.raise_if_file_header_invalid(
             arena,
-            _KEY_HASH_ARRAY_OFFSET
-            + groups * (4 + _PROFILE_ENTRY_BYTES)
-            + members * _MEMBER_SLOT_BYTES
-            != arena.size,
+            _KEY_HASH_ARRAY_OFFSET + groups * (4 + _PROFILE_ENTRY_BYTES) + members * _MEMBER_SLOT_BYTES != arena.size,
         )
         return DialogProfileTable(arena, groups, members, header.hash_seed)
 
     # -- atomic updates -----------------------------------------------------------------------
 
     def add_dialog_within_limit(
-        self,
-        key: bytes,
-        dialog_id: bytes,
-        dialog_hash: int,
-        limit: int,
-        now: int,
-        check_for_duplicate: bool = False,
+        self, key: bytes, dialog_id: bytes, dialog_hash: int, limit: int, now: int, check_for_duplicate: bool = False
     ) -> bool:
         """Add a dialog to a dialog profile; return False if the profile's call limit is reached.
 
@@ -214,9 +191,7 @@ class DialogProfileTable:
                 if count == 0:
                     return True
                 entry_index = self._create_profile_entry(key, hash32)
-            offset = self._find_peer_slot(
-                self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES, node, now
-            )
+            offset = self._find_peer_slot(self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES, node, now)
             if offset == 0:
                 return False
             if self.arena.u32(offset) == node and self.arena.u32(offset + 4) > incarnation:
@@ -244,9 +219,7 @@ class DialogProfileTable:
                 return 0
             entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
             generation = self.arena.u32(entry_offset + _ENTRY_REUSE_COUNT_OFFSET)
-            size = self.arena.u32(
-                entry_offset + _DIALOG_COUNT_OFFSET
-            ) + self._sum_peer_dialog_counts(entry_offset, now)
+            size = self.arena.u32(entry_offset + _DIALOG_COUNT_OFFSET) + self._sum_peer_dialog_counts(entry_offset, now)
             if self._find_profile_entry(key, hash32) == entry_index and self.arena.is_unchanged(
                 entry_offset + _ENTRY_REUSE_COUNT_OFFSET, generation
             ):
@@ -264,9 +237,7 @@ class DialogProfileTable:
 
         Return b"" while that entry is still being created.
         """
-        return self._read_profile_key(
-            self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
-        )
+        return self._read_profile_key(self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES)
 
     def dialog_counts_by_key_prefix(self, prefix: bytes, now: int) -> list[tuple[bytes, int, int]]:
         """Return the dialog counts of every profile value whose key starts with `prefix`.
@@ -286,21 +257,15 @@ class DialogProfileTable:
 
     def list_members(self, key: bytes) -> list[bytes]:
         """Return the IDs of this node's dialogs that have the profile name and value `key`."""
-        return [
-            self.arena.copy(offset + _DIALOG_ID_OFFSET, 16) for offset in self._member_offsets(key)
-        ]
+        return [self.arena.copy(offset + _DIALOG_ID_OFFSET, 16) for offset in self._member_offsets(key)]
 
     def list_dialog_hashes(self, key: bytes) -> list[int]:
         """Return the hashes that locate, in the dialog table, this node's dialogs with the profile
         name and value `key`.
         """
-        return [
-            self.arena.u32(offset + _DIALOG_HASH_OFFSET) for offset in self._member_offsets(key)
-        ]
+        return [self.arena.u32(offset + _DIALOG_HASH_OFFSET) for offset in self._member_offsets(key)]
 
-    def scan_members(
-        self, cursor: int, limit: int
-    ) -> tuple[list[tuple[int, bytes, bytes, int, int]], int]:
+    def scan_members(self, cursor: int, limit: int) -> tuple[list[tuple[int, bytes, bytes, int, int]], int]:
         """Return the next batch of dialog profile memberships and the cursor to continue at.
 
         Pass cursor 0 to start a scan. A returned cursor of 0 means that the scan is complete.
@@ -318,20 +283,10 @@ class DialogProfileTable:
             if owner & _MEMBER_SLOT_BEING_FILLED_BIT:
                 members.append((member, b"", b"", 0, 0))
             elif 0 < owner <= self.profile_entry_capacity:
-                key = self._read_profile_key(
-                    self.profile_entries_offset + (owner - 1) * _PROFILE_ENTRY_BYTES
-                )
+                key = self._read_profile_key(self.profile_entries_offset + (owner - 1) * _PROFILE_ENTRY_BYTES)
                 dialog_id = self.arena.copy(offset + _DIALOG_ID_OFFSET, 16)
                 dialog_hash = self.arena.u32(offset + _DIALOG_HASH_OFFSET)
-                members.append(
-                    (
-                        member,
-                        key,
-                        dialog_id,
-                        dialog_hash,
-                        self.arena.u32(offset + _DIALOG_JOIN_TIME_OFFSET),
-                    )
-                )
+                members.append((member, key, dialog_id, dialog_hash, self.arena.u32(offset + _DIALOG_JOIN_TIME_OFFSET)))
             member += 1
         return members, member if member < self.member_slot_count else 0
 
@@ -366,9 +321,7 @@ class DialogProfileTable:
         May raise LockTimeout.
         """
         for stripe in range(_LOCK_STRIPE_COUNT):
-            if self.arena.u32(
-                _LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES + _PENDING_OP_CODE_OFFSET
-            ):
+            if self.arena.u32(_LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES + _PENDING_OP_CODE_OFFSET):
                 self.arena.unlock(self._lock_stripe(stripe))
 
     def reclaim_slot_leaked_by_crash(self, member_slot_index: int) -> bool:
@@ -446,15 +399,12 @@ class DialogProfileTable:
         else:
             count = old_count - (not is_member)
         self.arena.put_u32(
-            self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES + _DIALOG_COUNT_OFFSET,
-            count,
+            self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES + _DIALOG_COUNT_OFFSET, count
         )
         self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, 0)
         return 0
 
-    def _record_pending_op(
-        self, stripe_offset: int, op: int, entry_index: int, member: int, old_count: int
-    ) -> int:
+    def _record_pending_op(self, stripe_offset: int, op: int, entry_index: int, member: int, old_count: int) -> int:
         """Record that a dialog is about to be added to or removed from a profile, for crash
         recovery.
 
@@ -467,20 +417,13 @@ class DialogProfileTable:
         self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, op)
         return 0
 
-    def _remove_member_locked(
-        self, stripe_offset: int, entry_index: int, member: int, now: int
-    ) -> int:
+    def _remove_member_locked(self, stripe_offset: int, entry_index: int, member: int, now: int) -> int:
         entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
         # at least 1, even if the count is corrupt
         count = max(self.arena.u32(entry_offset + _DIALOG_COUNT_OFFSET), 1)
         self._record_pending_op(stripe_offset, _OP_REMOVE_DIALOG, entry_index, member, count)
         # commit point
-        self.arena.put_u32(
-            self.member_slots_offset
-            + member * _MEMBER_SLOT_BYTES
-            + _PROFILE_NUMBER_OF_MEMBER_OFFSET,
-            0,
-        )
+        self.arena.put_u32(self.member_slots_offset + member * _MEMBER_SLOT_BYTES + _PROFILE_NUMBER_OF_MEMBER_OFFSET, 0)
         self.arena.put_u32(entry_offset + _DIALOG_COUNT_OFFSET, count - 1)
         self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, 0)
         if count == 1:
@@ -511,14 +454,10 @@ class DialogProfileTable:
         before_wrap = min(_MAX_PROBES_FOR_PROFILE_ENTRY, self.profile_entry_capacity - start_index)
         hashes = self.arena.copy(_KEY_HASH_ARRAY_OFFSET + 4 * start_index, 4 * before_wrap)
         if before_wrap < _MAX_PROBES_FOR_PROFILE_ENTRY:
-            hashes += self.arena.copy(
-                _KEY_HASH_ARRAY_OFFSET, 4 * (_MAX_PROBES_FOR_PROFILE_ENTRY - before_wrap)
-            )
+            hashes += self.arena.copy(_KEY_HASH_ARRAY_OFFSET, 4 * (_MAX_PROBES_FOR_PROFILE_ENTRY - before_wrap))
         p = hashes
         for step in range(_MAX_PROBES_FOR_PROFILE_ENTRY):
-            if get_u32(p, 4 * step) == hash32 and self._entry_has_key(
-                start_index + step & mask, key, hash32
-            ):
+            if get_u32(p, 4 * step) == hash32 and self._entry_has_key(start_index + step & mask, key, hash32):
                 return start_index + step & mask
         return _NO_PROFILE_ENTRY
 
@@ -539,9 +478,7 @@ class DialogProfileTable:
         The lock for the key's hash must be held.
         """
         if not 0 < len(key) <= _MAX_DIALOG_PROFILE_KEY_BYTES:
-            raise ShmError(
-                f"a profile with its value has 1 to {_MAX_DIALOG_PROFILE_KEY_BYTES} bytes"
-            )
+            raise ShmError(f"a profile with its value has 1 to {_MAX_DIALOG_PROFILE_KEY_BYTES} bytes")
         mask = self.profile_entry_capacity - 1
         for step in range(_MAX_PROBES_FOR_PROFILE_ENTRY):
             entry_index = (hash32 + step) & mask
@@ -551,9 +488,7 @@ class DialogProfileTable:
                     offset + _ENTRY_REUSE_COUNT_OFFSET,
                     (self.arena.u32(offset + _ENTRY_REUSE_COUNT_OFFSET) + 1) & _MASK32,
                 )
-                self.arena.zero(
-                    offset + _DIALOG_COUNT_OFFSET, _PROFILE_ENTRY_BYTES - _DIALOG_COUNT_OFFSET
-                )
+                self.arena.zero(offset + _DIALOG_COUNT_OFFSET, _PROFILE_ENTRY_BYTES - _DIALOG_COUNT_OFFSET)
                 self.arena.put(offset + _PROFILE_KEY_OFFSET, key)
                 self.arena.put_u32(offset + _PROFILE_KEY_LENGTH_OFFSET, len(key))  # commit point
                 return entry_index
@@ -566,8 +501,7 @@ class DialogProfileTable:
         """
         offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
         if self.arena.u32(offset + _PROFILE_KEY_LENGTH_OFFSET) and (
-            self.arena.u32(offset + _DIALOG_COUNT_OFFSET)
-            or self._sum_peer_dialog_counts(offset, now)
+            self.arena.u32(offset + _DIALOG_COUNT_OFFSET) or self._sum_peer_dialog_counts(offset, now)
         ):
             return False
         self.arena.put_u32(offset + _PROFILE_KEY_LENGTH_OFFSET, 0)
@@ -586,11 +520,7 @@ class DialogProfileTable:
         start_index = hash64(dialog_id, self.hash_seed ^ entry_index)
         for step in range(_MAX_PROBES_FOR_MEMBER_SLOT):
             member = (start_index + step) & mask
-            offset = (
-                self.member_slots_offset
-                + member * _MEMBER_SLOT_BYTES
-                + _PROFILE_NUMBER_OF_MEMBER_OFFSET
-            )
+            offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES + _PROFILE_NUMBER_OF_MEMBER_OFFSET
             # Read first: a read fault maps the neighbouring pages too, and a write fault does not.
             if self.arena.u32(offset) == 0 and self.arena.compare_swap_u32(
                 offset, 0, _MEMBER_SLOT_BEING_FILLED_BIT | (entry_index + 1)
@@ -605,9 +535,9 @@ class DialogProfileTable:
         for step in range(_MAX_PROBES_FOR_MEMBER_SLOT):
             member = (start_index + step) & mask
             offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
-            if self.arena.u32(
-                offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET
-            ) == entry_index + 1 and self.arena.equals(offset + _DIALOG_ID_OFFSET, dialog_id):
+            if self.arena.u32(offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET) == entry_index + 1 and self.arena.equals(
+                offset + _DIALOG_ID_OFFSET, dialog_id
+            ):
                 return member
         return -1
 
@@ -632,9 +562,7 @@ class DialogProfileTable:
         """
         free_offset = 0
         for offset in range(
-            entry_offset + _PEER_DIALOG_COUNTS_OFFSET,
-            entry_offset + _PROFILE_ENTRY_BYTES,
-            _BYTES_PER_PEER_DIALOG_COUNT,
+            entry_offset + _PEER_DIALOG_COUNTS_OFFSET, entry_offset + _PROFILE_ENTRY_BYTES, _BYTES_PER_PEER_DIALOG_COUNT
         ):
             if self.arena.u32(offset) == node:
                 return offset

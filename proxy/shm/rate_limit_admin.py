@@ -44,17 +44,10 @@ class RateLimiterDetails(NamedTuple):
     counts_by_peer: dict[int, int]
 
 
-def _read_pipe_snapshot(
-    rate_limiters: RateLimitTable, entry: int, now_ms: int
-) -> RateLimiterSummary:
+def _read_pipe_snapshot(rate_limiters: RateLimitTable, entry: int, now_ms: int) -> RateLimiterSummary:
     arena = rate_limiters.arena
-    length = min(
-        arena.u32(entry + rate_limit_layout.PIPE_NAME_LENGTH_OFFSET),
-        bounds.MAX_RATE_LIMIT_NAME_BYTES,
-    )
-    algorithm = arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET) % len(
-        algorithms.ALGORITHM_NAMES
-    )
+    length = min(arena.u32(entry + rate_limit_layout.PIPE_NAME_LENGTH_OFFSET), bounds.MAX_RATE_LIMIT_NAME_BYTES)
+    algorithm = arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET) % len(algorithms.ALGORITHM_NAMES)
     return RateLimiterSummary(
         arena.copy(entry + rate_limit_layout.PIPE_NAME_OFFSET, length),
         algorithm,
@@ -75,22 +68,17 @@ def create_configured_rate_limiter(
     if entry:
         rate_limiters.arena.put_u32(entry + rate_limit_layout.IS_PIPE_FROM_CONFIG_OFFSET, 1)
         rate_limiters.arena.put_u64(entry + rate_limit_layout.RATE_LIMIT_OFFSET, limit)
-        rate_limiters.arena.put_u32(
-            entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET, algorithm
-        )
+        rate_limiters.arena.put_u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET, algorithm)
     return entry != 0
 
 
-def list_pipes(
-    rate_limiters: RateLimitTable, now_ms: int, algorithm: int | None = None
-) -> list[RateLimiterSummary]:
+def list_pipes(rate_limiters: RateLimitTable, now_ms: int, algorithm: int | None = None) -> list[RateLimiterSummary]:
     """Return all rate limit pipes, or those that use one algorithm, sorted by name."""
     return sorted(
         _read_pipe_snapshot(rate_limiters, entry, now_ms)
         for entry in rate_limiters.all_limiter_offsets()
         if algorithm is None
-        or rate_limiters.arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET)
-        == algorithm
+        or rate_limiters.arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET) == algorithm
     )
 
 
@@ -102,9 +90,7 @@ def has_limiter_with_algorithm(rate_limiters: RateLimitTable, algorithm: int) ->
     )
 
 
-def dump_rate_limiter(
-    rate_limiters: RateLimitTable, name: bytes, now_ms: int
-) -> RateLimiterDetails | None:
+def dump_rate_limiter(rate_limiters: RateLimitTable, name: bytes, now_ms: int) -> RateLimiterDetails | None:
     """Return the full state of the named rate limit pipe, or None if it does not exist."""
     entry = rate_limiters.find_limiter_offset(name)
     if not entry:
@@ -123,9 +109,7 @@ def _window_counts(rate_limiters: RateLimitTable, entry: int, now_ms: int) -> li
     counts = []
     for epoch in range(newest - timing.time_slots_per_window + 1, newest + 1):
         counter = rate_limiters.arena.u64(
-            entry
-            + rate_limit_layout.REQUESTS_PER_TIME_SLOT_OFFSET
-            + 8 * (epoch % timing.window_slots_per_limiter)
+            entry + rate_limit_layout.REQUESTS_PER_TIME_SLOT_OFFSET + 8 * (epoch % timing.window_slots_per_limiter)
         )
         counts.append(counter & _MASK32 if counter >> 32 == epoch & _MASK32 else 0)
     return counts
@@ -140,24 +124,18 @@ def reset_rate_limiter(rate_limiters: RateLimitTable, name: bytes) -> bool:
     if not entry:
         return False
     for offset in range(
-        rate_limit_layout.OFFERED_REQUEST_COUNTS_OFFSET,
-        rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET,
-        8,
+        rate_limit_layout.OFFERED_REQUEST_COUNTS_OFFSET, rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET, 8
     ):
         rate_limiters.arena.put_u64(entry + offset, 0)
     for slot in range(rate_limiters.timing_settings.window_slots_per_limiter):
-        rate_limiters.arena.put_u64(
-            entry + rate_limit_layout.REQUESTS_PER_TIME_SLOT_OFFSET + 8 * slot, 0
-        )
+        rate_limiters.arena.put_u64(entry + rate_limit_layout.REQUESTS_PER_TIME_SLOT_OFFSET + 8 * slot, 0)
     return True
 
 
 # -- load and queues ------------------------------------------------------------------------------
 
 
-def store_cpu_and_queue_load(
-    rate_limiters: RateLimitTable, load: float, queued_bytes: int, now_ms: int
-) -> None:
+def store_cpu_and_queue_load(rate_limiters: RateLimitTable, load: float, queued_bytes: int, now_ms: int) -> None:
     """Store the load measurements on which the FEEDBACK and NETWORK rate limit algorithms act.
 
     `load` is the CPU load from 0 to 1, and `queued_bytes` is the number of bytes in the receive
@@ -171,8 +149,7 @@ def store_cpu_and_queue_load(
 def get_pid_controller_gains(rate_limiters: RateLimitTable) -> PidGains:
     """Return the gains of the PID controller that the FEEDBACK rate limit algorithm uses."""
     raw_gains = (
-        rate_limiters.arena.u64(rate_limit_layout.PID_CONTROLLER_GAINS_OFFSET + 8 * index)
-        for index in range(3)
+        rate_limiters.arena.u64(rate_limit_layout.PID_CONTROLLER_GAINS_OFFSET + 8 * index) for index in range(3)
     )
     return PidGains(*((raw - (raw >> 63 << 64)) / _PID_CONTROLLER_GAIN_SCALE for raw in raw_gains))
 
@@ -198,9 +175,7 @@ def set_drop_rate(rate_limiters: RateLimitTable, name: bytes, drop_rate: int) ->
 # -- peer nodes -----------------------------------------------------------------------------------
 
 
-def local_request_counts_by_limiter(
-    rate_limiters: RateLimitTable, now_ms: int
-) -> list[tuple[bytes, int]]:
+def local_request_counts_by_limiter(rate_limiters: RateLimitTable, now_ms: int) -> list[tuple[bytes, int]]:
     """Return (name, request count) for each recently used rate limit pipe, to send to the peers.
 
     The counts are absolute, so a duplicated or lost report is corrected by the next one.
@@ -208,31 +183,19 @@ def local_request_counts_by_limiter(
     counts = []
     for entry in rate_limiters.active_limiter_offsets(now_ms):
         count = rate_limiters.recently_admitted_count(
-            entry,
-            rate_limiters.arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET),
-            now_ms,
+            entry, rate_limiters.arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET), now_ms
         )
         if count:
             length = min(
                 rate_limiters.arena.u32(entry + rate_limit_layout.PIPE_NAME_LENGTH_OFFSET),
                 bounds.MAX_RATE_LIMIT_NAME_BYTES,
             )
-            counts.append(
-                (
-                    rate_limiters.arena.copy(entry + rate_limit_layout.PIPE_NAME_OFFSET, length),
-                    count,
-                )
-            )
+            counts.append((rate_limiters.arena.copy(entry + rate_limit_layout.PIPE_NAME_OFFSET, length), count))
     return counts
 
 
 def store_peer_request_count(
-    rate_limiters: RateLimitTable,
-    name: bytes,
-    node: int,
-    incarnation: int,
-    count: int,
-    now_ms: int,
+    rate_limiters: RateLimitTable, name: bytes, node: int, incarnation: int, count: int, now_ms: int
 ) -> bool:
     """Store the request count that the peer `node` has reported for a rate limit pipe.
 
@@ -246,11 +209,7 @@ def store_peer_request_count(
     slot = _find_peer_slot(rate_limiters, entry, node, now_ms)
     if slot < 0:
         return False
-    offset = (
-        entry
-        + rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET
-        + slot * rate_limit_layout.BYTES_PER_PEER_REPORT
-    )
+    offset = entry + rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET + slot * rate_limit_layout.BYTES_PER_PEER_REPORT
     arena = rate_limiters.arena
     if arena.u32(offset) != node or arena.u64(offset + 8) != incarnation:
         if arena.u32(offset) == node and arena.u64(offset + 8) > incarnation:
@@ -274,11 +233,7 @@ def _find_peer_slot(rate_limiters: RateLimitTable, entry: int, node: int, now_ms
     """
     free_index = -1
     for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
-        offset = (
-            entry
-            + rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET
-            + index * rate_limit_layout.BYTES_PER_PEER_REPORT
-        )
+        offset = entry + rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET + index * rate_limit_layout.BYTES_PER_PEER_REPORT
         slot_node = rate_limiters.arena.u32(offset)
         if slot_node == node:
             return index
@@ -301,11 +256,7 @@ def _counts_by_peer(rate_limiters: RateLimitTable, entry: int, now_ms: int) -> d
     """Return the request count that each peer node recently reported for a rate limit pipe."""
     counts = {}
     for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
-        offset = (
-            entry
-            + rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET
-            + index * rate_limit_layout.BYTES_PER_PEER_REPORT
-        )
+        offset = entry + rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET + index * rate_limit_layout.BYTES_PER_PEER_REPORT
         counter = rate_limiters.arena.u64(offset + 16)
         if _is_peer_count_fresh(counter, now_ms):
             counts[rate_limiters.arena.u32(offset)] = counter & _MASK32

@@ -65,9 +65,7 @@ class RateLimitHashIndex:
         length = self._arena.u32(offset + _RATE_LIMIT_NAME_LENGTH_OFFSET)
         home_index = (
             self._arena.hash_range(
-                offset + _RATE_LIMIT_NAME_OFFSET,
-                min(length, _MAX_RATE_LIMIT_NAME_BYTES),
-                self._hash_seed,
+                offset + _RATE_LIMIT_NAME_OFFSET, min(length, _MAX_RATE_LIMIT_NAME_BYTES), self._hash_seed
             )
             >> 32
         )

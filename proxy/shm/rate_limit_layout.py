@@ -120,27 +120,16 @@ class RateLimitFileLayout(NamedTuple):
     file_bytes: int
 
 
-def compute_rate_limit_file_layout(
-    capacity: int, timing: RateLimitIntervals
-) -> RateLimitFileLayout:
+def compute_rate_limit_file_layout(capacity: int, timing: RateLimitIntervals) -> RateLimitFileLayout:
     """Compute the sizes and offsets in a shared memory file for `capacity` rate limit pipes."""
     slots = timing.time_slots_per_window
-    if (
-        capacity < 1
-        or not 1 <= slots <= bounds.MAX_RATE_LIMIT_WINDOW_SLOTS
-        or timing.counting_interval_ms < 1
-    ):
+    if capacity < 1 or not 1 <= slots <= bounds.MAX_RATE_LIMIT_WINDOW_SLOTS or timing.counting_interval_ms < 1:
         raise ShmError(f"invalid rate limit table: {capacity} pipes with {slots} slots each")
     tags = 8
     while tags < 2 * capacity:
         tags *= 2
     stride = (
-        (
-            REQUESTS_PER_TIME_SLOT_OFFSET
-            + 8 * timing.window_slots_per_limiter
-            + layout.CACHE_LINE_BYTES
-            - 1
-        )
+        (REQUESTS_PER_TIME_SLOT_OFFSET + 8 * timing.window_slots_per_limiter + layout.CACHE_LINE_BYTES - 1)
         // layout.CACHE_LINE_BYTES
         * layout.CACHE_LINE_BYTES
     )

@@ -69,9 +69,7 @@ _REQUESTS_PER_TIME_SLOT_OFFSET = rate_limit_layout.REQUESTS_PER_TIME_SLOT_OFFSET
 class RateLimitTable:
     """The shared rate limiters (pipes) of one node. Times are system-wide monotonic ms."""
 
-    def __init__(
-        self, arena: Arena, capacity: int, timing_settings: RateLimitIntervals, hash_seed: int
-    ) -> None:
+    def __init__(self, arena: Arena, capacity: int, timing_settings: RateLimitIntervals, hash_seed: int) -> None:
         geometry = rate_limit_layout.compute_rate_limit_file_layout(capacity, timing_settings)
         self.arena = arena
         self.timing_settings = timing_settings
@@ -92,9 +90,7 @@ class RateLimitTable:
         arena.lock_wait_ns = _LOCK_TIMEOUT_NS
 
     @staticmethod
-    def create(
-        path: str | None, capacity: int, timing: RateLimitIntervals, *, seed: int = 0
-    ) -> RateLimitTable:
+    def create(path: str | None, capacity: int, timing: RateLimitIntervals, *, seed: int = 0) -> RateLimitTable:
         """Create an empty table for up to `capacity` rate limiters (pipes). It is in anonymous
         shared memory if `path` is None.
         """
@@ -103,11 +99,7 @@ class RateLimitTable:
         arena.init_lock(_LOCK_OFFSET)
         header_fields = (capacity, *map(int, timing))
         layout.write_file_header(
-            arena,
-            rate_limit_layout.FILE_TYPE_TAG,
-            rate_limit_layout.FILE_LAYOUT_DESCRIPTION,
-            header_fields,
-            seed=seed,
+            arena, rate_limit_layout.FILE_TYPE_TAG, rate_limit_layout.FILE_LAYOUT_DESCRIPTION, header_fields, seed=seed
         )
         return RateLimitTable(arena, capacity, timing, seed)
 
@@ -120,13 +112,9 @@ class RateLimitTable:
             arena, rate_limit_layout.FILE_TYPE_TAG, rate_limit_layout.FILE_LAYOUT_DESCRIPTION
         )
         geometry = header.sizes_and_offsets
-        timing = RateLimitIntervals(
-            geometry[1], geometry[2], geometry[3], bool(geometry[4]), geometry[5]
-        )
+        timing = RateLimitIntervals(geometry[1], geometry[2], geometry[3], bool(geometry[4]), geometry[5])
         layout.raise_if_file_header_invalid(
-            arena,
-            rate_limit_layout.compute_rate_limit_file_layout(geometry[0], timing).file_bytes
-            != arena.size,
+            arena, rate_limit_layout.compute_rate_limit_file_layout(geometry[0], timing).file_bytes != arena.size
         )
         return RateLimitTable(arena, geometry[0], timing, header.hash_seed)
 
@@ -145,20 +133,14 @@ class RateLimitTable:
                 return PIPE_TABLE_FULL
         self._update_limit_and_last_use(offset, limit, algorithm, now_ms)
         if algorithm in (_SLIDING_WINDOW_ALGORITHM, _PER_SECOND_ALGORITHM):
-            return self._check_sliding_window(
-                offset, self._remaining_quota(offset, limit, now_ms), algorithm, now_ms
-            )
+            return self._check_sliding_window(offset, self._remaining_quota(offset, limit, now_ms), algorithm, now_ms)
         if algorithm == _TAILDROP_ALGORITHM:
             return self._check_taildrop(
-                offset,
-                self._remaining_quota(offset, self.requests_allowed_per_interval(limit), now_ms),
-                now_ms,
+                offset, self._remaining_quota(offset, self.requests_allowed_per_interval(limit), now_ms), now_ms
             )
         if algorithm == _RED_ALGORITHM:
             return self._check_red(
-                offset,
-                self._remaining_quota(offset, self.requests_allowed_per_interval(limit), now_ms),
-                now_ms,
+                offset, self._remaining_quota(offset, self.requests_allowed_per_interval(limit), now_ms), now_ms
             )
         if self._has_fresh_load_sample(now_ms):
             if algorithm == _NETWORK_LOAD_ALGORITHM:
@@ -166,9 +148,7 @@ class RateLimitTable:
                     return REQUEST_REJECTED
             elif self._should_drop_for_cpu_load(offset, now_ms):
                 return REQUEST_REJECTED
-        self._increment_interval_counter(
-            offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms
-        )
+        self._increment_interval_counter(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms)
         return REQUEST_ADMITTED
 
     def requests_allowed_per_interval(self, limit: int) -> int:
@@ -178,25 +158,17 @@ class RateLimitTable:
         `limit` is per second, unless the setting `limit_per_interval` makes it per interval
         already.
         """
-        allowed = (
-            limit
-            if self._is_limit_per_counting_interval
-            else limit * self._counting_interval_ms // 1_000
-        )
+        allowed = limit if self._is_limit_per_counting_interval else limit * self._counting_interval_ms // 1_000
         return allowed if allowed < _MAX_RATE_LIMIT else _MAX_RATE_LIMIT
 
     def _check_sliding_window(self, offset: int, limit: int, algorithm: int, now_ms: int) -> int:
         if self.recently_admitted_count(offset, algorithm, now_ms) >= limit:
             return REQUEST_REJECTED
         if algorithm == _PER_SECOND_ALGORITHM:
-            epoch = (
-                now_ms // min(self._time_slot_length_ms, _MAX_TIME_SLOT_MS_FOR_PER_SECOND_LIMIT)
-            ) & _MASK32
+            epoch = (now_ms // min(self._time_slot_length_ms, _MAX_TIME_SLOT_MS_FOR_PER_SECOND_LIMIT)) & _MASK32
         else:
             epoch = (now_ms // self._time_slot_length_ms) & _MASK32
-        counter_offset = (
-            offset + _REQUESTS_PER_TIME_SLOT_OFFSET + 8 * (epoch % self._time_slots_per_pipe)
-        )
+        counter_offset = offset + _REQUESTS_PER_TIME_SLOT_OFFSET + 8 * (epoch % self._time_slots_per_pipe)
         self._increment_counter(counter_offset, epoch)
         if self.recently_admitted_count(offset, algorithm, now_ms) > limit:
             self._undo_increment(counter_offset, epoch)
@@ -213,19 +185,13 @@ class RateLimitTable:
         epoch = now_ms // period
         oldest_epoch = (epoch - slots) & _MASK32
         oldest_count = self._read_counter(
-            offset
-            + _REQUESTS_PER_TIME_SLOT_OFFSET
-            + 8 * (oldest_epoch % self._time_slots_per_pipe),
-            oldest_epoch,
+            offset + _REQUESTS_PER_TIME_SLOT_OFFSET + 8 * (oldest_epoch % self._time_slots_per_pipe), oldest_epoch
         )
         if oldest_count != 0:
             oldest_count = (oldest_count * (period - now_ms % period) + period - 1) // period
         span = slots - 1 + _MAX_CLOCK_SKEW_INTERVALS
         return oldest_count + self.arena.sum_recent_counts(
-            offset + _REQUESTS_PER_TIME_SLOT_OFFSET,
-            self._time_slots_per_pipe,
-            (oldest_epoch + 1) & _MASK32,
-            span,
+            offset + _REQUESTS_PER_TIME_SLOT_OFFSET, self._time_slots_per_pipe, (oldest_epoch + 1) & _MASK32, span
         )
 
     def _check_taildrop(self, offset: int, limit: int, now_ms: int) -> int:
@@ -234,9 +200,7 @@ class RateLimitTable:
             return REQUEST_REJECTED
         self._increment_interval_counter(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, epoch)
         if self._sliding_window_count(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms) > limit:
-            self._undo_increment(
-                offset + _ADMITTED_REQUEST_COUNTS_OFFSET + 8 * (epoch & 1), epoch & _MASK32
-            )
+            self._undo_increment(offset + _ADMITTED_REQUEST_COUNTS_OFFSET + 8 * (epoch & 1), epoch & _MASK32)
             return REQUEST_REJECTED
         return REQUEST_ADMITTED
 
@@ -253,9 +217,7 @@ class RateLimitTable:
         request_number = self._increment_interval_counter(
             offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms
         )
-        return is_in_sampled_fraction(
-            request_number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000
-        )
+        return is_in_sampled_fraction(request_number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000)
 
     def _has_fresh_load_sample(self, now_ms: int) -> bool:
         sampled_at = self.arena.u64(_LOAD_SAMPLE_TIME_OFFSET)
@@ -266,15 +228,10 @@ class RateLimitTable:
         `limiter_offset` is the offset of the pipe's entry in the table.
         """
         if algorithm == _SLIDING_WINDOW_ALGORITHM:
-            oldest_epoch = (
-                now_ms // self._time_slot_length_ms - self._time_slots_per_window + 1
-            ) & _MASK32
+            oldest_epoch = (now_ms // self._time_slot_length_ms - self._time_slots_per_window + 1) & _MASK32
             span = self._time_slots_per_window - 1 + _MAX_CLOCK_SKEW_INTERVALS
             return self.arena.sum_recent_counts(
-                limiter_offset + _REQUESTS_PER_TIME_SLOT_OFFSET,
-                self._time_slots_per_pipe,
-                oldest_epoch,
-                span,
+                limiter_offset + _REQUESTS_PER_TIME_SLOT_OFFSET, self._time_slots_per_pipe, oldest_epoch, span
             )
         if algorithm == _PER_SECOND_ALGORITHM:
             return self._admitted_in_last_second(limiter_offset, now_ms)
@@ -299,13 +256,10 @@ class RateLimitTable:
         oldest = (now_ms // 100 - _PEER_REPORT_TTL_DECISECONDS) & _MASK32
         total = 0
         for index in range(_MAX_PEERS_PER_PIPE):
-            counter = self.arena.u64(
-                offset + _PEER_REQUEST_COUNTS_OFFSET + index * _BYTES_PER_PEER_REPORT + 16
-            )
+            counter = self.arena.u64(offset + _PEER_REQUEST_COUNTS_OFFSET + index * _BYTES_PER_PEER_REPORT + 16)
             if (
                 counter != 0
-                and ((counter >> 32) - oldest) & _MASK32
-                <= _PEER_REPORT_TTL_DECISECONDS + _MAX_CLOCK_SKEW_INTERVALS
+                and ((counter >> 32) - oldest) & _MASK32 <= _PEER_REPORT_TTL_DECISECONDS + _MAX_CLOCK_SKEW_INTERVALS
             ):
                 total += counter & _MASK32
         return total
@@ -329,20 +283,12 @@ class RateLimitTable:
         """
         epoch = now_ms // self._counting_interval_ms
         current = self._read_counter(counters_offset + 8 * (epoch & 1), epoch & _MASK32)
-        previous = self._read_counter(
-            counters_offset + 8 * ((epoch - 1) & 1), (epoch - 1) & _MASK32
-        )
-        return sliding_window_count(
-            previous, current, now_ms % self._counting_interval_ms, self._counting_interval_ms
-        )
+        previous = self._read_counter(counters_offset + 8 * ((epoch - 1) & 1), (epoch - 1) & _MASK32)
+        return sliding_window_count(previous, current, now_ms % self._counting_interval_ms, self._counting_interval_ms)
 
     def _read_counter(self, offset: int, epoch: int) -> int:
         counter = self.arena.u64(offset)
-        return (
-            counter & _MASK32
-            if ((counter >> 32) - epoch) & _MASK32 <= _MAX_CLOCK_SKEW_INTERVALS
-            else 0
-        )
+        return counter & _MASK32 if ((counter >> 32) - epoch) & _MASK32 <= _MAX_CLOCK_SKEW_INTERVALS else 0
 
     def _increment_counter(self, offset: int, epoch: int) -> int:
         for _ in range(_MAX_CAS_ATTEMPTS):
@@ -356,18 +302,13 @@ class RateLimitTable:
     def _undo_increment(self, offset: int, epoch: int) -> int:
         for _ in range(_MAX_CAS_ATTEMPTS):
             counter = self.arena.u64(offset)
-            if (
-                counter & _MASK32 == 0
-                or ((counter >> 32) - epoch) & _MASK32 > _MAX_CLOCK_SKEW_INTERVALS
-            ):
+            if counter & _MASK32 == 0 or ((counter >> 32) - epoch) & _MASK32 > _MAX_CLOCK_SKEW_INTERVALS:
                 return 0
             if self.arena.compare_swap_u64(offset, counter, counter - 1):
                 return 0
         return 0  # the extra count expires with its slot
 
-    def _update_limit_and_last_use(
-        self, offset: int, limit: int, algorithm: int, now_ms: int
-    ) -> int:
+    def _update_limit_and_last_use(self, offset: int, limit: int, algorithm: int, now_ms: int) -> int:
         """Store the limit, algorithm and time of last use of a rate limiter (pipe).
 
         `offset` is the offset of its table entry. Only values that have changed are written.
@@ -389,11 +330,7 @@ class RateLimitTable:
         if len(name) > _MAX_PIPE_NAME_BYTES:
             name = self._shorten_pipe_name(name)
         tag = self._find_in_hash_index(name)
-        return (
-            0
-            if tag < 0
-            else self._entry_offset((self.arena.u64(_HASH_INDEX_OFFSET + 8 * tag) & _MASK32) - 1)
-        )
+        return 0 if tag < 0 else self._entry_offset((self.arena.u64(_HASH_INDEX_OFFSET + 8 * tag) & _MASK32) - 1)
 
     def _find_in_hash_index(self, name: bytes) -> int:
         name_hash = hash64(name, self.hash_seed)
@@ -406,9 +343,9 @@ class RateLimitTable:
                 return -1
             if index_entry >> 32 == name_hash and 0 < index_entry & _MASK32 <= self.capacity:
                 offset = self._entry_offset((index_entry & _MASK32) - 1)
-                if self.arena.u32(offset + _PIPE_NAME_LENGTH_OFFSET) == len(
-                    name
-                ) and self.arena.equals(offset + _PIPE_NAME_OFFSET, name):
+                if self.arena.u32(offset + _PIPE_NAME_LENGTH_OFFSET) == len(name) and self.arena.equals(
+                    offset + _PIPE_NAME_OFFSET, name
+                ):
                     return index
             index = (index + 1) & mask
         return -1
@@ -438,9 +375,7 @@ class RateLimitTable:
         finally:
             self.arena.unlock(_LOCK_OFFSET)
 
-    def _init_entry(
-        self, entry_index: int, name: bytes, limit: int, algorithm: int, now_ms: int
-    ) -> int:
+    def _init_entry(self, entry_index: int, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
         offset = self._entry_offset(entry_index)
         self.arena.zero(offset, self.entry_bytes)
         self.arena.put_u32(offset + _PIPE_NAME_LENGTH_OFFSET, len(name))
@@ -471,17 +406,12 @@ class RateLimitTable:
         if self.arena.u32(_PIPE_COUNT_OFFSET) >= self.capacity:
             for step in range(min(_MAX_EVICTION_SCAN_ENTRIES, self.capacity)):
                 candidate = (hint + step) % self.capacity
-                if self._is_idle(
-                    self._entry_offset(candidate), now_ms, self._request_count_lifetime_ms
-                ):
+                if self._is_idle(self._entry_offset(candidate), now_ms, self._request_count_lifetime_ms):
                     self._remove_pipe(candidate)
                     entry_index = candidate
                     break
             else:
-                self.arena.put_u32(
-                    _NEXT_FREE_ENTRY_HINT_OFFSET,
-                    (hint + _MAX_EVICTION_SCAN_ENTRIES) % self.capacity,
-                )
+                self.arena.put_u32(_NEXT_FREE_ENTRY_HINT_OFFSET, (hint + _MAX_EVICTION_SCAN_ENTRIES) % self.capacity)
                 return -1
         else:
             for step in range(self.capacity):
@@ -496,12 +426,7 @@ class RateLimitTable:
     def _is_idle(self, offset: int, now_ms: int, min_idle_ms: int) -> bool:
         if self.arena.u32(offset) == 0 or self.arena.u32(offset + _IS_PIPE_FROM_CONFIG_OFFSET) != 0:
             return False
-        return (
-            self.arena.u64(offset + _LAST_USE_TIME_OFFSET)
-            + _LAST_USE_TIME_RESOLUTION_MS
-            + min_idle_ms
-            <= now_ms
-        )
+        return self.arena.u64(offset + _LAST_USE_TIME_OFFSET) + _LAST_USE_TIME_RESOLUTION_MS + min_idle_ms <= now_ms
 
     def _remove_pipe(self, entry_index: int) -> int:
         """Remove a rate limiter (pipe) from the table and from the index of names.
@@ -515,11 +440,7 @@ class RateLimitTable:
         if index >= 0:
             self.arena.put_u64(_HASH_INDEX_OFFSET + 8 * index, _DELETED_HASH_SLOT_MARKER)
             RateLimitHashIndex(
-                self.arena,
-                self.hash_index_slot_count,
-                self.entries_offset,
-                self.entry_bytes,
-                self.hash_seed,
+                self.arena, self.hash_index_slot_count, self.entries_offset, self.entry_bytes, self.hash_seed
             ).clear_deletion_markers(index)
             # a corrupt count may be 0
             self.arena.put_u32(_PIPE_COUNT_OFFSET, max(self.arena.u32(_PIPE_COUNT_OFFSET), 1) - 1)
@@ -589,8 +510,7 @@ class RateLimitTable:
             used_at = self.arena.u64(offset + _LAST_USE_TIME_OFFSET)
             if (
                 self.arena.u32(offset)
-                and used_at + _LAST_USE_TIME_RESOLUTION_MS + self._request_count_lifetime_ms
-                > now_ms
+                and used_at + _LAST_USE_TIME_RESOLUTION_MS + self._request_count_lifetime_ms > now_ms
             ):
                 offsets.append(offset)
         return offsets

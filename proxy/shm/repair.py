@@ -53,9 +53,7 @@ def reclaim_leaked_slots(table: SharedHashTable, max_scanned_slots: int = 1000) 
             offset = slabs.pages_offset + page * _PAGE_BYTES
             end = offset + _PAGE_BYTES
             while offset + size <= end:
-                if arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE and _free_if_leaked(
-                    table, offset
-                ):
+                if arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE and _free_if_leaked(table, offset):
                     reclaimed += 1
                 slots_checked += 1
                 offset += size
@@ -156,9 +154,7 @@ def check_table_file(path: str) -> TableCheckReport:
         in_use = True
     kind = arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0")
     header = layout.read_shared_file_header(
-        arena,
-        kind if kind in _HASH_TABLE_FILE_KINDS else _HASH_TABLE_FILE_KINDS[0],
-        layout.TABLE_LAYOUT_DESCRIPTION,
+        arena, kind if kind in _HASH_TABLE_FILE_KINDS else _HASH_TABLE_FILE_KINDS[0], layout.TABLE_LAYOUT_DESCRIPTION
     )
     table = attach.open_table(SharedHashTable, arena, header)
     return _build_report(table, in_use, in_use or header.was_closed_cleanly)
@@ -171,9 +167,7 @@ def check_hash_table_consistency(table: SharedHashTable) -> TableCheckReport:
     return _build_report(table, True, True)
 
 
-def _build_report(
-    table: SharedHashTable, take_locks: bool, verify_counts: bool
-) -> TableCheckReport:
+def _build_report(table: SharedHashTable, take_locks: bool, verify_counts: bool) -> TableCheckReport:
     slot_marks = bytearray((table.arena.size >> 5) + 1)
     errors: list[str] = []
     records, gauge_sum = _check_lock_stripes(table, slot_marks, errors, take_locks, verify_counts)
@@ -195,11 +189,7 @@ def _build_report(
 
 
 def _check_lock_stripes(
-    table: SharedHashTable,
-    slot_marks: bytearray,
-    errors: list[str],
-    take_locks: bool,
-    verify_counts: bool,
+    table: SharedHashTable, slot_marks: bytearray, errors: list[str], take_locks: bool, verify_counts: bool
 ) -> tuple[int, int]:
     all_records = 0
     gauge_total = 0
@@ -227,9 +217,7 @@ def _check_lock_stripes(
     return all_records, gauge_total
 
 
-def _check_hash_chain(
-    table: SharedHashTable, bucket: int, slot_marks: bytearray, errors: list[str]
-) -> tuple[int, int]:
+def _check_hash_chain(table: SharedHashTable, bucket: int, slot_marks: bytearray, errors: list[str]) -> tuple[int, int]:
     records = 0
     gauge_sum = 0
     steps = 0
@@ -255,9 +243,7 @@ def _check_hash_chain(
     return records, gauge_sum
 
 
-def _check_free_lists(
-    table: SharedHashTable, slot_marks: bytearray, errors: list[str], take_locks: bool
-) -> int:
+def _check_free_lists(table: SharedHashTable, slot_marks: bytearray, errors: list[str], take_locks: bool) -> int:
     slabs = table.slabs
     arena = table.arena
     free = 0
@@ -288,9 +274,7 @@ def _check_free_lists(
     return free
 
 
-def _count_leaked_slots(
-    table: SharedHashTable, slot_marks: bytearray, take_locks: bool
-) -> tuple[int, int]:
+def _count_leaked_slots(table: SharedHashTable, slot_marks: bytearray, take_locks: bool) -> tuple[int, int]:
     """Return a table's total number of slots and the number of leaked slots.
 
     A slot is leaked if it is in neither a hash chain nor a free list. `slot_marks` marks the slots
@@ -309,9 +293,7 @@ def _count_leaked_slots(
         end = offset + _PAGE_BYTES
         while offset + size <= end:
             slots += 1
-            if not slot_marks[offset >> 5] and not (
-                take_locks and _is_slot_free_or_in_use(table, offset)
-            ):
+            if not slot_marks[offset >> 5] and not (take_locks and _is_slot_free_or_in_use(table, offset)):
                 leaked += 1
             offset += size
     return slots, leaked

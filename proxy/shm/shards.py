@@ -43,9 +43,7 @@ class CallIdToWorkerMap:
         """
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
-            arena,
-            header.sizes_and_offsets[0] != SHARD_COUNT
-            or arena.size < _SHARDS_OFFSET + 2 * SHARD_COUNT,
+            arena, header.sizes_and_offsets[0] != SHARD_COUNT or arena.size < _SHARDS_OFFSET + 2 * SHARD_COUNT
         )
         return CallIdToWorkerMap(arena)
 

@@ -12,9 +12,7 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
 FILE_TYPE_TAG: Final = b"page"
-FILE_LAYOUT_DESCRIPTION: Final = (
-    "u32 turn, u32 length, u64 check | two halves, the text of turn n in half n mod 2"
-)
+FILE_LAYOUT_DESCRIPTION: Final = "u32 turn, u32 length, u64 check | two halves, the text of turn n in half n mod 2"
 _DEFAULT_FILE_BYTES: Final = 65_536
 
 _WRITE_COUNT_OFFSET: Final = layout.HEADER_BYTES
@@ -47,9 +45,7 @@ class SharedByteString:
         """Attach to the byte string in an existing shared memory mapping, without modifying it."""
         layout.raise_if_file_header_invalid(
             arena,
-            layout.read_shared_file_header(
-                arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
-            ).sizes_and_offsets[0]
+            layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[0]
             != arena.size,
         )
         return SharedByteString(arena)

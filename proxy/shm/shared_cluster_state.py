@@ -64,11 +64,7 @@ class SharedClusterState:
     """
 
     def __init__(
-        self,
-        arena: Arena,
-        local_node_id: int,
-        sharing_tags: Sequence[str],
-        offset_by_cluster_id: Sequence[int],
+        self, arena: Arena, local_node_id: int, sharing_tags: Sequence[str], offset_by_cluster_id: Sequence[int]
     ) -> None:
         if len(sharing_tags) > _MAX_SHARING_TAGS or len(offset_by_cluster_id) > _MAX_CLUSTERS:
             raise ShmError(f"at most {_MAX_SHARING_TAGS} sharing tags and {_MAX_CLUSTERS} clusters")
@@ -79,17 +75,12 @@ class SharedClusterState:
             tag.encode(): _SHARING_TAGS_OFFSET + 8 * index for index, tag in enumerate(sharing_tags)
         }
         self.offset_by_cluster_id = {
-            number: _CLUSTER_STATES_OFFSET + 8 * offset
-            for offset, number in enumerate(offset_by_cluster_id)
+            number: _CLUSTER_STATES_OFFSET + 8 * offset for offset, number in enumerate(offset_by_cluster_id)
         }
 
     @staticmethod
     def create(
-        path: str | None,
-        node: int,
-        tags: Sequence[str] = (),
-        clusters: Sequence[int] = (1,),
-        grace_s: int = 0,
+        path: str | None, node: int, tags: Sequence[str] = (), clusters: Sequence[int] = (1,), grace_s: int = 0
     ) -> SharedClusterState:
         """Create the shared cluster state for a node that has just started.
 
@@ -97,9 +88,7 @@ class SharedClusterState:
         yet.
         """
         arena = layout.allocate_shared_file(path, _FILE_BYTES)
-        layout.write_file_header(
-            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (_MAX_SHARING_TAGS, _MAX_CLUSTERS)
-        )
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (_MAX_SHARING_TAGS, _MAX_CLUSTERS))
         state = SharedClusterState(arena, node, tags, clusters)
         state.set_expiry_cutoffs(0, 0, grace_s)
         return state
@@ -113,9 +102,7 @@ class SharedClusterState:
         """
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
-            arena,
-            header.sizes_and_offsets[:2] != (_MAX_SHARING_TAGS, _MAX_CLUSTERS)
-            or arena.size != _FILE_BYTES,
+            arena, header.sizes_and_offsets[:2] != (_MAX_SHARING_TAGS, _MAX_CLUSTERS) or arena.size != _FILE_BYTES
         )
         return SharedClusterState(arena, node, tags, clusters)
 
@@ -198,9 +185,7 @@ class SharedClusterState:
         """
         return self.arena.u64(_REPLICATION_WATERMARK_OFFSET)
 
-    def set_expiry_cutoffs(
-        self, tombstone_cutoff: int, replicated_version: int, grace_s: int
-    ) -> None:
+    def set_expiry_cutoffs(self, tombstone_cutoff: int, replicated_version: int, grace_s: int) -> None:
         """Store the limits by which all processes decide when to delete replicated records.
 
         Tombstones with versions below `tombstone_cutoff` can be dropped. All nodes have every

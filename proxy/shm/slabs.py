@@ -78,8 +78,7 @@ _LOCK_RESULT_OWNER_DIED = OWNER_DIED
 _LOCK_RESULT_BUSY = BUSY
 # The smallest size class that fits each number of 32-byte units.
 _SIZE_CLASS_BY_SLOT_SIZE = bytes(
-    bisect_left(layout.SLOT_SIZES, units << 5)
-    for units in range(_MAX_SLOT_SIZE_IN_32_BYTE_UNITS + 1)
+    bisect_left(layout.SLOT_SIZES, units << 5) for units in range(_MAX_SLOT_SIZE_IN_32_BYTE_UNITS + 1)
 )
 
 
@@ -94,9 +93,7 @@ class SlabAllocator:
     slots of one size, and free slots are kept in lists by size.
     """
 
-    def __init__(
-        self, arena: Arena, lists_at: int, table_at: int, pages_at: int, page_count: int
-    ) -> None:
+    def __init__(self, arena: Arena, lists_at: int, table_at: int, pages_at: int, page_count: int) -> None:
         self.arena = arena
         self.free_lists_offset = lists_at
         self.page_table_offset = table_at
@@ -164,9 +161,7 @@ class SlabAllocator:
         size_class = self.size_class_by_slot_size[size_units]
         while size_class < _SIZE_CLASS_COUNT:  # fall back to larger slots
             alloc_flags = (
-                _ALLOC_MAY_TAKE_LAST_SLOT
-                if replaced_slot_size == self.slot_bytes_for_size_class(size_class)
-                else 0
+                _ALLOC_MAY_TAKE_LAST_SLOT if replaced_slot_size == self.slot_bytes_for_size_class(size_class) else 0
             )
             offset = self._allocate_from_class(size_class, hash32, alloc_flags)
             if offset != 0:
@@ -181,17 +176,10 @@ class SlabAllocator:
         is_busy = False
         # While pages are plentiful, grow each list separately, so that a stalled process blocks
         # only one.
-        add_page_flag = (
-            _ALLOC_MAY_ADD_PAGE
-            if 2 * self.arena.u32(self.free_page_hint_offset) < self.page_count
-            else 0
-        )
+        add_page_flag = _ALLOC_MAY_ADD_PAGE if 2 * self.arena.u32(self.free_page_hint_offset) < self.page_count else 0
         for index in range(_FREE_LISTS_PER_CLASS):
             offset = self._allocate_from_list(
-                size_class,
-                (home_list + index) & (_FREE_LISTS_PER_CLASS - 1),
-                hash32,
-                alloc_flags | add_page_flag,
+                size_class, (home_list + index) & (_FREE_LISTS_PER_CLASS - 1), hash32, alloc_flags | add_page_flag
             )
             if offset == _FREE_LIST_LOCKED_SENTINEL:
                 is_busy = True
@@ -203,16 +191,12 @@ class SlabAllocator:
         )
         if offset == 0 and is_busy:
             for index in range(_FREE_LISTS_PER_CLASS):
-                offset = self._allocate_from_list(
-                    size_class, index, hash32, alloc_flags | _ALLOC_WAIT_FOR_LOCK
-                )
+                offset = self._allocate_from_list(size_class, index, hash32, alloc_flags | _ALLOC_WAIT_FOR_LOCK)
                 if offset != 0:
                     break
         return offset
 
-    def _allocate_from_list(
-        self, size_class: int, free_list: int, hash32: int, alloc_flags: int
-    ) -> int:
+    def _allocate_from_list(self, size_class: int, free_list: int, hash32: int, alloc_flags: int) -> int:
         """Take a slot from one list of free slots and return its offset; 0 if none is available.
 
         `hash32` is the key hash of the record that will be stored in the slot. `alloc_flags` is a
@@ -225,17 +209,13 @@ class SlabAllocator:
             if lock_result == _LOCK_RESULT_BUSY:
                 return _FREE_LIST_LOCKED_SENTINEL
         else:
-            lock_result = (
-                _LOCK_RESULT_OWNER_DIED if self.arena.lock(lock_at) else _LOCK_RESULT_ACQUIRED
-            )
+            lock_result = _LOCK_RESULT_OWNER_DIED if self.arena.lock(lock_at) else _LOCK_RESULT_ACQUIRED
         try:
             if lock_result == _LOCK_RESULT_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             offset = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
             while (
-                offset == 0
-                and alloc_flags & _ALLOC_MAY_ADD_PAGE
-                and self._add_page_to_free_list(size_class, free_list)
+                offset == 0 and alloc_flags & _ALLOC_MAY_ADD_PAGE and self._add_page_to_free_list(size_class, free_list)
             ):
                 offset = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
         finally:
@@ -255,15 +235,11 @@ class SlabAllocator:
             offset = self.read_slot_pointer(head_at)
             if offset == 0:
                 return 0
-        if (
-            self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET) == 0
-            and alloc_flags & _ALLOC_MAY_TAKE_LAST_SLOT == 0
-        ):
+        if self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET) == 0 and alloc_flags & _ALLOC_MAY_TAKE_LAST_SLOT == 0:
             return 0
         self.arena.put_u32(offset + _SLOT_HASH_OFFSET, hash32)
         self.arena.put_u32(
-            offset + _SLOT_GENERATION_OFFSET,
-            (self.arena.u32(offset + _SLOT_GENERATION_OFFSET) + 1) & _MASK32,
+            offset + _SLOT_GENERATION_OFFSET, (self.arena.u32(offset + _SLOT_GENERATION_OFFSET) + 1) & _MASK32
         )
         self.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_STATE_CLAIMED)
         self.arena.put_u32(head_at, self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET))
@@ -327,9 +303,7 @@ class SlabAllocator:
             if lock_result == _LOCK_RESULT_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             for page in range(self.page_count):
-                if self.arena.u32(
-                    self.page_table_offset + 4 * page
-                ) == entry and self.release_page_if_empty(page):
+                if self.arena.u32(self.page_table_offset + 4 * page) == entry and self.release_page_if_empty(page):
                     released += 1
             if released:
                 self.rebuild_free_list(size_class, free_list)
@@ -385,9 +359,7 @@ class SlabAllocator:
             if lock_result == _LOCK_RESULT_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE:
-                self.arena.put_u32(
-                    offset + _SLOT_NEXT_LINK_OFFSET, self.arena.u32(lock_at + _LOCK_BYTES)
-                )
+                self.arena.put_u32(offset + _SLOT_NEXT_LINK_OFFSET, self.arena.u32(lock_at + _LOCK_BYTES))
                 self.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_STATE_FREE)
                 self.arena.put_u32(lock_at + _LOCK_BYTES, offset >> 5)
         finally:
@@ -412,9 +384,7 @@ class SlabAllocator:
                     self.arena.put_u32(offset + _SLOT_NEXT_LINK_OFFSET, head >> 5)
                     head = offset
                 offset += size
-        self.arena.put_u32(
-            self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES, head >> 5
-        )
+        self.arena.put_u32(self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES, head >> 5)
         return 0
 
     def _recover_free_list(self, size_class: int, free_list: int) -> int:
@@ -425,10 +395,7 @@ class SlabAllocator:
 
     def free_list_lock_offset(self, size_class: int, free_list: int) -> int:
         """Return the offset of a free list's lock. The list head follows the lock."""
-        return (
-            self.free_lists_offset
-            + (size_class * _FREE_LISTS_PER_CLASS + free_list) * _CACHE_LINE_BYTES
-        )
+        return self.free_lists_offset + (size_class * _FREE_LISTS_PER_CLASS + free_list) * _CACHE_LINE_BYTES
 
     def acquire_free_list_lock(self, size_class: int, free_list: int) -> int:
         """Lock a free list, rebuilding it if the previous holder died. May raise LockTimeout."""

@@ -98,9 +98,7 @@ class SharedHashTable(HashChains):
         self.leaked_slot_scan_cursor = 0
         # CAS token of the record written by the last commit
         self.cas_token_of_last_written_record = 0
-        self.cas_token_of_last_read_record = (
-            0  # CAS token of the record returned by the last `read`
-        )
+        self.cas_token_of_last_read_record = 0  # CAS token of the record returned by the last `read`
 
     # -- records ---------------------------------------------------------------------------------
 
@@ -181,14 +179,7 @@ class SharedHashTable(HashChains):
             self.arena.prefetch(offset + _SLOT_EXPIRY_OFFSET, record_bytes)
         return 0
 
-    def commit(
-        self,
-        key: bytes,
-        cas_token: int,
-        payload: bytes | None,
-        expires_at: int,
-        item_count: int,
-    ) -> bool:
+    def commit(self, key: bytes, cas_token: int, payload: bytes | None, expires_at: int, item_count: int) -> bool:
         """Write a record, provided that no other process has changed it since it was read.
 
         Return False without writing if it has changed. If TableFull or LockTimeout is raised, the
@@ -296,9 +287,7 @@ class SharedHashTable(HashChains):
     @property
     def used_bytes(self) -> int:
         """The number of bytes in use: the file size minus the memory pages not yet allocated."""
-        used_pages = sum(
-            self.slabs.page_size_class(page) >= 0 for page in range(self.slabs.page_count)
-        )
+        used_pages = sum(self.slabs.page_size_class(page) >= 0 for page in range(self.slabs.page_count))
         return self.slabs.pages_offset + used_pages * layout.PAGE_BYTES
 
     @property
@@ -351,20 +340,13 @@ class SharedHashTable(HashChains):
             if offset == 0:
                 return None
             return self.arena.copy(
-                offset + _SLOT_HEADER_BYTES + len(key),
-                self.arena.u32(offset + _PAYLOAD_LENGTH_OFFSET),
+                offset + _SLOT_HEADER_BYTES + len(key), self.arena.u32(offset + _PAYLOAD_LENGTH_OFFSET)
             )
         finally:
             self.arena.unlock(stripe_offset)
 
     def _commit_locked(
-        self,
-        key: bytes,
-        hash32: int,
-        cas_token: int,
-        payload: bytes | None,
-        expires_at: int,
-        gauge_value: int,
+        self, key: bytes, hash32: int, cas_token: int, payload: bytes | None, expires_at: int, gauge_value: int
     ) -> bool:
         offset = self._find_slot_locked(key, hash32)
         link_offset = self._offset_of_link_to_found_slot
@@ -381,9 +363,7 @@ class SharedHashTable(HashChains):
             self.arena.put_u32(link_offset, new_slot >> 5)  # commit point of an insert
             self.cas_token_of_last_written_record = self._cas_token_of_record(new_slot)
             if self.change_ring is not None:
-                self.ring_position_of_last_write = self.change_ring.append_change(
-                    self.table_id_in_change_ring, key
-                )
+                self.ring_position_of_last_write = self.change_ring.append_change(self.table_id_in_change_ring, key)
             self._update_counts(hash32, 1, gauge_value)
             return True
         if self._cas_token_of_record(offset) != cas_token:
@@ -393,9 +373,7 @@ class SharedHashTable(HashChains):
         if payload is None:
             self.arena.put_u32(link_offset, next_link)  # commit point of a delete
             if self.change_ring is not None:
-                self.ring_position_of_last_write = self.change_ring.append_change(
-                    self.table_id_in_change_ring, key
-                )
+                self.ring_position_of_last_write = self.change_ring.append_change(self.table_id_in_change_ring, key)
             self._update_counts(hash32, -1, -old_gauge_value)
         else:
             old_size = self.slabs.slot_size_at_offset(offset)
@@ -405,9 +383,7 @@ class SharedHashTable(HashChains):
             self.arena.put_u32(link_offset, new_slot >> 5)  # commit point of a replacement
             self.cas_token_of_last_written_record = self._cas_token_of_record(new_slot)
             if self.change_ring is not None:
-                self.ring_position_of_last_write = self.change_ring.append_change(
-                    self.table_id_in_change_ring, key
-                )
+                self.ring_position_of_last_write = self.change_ring.append_change(self.table_id_in_change_ring, key)
             if gauge_value != old_gauge_value:
                 self._update_counts(hash32, 0, gauge_value - old_gauge_value)
         self.free_unlinked_slot(offset, hash32)
@@ -428,13 +404,7 @@ class SharedHashTable(HashChains):
         return 0
 
     def _write_slot(
-        self,
-        key: bytes,
-        hash32: int,
-        payload: bytes,
-        expires_at: int,
-        gauge_value: int,
-        replaced_slot_size: int,
+        self, key: bytes, hash32: int, payload: bytes, expires_at: int, gauge_value: int, replaced_slot_size: int
     ) -> int:
         """Write a record into a newly allocated slot and return the slot's offset.
 
@@ -445,19 +415,14 @@ class SharedHashTable(HashChains):
         """
         key_length = len(key)
         length = len(payload)
-        offset = self.slabs.allocate_slot(
-            _SLOT_HEADER_BYTES + key_length + length, hash32, replaced_slot_size
-        )
+        offset = self.slabs.allocate_slot(_SLOT_HEADER_BYTES + key_length + length, hash32, replaced_slot_size)
         self.arena.put_u32(offset + _PAYLOAD_LENGTH_OFFSET, length)
         self.arena.put_u32(offset + _SLOT_STATISTICS_VALUE_OFFSET, gauge_value)
         self.arena.put_u32(offset + _KEY_LENGTH_OFFSET, key_length)
         self.arena.put_u64(offset + _SLOT_EXPIRY_OFFSET, expires_at)
         self.arena.put(offset + _SLOT_HEADER_BYTES, key)
         self.arena.put(offset + _SLOT_HEADER_BYTES + key_length, payload)
-        self.arena.put_u32(
-            offset + _SLOT_CHECKSUM_OFFSET,
-            self.compute_record_checksum(offset, key_length + length),
-        )
+        self.arena.put_u32(offset + _SLOT_CHECKSUM_OFFSET, self.compute_record_checksum(offset, key_length + length))
         return offset
 
     def _update_counts(self, hash32: int, record_delta: int, gauge_delta: int) -> int:
@@ -480,9 +445,7 @@ class SharedHashTable(HashChains):
         self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _MASK32)
         return self.slabs.free_slot(offset)
 
-    def _read_bucket(
-        self, bucket: int, only_expired: bool, now: int
-    ) -> list[tuple[bytes, bytes, int]]:
+    def _read_bucket(self, bucket: int, only_expired: bool, now: int) -> list[tuple[bytes, bytes, int]]:
         epoch_at = self.stripe_lock_offset(bucket) + _STRIPE_CHANGE_COUNT_OFFSET
         for _attempt in range(_MAX_LOCK_FREE_READ_ATTEMPTS):
             epoch = self.arena.u32(epoch_at)
@@ -517,9 +480,7 @@ class SharedHashTable(HashChains):
             offset = self.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         return False
 
-    def _walk_chain(
-        self, bucket: int, only_expired: bool, now: int
-    ) -> list[tuple[bytes, bytes, int]] | None:
+    def _walk_chain(self, bucket: int, only_expired: bool, now: int) -> list[tuple[bytes, bytes, int]] | None:
         rows: list[tuple[bytes, bytes, int]] = []
         offset = self.slabs.read_slot_pointer(self.bucket_head_offset(bucket))
         steps = 0
@@ -531,11 +492,7 @@ class SharedHashTable(HashChains):
                 return None
             if not only_expired or self.arena.u64(offset + _SLOT_EXPIRY_OFFSET) <= now:
                 key = self.arena.copy(offset + _SLOT_HEADER_BYTES, key_length)
-                payload = (
-                    b""
-                    if only_expired
-                    else self.arena.copy(offset + _SLOT_HEADER_BYTES + key_length, length)
-                )
+                payload = b"" if only_expired else self.arena.copy(offset + _SLOT_HEADER_BYTES + key_length, length)
                 rows.append((key, payload, self.arena.u64(offset + _SLOT_EXPIRY_OFFSET)))
             steps += 1
             offset = self.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)

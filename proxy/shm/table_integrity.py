@@ -54,9 +54,7 @@ def init_intact_since_timestamp(table: SharedHashTable, now: float) -> None:
     set_intact_since_timestamp_if_unset(table, now)
 
 
-def copy_data_loss_detection_fields(
-    old_table: SharedHashTable, larger_table: SharedHashTable
-) -> None:
+def copy_data_loss_detection_fields(old_table: SharedHashTable, larger_table: SharedHashTable) -> None:
     """Copy the data for detecting lost records to the larger table that replaces `old_table`.
 
     Two things are copied from the file header: the time since which the table has lost no records,
@@ -89,9 +87,7 @@ def read_clean_shutdown_marker(table: SharedHashTable) -> tuple[int, int]:
     """
     if not _all_records_survived_restart(table):
         return 0, 0
-    return table.arena.u64(_CLEAN_SHUTDOWN_TOKEN_OFFSET), table.arena.u64(
-        _CLEAN_SHUTDOWN_TIME_OFFSET
-    )
+    return table.arena.u64(_CLEAN_SHUTDOWN_TOKEN_OFFSET), table.arena.u64(_CLEAN_SHUTDOWN_TIME_OFFSET)
 
 
 def _all_records_survived_restart(table: SharedHashTable) -> bool:

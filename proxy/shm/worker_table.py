@@ -29,9 +29,7 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 
 FILE_TYPE_TAG: Final = b"places"
-FILE_LAYOUT_DESCRIPTION: Final = (
-    "u32 version stopping | 64 each: u32 generation order phase seen live, u64 x 2"
-)
+FILE_LAYOUT_DESCRIPTION: Final = "u32 version stopping | 64 each: u32 generation order phase seen live, u64 x 2"
 MAX_WORKER_SLOTS: Final = 192  # three generations of the maximum number of workers
 
 _COMMANDS_VERSION_OFFSET: Final = layout.HEADER_BYTES
@@ -173,9 +171,7 @@ class WorkerTable:
         """Tell the supervisor a worker's lifecycle phase, such as serving or draining, and its
         number of active calls.
         """
-        self.arena.put_u32(
-            _slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET, min(active_calls, 0xFFFFFFFF)
-        )
+        self.arena.put_u32(_slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET, min(active_calls, 0xFFFFFFFF))
         self.arena.put_u32(_slot_offset(worker_slot) + _WORKER_PHASE_OFFSET, phase)
 
     def set_socket_drop_baseline(self, worker_slot: int, drop_count: int) -> None:
@@ -184,9 +180,7 @@ class WorkerTable:
         Later drops are counted relative to this baseline. If the worker is killed, its successor
         continues from this value.
         """
-        self.arena.put_u64(
-            _slot_offset(worker_slot) + _SOCKET_DROP_BASELINE_OFFSET, drop_count & _MASK64
-        )
+        self.arena.put_u64(_slot_offset(worker_slot) + _SOCKET_DROP_BASELINE_OFFSET, drop_count & _MASK64)
 
     def last_kernel_drop_count(self, worker_slot: int) -> int | None:
         """Return the kernel's count of dropped datagrams on a worker's sockets as it was last
@@ -256,19 +250,13 @@ class WorkerTable:
     def _active_and_draining_slots(self) -> tuple[int, list[int], list[int]]:
         version = self.latest_command_number
         if self._cached_active_and_draining_slots[0] != version:
-            commands = [
-                self.get_supervisor_command(worker_slot) for worker_slot in range(MAX_WORKER_SLOTS)
-            ]
+            commands = [self.get_supervisor_command(worker_slot) for worker_slot in range(MAX_WORKER_SLOTS)]
             running = [
                 worker_slot
                 for worker_slot, command in enumerate(commands)
                 if command in _COMMANDS_OF_WORKERS_HANDLING_CALLS
             ]
-            draining = [
-                worker_slot
-                for worker_slot in running
-                if commands[worker_slot] is WorkerCommand.DRAIN
-            ]
+            draining = [worker_slot for worker_slot in running if commands[worker_slot] is WorkerCommand.DRAIN]
             self._cached_active_and_draining_slots = version, running, draining
         return self._cached_active_and_draining_slots
 

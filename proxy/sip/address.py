@@ -149,9 +149,7 @@ def uncached_address_from_sockaddr(raw: bytes) -> Address:
     return _build_address(raw[:24] + bytes(4) if len(raw) == 28 else raw)
 
 
-def address_with_transport(
-    address: Address, transport: int, flow: int = 0, name: bytes = b""
-) -> Address:
+def address_with_transport(address: Address, transport: int, flow: int = 0, name: bytes = b"") -> Address:
     """Return the same host and port with another transport, flow ID and TLS name."""
     return address_from_sockaddr(sockaddr_with_transport(address, transport, flow) + name)
 
@@ -173,18 +171,14 @@ def parse_hostport_with_uri_params(uri_target: bytes) -> Address | None:
     host, _, port = hostport.rpartition(b":")
     try:
         address = parse_address(host, int(port))
-        return address_with_transport(
-            address, TRANSPORT_NAMES.index(transport), int(flow or b"0", 16)
-        )
+        return address_with_transport(address, TRANSPORT_NAMES.index(transport), int(flow or b"0", 16))
     except (ValueError, OverflowError, struct.error):  # not a number, or out of range
         return None
 
 
 def _ipv6_sockaddr(text: str, port: int) -> bytes:
     """Return the sockaddr_in6 of an IPv6 address."""
-    return struct.pack("=H", _AF_INET6) + struct.pack(
-        "!HI16sI", port, 0, IPv6Address(text).packed, 0
-    )
+    return struct.pack("=H", _AF_INET6) + struct.pack("!HI16sI", port, 0, IPv6Address(text).packed, 0)
 
 
 def _ipv4_sockaddr(text: bytes, port: int) -> bytes:

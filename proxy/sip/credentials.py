@@ -13,15 +13,7 @@ from proxy.limits import bounds
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, RESPONSE_HEX_LENGTHS
 
 if not cython.compiled:
-    from proxy.sip.grammar import (
-        HEX_CHARS,
-        LWS_CHARS,
-        equals_ignore_case,
-        find_byte,
-        scan_param,
-        skip_lws,
-        slice_bytes,
-    )
+    from proxy.sip.grammar import HEX_CHARS, LWS_CHARS, equals_ignore_case, find_byte, scan_param, skip_lws, slice_bytes
 
 _MAX_USERNAME_BYTES = bounds.MAX_AOR_BYTES
 _MAX_REALM_BYTES = bounds.MAX_AOR_BYTES
@@ -40,21 +32,14 @@ _QOP_ID_BY_NAME = {b"auth": 1, b"auth-int": 2}
     _URI_PARAM_INDEX,
     _RESPONSE_PARAM_INDEX,
     _ALGORITHM_PARAM_INDEX,
-) = (
-    0,
-    1,
-    2,
-    3,
-    4,
-    5,
+) = (0, 1, 2, 3, 4, 5)
+(_CNONCE_PARAM_INDEX, _OPAQUE_PARAM_INDEX, _QOP_PARAM_INDEX, _NC_PARAM_INDEX, _USERNAME_STAR_PARAM_INDEX) = (
+    6,
+    7,
+    8,
+    9,
+    10,
 )
-(
-    _CNONCE_PARAM_INDEX,
-    _OPAQUE_PARAM_INDEX,
-    _QOP_PARAM_INDEX,
-    _NC_PARAM_INDEX,
-    _USERNAME_STAR_PARAM_INDEX,
-) = 6, 7, 8, 9, 10
 _PARAM_NAMES = (
     *(b"username", b"realm", b"nonce", b"uri", b"response", b"algorithm"),
     *(b"cnonce", b"opaque", b"qop", b"nc", b"username*"),
@@ -168,22 +153,16 @@ def _build_credentials(param_values: list[bytes | None]) -> Credentials:
     # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
     if param_values[_USERNAME_STAR_PARAM_INDEX] is not None:
         raise BadMessage("Credentials with a username*")
-    credentials.username = _required_param(
-        param_values, _USERNAME_PARAM_INDEX, "username", _MAX_USERNAME_BYTES
-    )
+    credentials.username = _required_param(param_values, _USERNAME_PARAM_INDEX, "username", _MAX_USERNAME_BYTES)
     credentials.realm = _required_param(param_values, _REALM_PARAM_INDEX, "realm", _MAX_REALM_BYTES)
     credentials.nonce = _required_param(param_values, _NONCE_PARAM_INDEX, "nonce", _MAX_NONCE_BYTES)
     credentials.uri = _required_param(param_values, _URI_PARAM_INDEX, "uri", _MAX_URI_BYTES)
-    credentials.response = _required_param(
-        param_values, _RESPONSE_PARAM_INDEX, "response", 64
-    ).lower()
+    credentials.response = _required_param(param_values, _RESPONSE_PARAM_INDEX, "response", 64).lower()
     if not credentials.username:
         raise BadMessage("Credentials with an empty username")
     _check_username(credentials.username)
     algorithm = param_values[_ALGORITHM_PARAM_INDEX]
-    credentials.algorithm = (
-        1 if algorithm is None else _ALGORITHM_ID_BY_NAME.get(algorithm.lower(), 0)
-    )
+    credentials.algorithm = 1 if algorithm is None else _ALGORITHM_ID_BY_NAME.get(algorithm.lower(), 0)
     if credentials.response and credentials.algorithm:
         _check_hex(credentials.response, _RESPONSE_HEX_LENGTHS[credentials.algorithm], "response")
     _read_qop(credentials, param_values)
@@ -237,9 +216,7 @@ def _read_qop(credentials: Credentials, param_values: list[bytes | None]) -> int
     credentials.qop = _QOP_ID_BY_NAME.get(qop.lower(), 0)
     if credentials.qop == 0:
         raise BadMessage("Credentials with a qop that is neither auth nor auth-int")
-    credentials.cnonce = _required_param(
-        param_values, _CNONCE_PARAM_INDEX, "cnonce", _MAX_NONCE_BYTES
-    )
+    credentials.cnonce = _required_param(param_values, _CNONCE_PARAM_INDEX, "cnonce", _MAX_NONCE_BYTES)
     credentials.nc_as_received = _required_param(param_values, _NC_PARAM_INDEX, "nc", 8)
     _check_hex(credentials.nc_as_received, 8, "nc")
     credentials.nc = int(credentials.nc_as_received, 16)

@@ -23,11 +23,7 @@ _QOP_AUTH_INT = 2
 _HASH_BY_ALGORITHM = HASH_BY_ALGORITHM
 _HA2_CACHE_SIZE = 1_024
 _SESS_ALGORITHMS = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
-_HASH_FUNCTIONS = (
-    partial(hashlib.md5, usedforsecurity=False),
-    hashlib.sha256,
-    partial(hashlib.new, HASH_NAMES[2]),
-)
+_HASH_FUNCTIONS = (partial(hashlib.md5, usedforsecurity=False), hashlib.sha256, partial(hashlib.new, HASH_NAMES[2]))
 _hash_input_buffer = BytesBuilder()
 DUMMY_HA1S = (b"0" * 32, b"0" * 64, b"0" * 64)  # placeholder HA1s for an unknown user
 
@@ -79,19 +75,13 @@ class DigestVerifier:
         self.hashes_computed_over_secrets = 0  # number of hashes computed over a secret
         self._ha2_caches: tuple[dict[bytes, bytes], ...] = ({}, {}, {})
 
-    def expected_response(
-        self, credentials: Credentials, method: bytes, body: bytes, ha1: bytes
-    ) -> bytes:
+    def expected_response(self, credentials: Credentials, method: bytes, body: bytes, ha1: bytes) -> bytes:
         """Compute the digest response expected from a client with this HA1 (RFC 7616 §3.4.1)."""
         kind = _HASH_BY_ALGORITHM[credentials.algorithm]
         hash_function = _HASH_FUNCTIONS[kind]
         if credentials.algorithm in _SESS_ALGORITHMS:
             self.hashes_computed_over_secrets += 1
-            ha1 = (
-                hash_function(b":".join((ha1, credentials.nonce, credentials.cnonce)))
-                .hexdigest()
-                .encode()
-            )
+            ha1 = hash_function(b":".join((ha1, credentials.nonce, credentials.cnonce))).hexdigest().encode()
         a2 = self._compute_ha2(credentials, kind, method, body)
         if credentials.qop:
             text = b":".join(
@@ -109,17 +99,11 @@ class DigestVerifier:
         self.hashes_computed_over_secrets += 1
         return hash_function(text).hexdigest().encode()
 
-    def is_response_correct(
-        self, credentials: Credentials, method: bytes, body: bytes, ha1: bytes
-    ) -> bool:
+    def is_response_correct(self, credentials: Credentials, method: bytes, body: bytes, ha1: bytes) -> bool:
         """Return True if the digest response was made with this HA1, comparing in constant time."""
-        return compare_digest(
-            self.expected_response(credentials, method, body, ha1), credentials.response
-        )
+        return compare_digest(self.expected_response(credentials, method, body, ha1), credentials.response)
 
-    def _compute_ha2(
-        self, credentials: Credentials, hash_index: int, method: bytes, body: bytes
-    ) -> bytes:
+    def _compute_ha2(self, credentials: Credentials, hash_index: int, method: bytes, body: bytes) -> bytes:
         """Return H(A2), cached because all phones that register at one domain share it."""
         text = method + b":" + credentials.uri
         if credentials.qop == _QOP_AUTH_INT:

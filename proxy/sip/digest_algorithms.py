@@ -22,14 +22,7 @@ ALGORITHM_NAME_BY_ID: Final[dict[int, bytes]] = {
 # Length of the response in hex digits, by algorithm ID.
 RESPONSE_HEX_LENGTHS: Final = (0, 32, 32, 64, 64, 64, 64)
 # Strongest first, because a client uses the topmost challenge it supports (RFC 8760 §2.4).
-ALGORITHMS_STRONGEST_FIRST: Final = (
-    SHA_512_256,
-    SHA_512_256_SESS,
-    SHA_256,
-    SHA_256_SESS,
-    MD5,
-    MD5_SESS,
-)
+ALGORITHMS_STRONGEST_FIRST: Final = (SHA_512_256, SHA_512_256_SESS, SHA_256, SHA_256_SESS, MD5, MD5_SESS)
 
 # The underlying hash functions. Each also identifies the `subscriber` column with its HA1.
 HASH_NAMES: Final = ("md5", "sha256", "sha512_256")

@@ -26,9 +26,7 @@ AUTH_HEADERS_BY_STATUS: Final = {  # status: (credentials header, challenge head
     407: (b"Proxy-Authorization", b"Proxy-Authenticate"),
 }
 MAX_CHALLENGES: Final = 4  # per request: two realms, each with one stale nonce
-_AUTH_PARAM_PATTERN = re.compile(
-    rb'(?<![\w*-])([\w*-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]+))\s*(?:,|$)'
-)
+_AUTH_PARAM_PATTERN = re.compile(rb'(?<![\w*-])([\w*-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]+))\s*(?:,|$)')
 _QUOTED_PAIR_PATTERN = re.compile(rb"\\(.)")
 # OpenSIPS' notation for an HA1 given as a password
 _HA1_PASSWORD_PATTERN = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
@@ -77,9 +75,7 @@ class DigestClient:
         self._challenges[key] = challenge
         return True
 
-    def authorization_headers(
-        self, method: bytes, uri: bytes, cnonce: bytes, body: bytes = b""
-    ) -> bytes:
+    def authorization_headers(self, method: bytes, uri: bytes, cnonce: bytes, body: bytes = b"") -> bytes:
         """Build the Authorization and Proxy-Authorization lines for all stored challenges."""
         return b"".join(
             header + b": " + self._build_credentials(challenge, method, uri, cnonce, body) + b"\r\n"
@@ -98,12 +94,7 @@ class DigestClient:
             if stored is None or len(stored[1]) == RESPONSE_HEX_LENGTHS[algorithm]:
                 by_algorithm.setdefault(algorithm, DigestChallenge(algorithm, qop, params))
         return next(
-            (
-                by_algorithm[algorithm]
-                for algorithm in ALGORITHMS_STRONGEST_FIRST
-                if algorithm in by_algorithm
-            ),
-            None,
+            (by_algorithm[algorithm] for algorithm in ALGORITHMS_STRONGEST_FIRST if algorithm in by_algorithm), None
         )
 
     def _build_credentials(
@@ -148,9 +139,7 @@ def parse_challenge(value: bytes) -> dict[bytes, bytes]:
     if value[:7].lower() not in (b"digest ", b"digest\t"):
         return {}
     return {
-        match[1].lower(): _QUOTED_PAIR_PATTERN.sub(rb"\1", match[2])
-        if match[3] is None
-        else match[3]
+        match[1].lower(): _QUOTED_PAIR_PATTERN.sub(rb"\1", match[2]) if match[3] is None else match[3]
         for match in _AUTH_PARAM_PATTERN.finditer(value[7:])
     }
 

@@ -43,9 +43,7 @@ _CALL_ID_CHAR_TABLE = _byte_class_table(_bytes_without(_PRINTABLE_BYTES, b",;"))
 _URI_CHAR_TABLE = _byte_class_table(_bytes_without(_PRINTABLE_BYTES, b'<>"'))
 # An unquoted display name is *(token LWS); we also allow 8-bit text and punctuation seen in the
 # field. "," and ";" are excluded because they could end a URI that is not in <>.
-_DISPLAY_NAME_CHAR_TABLE = _byte_class_table(
-    _ALNUM + b"-.!%*_+`'~ \t\r\n@()/&#$=:[]{}|^?" + bytes(range(0x80, 0x100))
-)
+_DISPLAY_NAME_CHAR_TABLE = _byte_class_table(_ALNUM + b"-.!%*_+`'~ \t\r\n@()/&#$=:[]{}|^?" + bytes(range(0x80, 0x100)))
 _PRINTABLE_TABLE = _byte_class_table(b" " + _PRINTABLE_BYTES)
 _LOWERCASE_BY_BYTE_TABLE = bytes(value + 32 if 65 <= value <= 90 else value for value in range(256))
 
@@ -81,9 +79,7 @@ def _build_header_name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
         lengths[number] = len(lower)
         offset = number * _HEADER_NAME_SLOT_BYTES
         texts[offset : offset + len(lower)] = lower
-        case_masks[offset : offset + len(lower)] = bytes(
-            32 if letter > 64 else 0 for letter in lower
-        )
+        case_masks[offset : offset + len(lower)] = bytes(32 if letter > 64 else 0 for letter in lower)
     for letter, number in ID_BY_COMPACT_NAME.items():
         compact[letter[0]] = compact[letter.upper()[0]] = number
     return bytes(slots), bytes(lengths), bytes(texts), bytes(case_masks), bytes(compact)
@@ -276,9 +272,7 @@ def _is_valid_ipv6(data: bytes, start: int, end: int) -> bool:
         while i < end and HEX_CHARS[data[i]]:
             i += 1
         if i < end and data[i] == ord("."):
-            return _is_valid_ipv4(data, group_start, end) and (
-                groups < 6 if compressed else groups == 6
-            )
+            return _is_valid_ipv4(data, group_start, end) and (groups < 6 if compressed else groups == 6)
         if i == group_start or i - group_start > 4:
             return False
         groups += 1
@@ -330,8 +324,7 @@ def skip_scheme(data: bytes, start: int, end: int) -> int:
     i = start
     if (
         start + 8 <= end
-        and (word_at(data, start) | _MASK_TO_LOWERCASE_SIP_SCHEME) & _SIP_SCHEME_MASK
-        == _SIP_SCHEME_AS_INTEGER
+        and (word_at(data, start) | _MASK_TO_LOWERCASE_SIP_SCHEME) & _SIP_SCHEME_MASK == _SIP_SCHEME_AS_INTEGER
     ):
         return start + 4
     while i < end and TOKEN_CHARS[data[i]]:

@@ -171,9 +171,7 @@ REQUIRED_HEADERS: Final = (VIA, FROM, TO, CALL_ID, CSEQ)
 SINGLE_VALUE_HEADER_BITS: Final = sum(1 << number for number in SINGLE_VALUE_HEADERS)
 REQUIRED_HEADER_BITS: Final = sum(1 << number for number in REQUIRED_HEADERS)
 
-_ID_BY_NAME: Final = {
-    name.lower(): number for number, name in HEADER_NAMES.items()
-} | ID_BY_COMPACT_NAME
+_ID_BY_NAME: Final = {name.lower(): number for number, name in HEADER_NAMES.items()} | ID_BY_COMPACT_NAME
 
 
 def header_id(name: bytes) -> int:

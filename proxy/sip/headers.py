@@ -139,12 +139,8 @@ def _via_from_offsets(data: bytes, offsets: list[int]) -> Via:
     via.host = host.lower().replace(b":::", b"::") if via.host_is_v6 else host.lower()
     via.port = offsets[4]
     via.branch = slice_bytes(data, offsets[5], offsets[6]) if offsets[5] >= 0 else b""
-    via.received = (
-        _normalize_address(slice_bytes(data, offsets[7], offsets[8])) if offsets[7] >= 0 else b""
-    )
-    via.maddr = (
-        _normalize_address(slice_bytes(data, offsets[15], offsets[16])) if offsets[15] >= 0 else b""
-    )
+    via.received = _normalize_address(slice_bytes(data, offsets[7], offsets[8])) if offsets[7] >= 0 else b""
+    via.maddr = _normalize_address(slice_bytes(data, offsets[15], offsets[16])) if offsets[15] >= 0 else b""
     via.params = slice_bytes(data, offsets[12] + 1, offsets[13])
     via.rport = _parse_number_param(data, offsets[9], offsets[10], 65535, "Via: bad rport")
     via.ttl = _parse_number_param(data, offsets[17], offsets[18], 255, "Via: bad ttl")
@@ -242,13 +238,7 @@ def rewrite_name_addr(addr: NameAddr, display: bytes | None, uri: bytes | None) 
 
     None keeps the existing part, and a `display` of b"" removes the display name.
     """
-    display_name = (
-        addr._raw_display_name.strip()
-        if display is None
-        else quote_string(display)
-        if display
-        else b""
-    )
+    display_name = addr._raw_display_name.strip() if display is None else quote_string(display) if display else b""
     value = display_name + b" " if display_name else b""
     value += b"<" + (addr.uri if uri is None else uri) + b">"
     return value + b";" + addr.params if addr.params else value
@@ -361,9 +351,9 @@ def contact_uri(value: bytes) -> bytes:
 def _wildcard_contact() -> ContactValue:
     contact_value = ContactValue.__new__(ContactValue)
     contact_value._text = b"*"
-    contact_value._start = contact_value._display_start = contact_value._display_end = (
-        contact_value._tag_start
-    ) = contact_value._tag_end = 0
+    contact_value._start = contact_value._display_start = contact_value._display_end = contact_value._tag_start = (
+        contact_value._tag_end
+    ) = 0
     contact_value._end = contact_value._params_start = 1
     contact_value.uri = contact_value.instance = b""
     contact_value.is_wildcard = True
@@ -376,22 +366,16 @@ def _contact_from_offsets(data: bytes, buffer: bytes, offsets: list[int]) -> Con
     contact_value = ContactValue.__new__(ContactValue)
     _fill_name_addr(contact_value, data, offsets)
     contact_value.is_wildcard = False
-    contact_value.q = (
-        _parse_q_value(slice_bytes(data, offsets[10], offsets[11])) if offsets[10] >= 0 else -1
-    )
+    contact_value.q = _parse_q_value(slice_bytes(data, offsets[10], offsets[11])) if offsets[10] >= 0 else -1
     contact_value.expires = -1
     if offsets[12] >= 0:
         contact_value.expires = _parse_quoted_number(buffer, offsets[12], offsets[13], _MAX_EXPIRES)
         if contact_value.expires < 0:
             contact_value.expires = _EXPIRES_IF_MALFORMED
-    contact_value.instance = (
-        unquote(slice_bytes(data, offsets[14], offsets[15])) if offsets[14] >= 0 else b""
-    )
+    contact_value.instance = unquote(slice_bytes(data, offsets[14], offsets[15])) if offsets[14] >= 0 else b""
     # RFC 5626 §9: 1 to 2^31-1; any other value does not identify a flow.
     contact_value.reg_id = (
-        _parse_quoted_number(buffer, offsets[16], offsets[17], 2147483647)
-        if offsets[16] >= 0
-        else -1
+        _parse_quoted_number(buffer, offsets[16], offsets[17], 2147483647) if offsets[16] >= 0 else -1
     )
     return contact_value
 

@@ -106,9 +106,7 @@ def skip_sip_version(data: bytes, pos: int, end: int) -> int:
     """Return the index after `SIP/2.0` in any case (RFC 3261 §7.1); reject other versions with
     505.
     """
-    if pos + 8 <= end and (
-        word_at(data, pos) == _SIP_VERSION_AND_SPACE or word_at(data, pos) == _SIP_VERSION_AND_CR
-    ):
+    if pos + 8 <= end and (word_at(data, pos) == _SIP_VERSION_AND_SPACE or word_at(data, pos) == _SIP_VERSION_AND_CR):
         return pos + 7
     if (
         equals_ignore_case(data, pos, min(pos + 7, end), b"sip/2.0")
@@ -116,11 +114,7 @@ def skip_sip_version(data: bytes, pos: int, end: int) -> int:
         and data[pos + 7] != 46
     ):
         return pos + 7
-    if (
-        equals_ignore_case(data, pos, min(pos + 4, end), b"sip/")
-        and pos + 4 < end
-        and DIGIT_CHARS[data[pos + 4]]
-    ):
+    if equals_ignore_case(data, pos, min(pos + 4, end), b"sip/") and pos + 4 < end and DIGIT_CHARS[data[pos + 4]]:
         raise BadMessage("Version Not Supported", 505)
     raise BadMessage("The first line does not end in SIP/2.0")
 
@@ -138,11 +132,7 @@ def skip_request_uri(data: bytes, start: int, end: int) -> int:
 def request_uri_end(data: bytes, start: int, end: int) -> int:
     """Return the end of a Request-URI, excluding URI headers (forbidden by RFC 3261 §19.1.1)."""
     i = skip_scheme(data, start, end)
-    if (
-        data[start] | 32 != ord("s")
-        or data[start + 1] | 32 != ord("i")
-        or data[start + 2] | 32 != ord("p")
-    ):
+    if data[start] | 32 != ord("s") or data[start + 1] | 32 != ord("i") or data[start + 2] | 32 != ord("p"):
         return end
     offset = find_byte(data, i, end, ord("?"))
     while offset >= 0:
@@ -243,10 +233,7 @@ def skip_control_or_non_ascii_byte(data: bytes, start: int, pos: int, end: int) 
         # Overlong UTF-8 can hide ASCII characters from byte comparisons (RFC 3629 §10).
         next_byte = data[pos + 1]
         if 0x80 <= next_byte < 0xC0 and (
-            byte == 0xC0
-            or byte == 0xC1
-            or (byte == 0xE0 and next_byte < 0xA0)
-            or (byte == 0xF0 and next_byte < 0x90)
+            byte == 0xC0 or byte == 0xC1 or (byte == 0xE0 and next_byte < 0xA0) or (byte == 0xF0 and next_byte < 0x90)
         ):
             raise BadMessage("Overlong UTF-8")
     elif byte != 9:

@@ -180,15 +180,9 @@ class Message:
         for index in range(0 if known_id else self.header_count):  # unknown headers share ID 0
             start = self.name_start[index]
             end = start + len(name)
-            if (
-                self.header_id[index]
-                or end >= self.value_start[index]
-                or TOKEN_CHARS[self.data[end]]
-            ):
+            if self.header_id[index] or end >= self.value_start[index] or TOKEN_CHARS[self.data[end]]:
                 continue
-            if TOKEN_CHARS[self.data[end - 1]] and equals_ignore_case(
-                self.data, start, end, name.lower()
-            ):
+            if TOKEN_CHARS[self.data[end - 1]] and equals_ignore_case(self.data, start, end, name.lower()):
                 indexes.append(index)
         return indexes
 
@@ -200,19 +194,13 @@ class Message:
     @property
     def reason(self) -> bytes:
         """The reason phrase of a response."""
-        return (
-            b""
-            if self.is_request
-            else slice_bytes(self.data, self.start + 12, self.first_line_end - 2)
-        )
+        return b"" if self.is_request else slice_bytes(self.data, self.start + 12, self.first_line_end - 2)
 
     @property
     def via(self) -> Via:
         """The topmost Via value."""
         if self._via is None:
-            self._via = parse_via(
-                slice_bytes(self.data, self.via_offsets[14], self.via_offsets[13])
-            )
+            self._via = parse_via(slice_bytes(self.data, self.via_offsets[14], self.via_offsets[13]))
         return self._via
 
     def sent_by(self) -> bytes:
@@ -423,13 +411,7 @@ def _read_required_headers(message: Message, data: bytes) -> int:
     offset = message._first_line_by_header_id[FROM] - 1
     to_index = message._first_line_by_header_id[TO] - 1
     scan_from_and_to(
-        data,
-        start[offset],
-        end[offset],
-        message.from_offsets,
-        start[to_index],
-        end[to_index],
-        message.to_offsets,
+        data, start[offset], end[offset], message.from_offsets, start[to_index], end[to_index], message.to_offsets
     )
     message.from_tag = slice_bytes(message.data, message.from_offsets[6], message.from_offsets[7])
     message.to_tag = slice_bytes(message.data, message.to_offsets[6], message.to_offsets[7])
@@ -484,17 +466,13 @@ def _read_cseq(message: Message, data: bytes) -> int:
 def _read_numeric_headers(message: Message, data: bytes) -> int:
     index = message._first_line_by_header_id[MAX_FORWARDS] - 1
     if index >= 0:
-        number = scan_number(
-            data, message.value_start[index], message.value_end[index], _MAX_FORWARDS_LIMIT
-        )
+        number = scan_number(data, message.value_start[index], message.value_end[index], _MAX_FORWARDS_LIMIT)
         if number < 0:
             raise BadMessage("Max-Forwards: not 0 to 255")
         message.max_forwards = number
     index = message._first_line_by_header_id[CONTENT_LENGTH] - 1
     if index >= 0:
-        number = scan_number(
-            data, message.value_start[index], message.value_end[index], _MAX_DATAGRAM_BYTES
-        )
+        number = scan_number(data, message.value_start[index], message.value_end[index], _MAX_DATAGRAM_BYTES)
         # §18.3: if the body is shorter than declared, reject a request and drop a response.
         if number < 0 or number > message.body_end - message.body_start:
             raise BadMessage("Content-Length: not a number, or larger than the body")

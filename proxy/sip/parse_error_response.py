@@ -12,12 +12,8 @@ from proxy.sip.headers import parse_via, split_commas
 from proxy.sip.message import LINE_FOLD_PATTERN
 from proxy.sip.patching import response_address
 
-_REQUEST_LINE_PATTERN = re.compile(
-    rb"(?:\r\n)*([A-Za-z0-9!%*_+`'~.-]{1,64}) [^\r\n]* SIP/[0-9.]{1,8}[ \t]*\r\n"
-)
-_VIA_START_PATTERN = re.compile(
-    rb"(?i)SIP[ \t]*/[ \t]*[0-9.]+[ \t]*/[ \t]*[A-Z]+[ \t]+[][A-Za-z0-9._:-]+"
-)
+_REQUEST_LINE_PATTERN = re.compile(rb"(?:\r\n)*([A-Za-z0-9!%*_+`'~.-]{1,64}) [^\r\n]* SIP/[0-9.]{1,8}[ \t]*\r\n")
+_VIA_START_PATTERN = re.compile(rb"(?i)SIP[ \t]*/[ \t]*[0-9.]+[ \t]*/[ \t]*[A-Z]+[ \t]+[][A-Za-z0-9._:-]+")
 _HEADER_LINE_PATTERN = re.compile(rb"([A-Za-z0-9!%*_+`'~.-]{1,64})[ \t]*:[ \t]*(.*)", re.DOTALL)
 _CONTROL_CHARACTER_PATTERN = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
 _HEADERS_COPIED_FROM_REQUEST = {FROM: b"From", TO: b"To", CALL_ID: b"Call-ID", CSEQ: b"CSeq"}
@@ -33,11 +29,7 @@ def _extract_headers(data: bytes, start: int) -> tuple[list[bytes], dict[int, by
     headers: dict[int, bytes] = {}
     for line in LINE_FOLD_PATTERN.sub(b" ", head).split(b"\r\n"):
         match = _HEADER_LINE_PATTERN.fullmatch(line)
-        if (
-            match is None
-            or len(line) > _MAX_COPIED_HEADER_BYTES
-            or _CONTROL_CHARACTER_PATTERN.search(line)
-        ):
+        if match is None or len(line) > _MAX_COPIED_HEADER_BYTES or _CONTROL_CHARACTER_PATTERN.search(line):
             continue
         line_id = header_id(match[1])
         if line_id == VIA:
@@ -63,9 +55,7 @@ def _top_via_for_response(value: bytes, source: Address | None) -> bytes:
     if source is not None:
         parts = [part.strip() for part in via.params.split(b";") if part.strip()]
         kept_params = [
-            part
-            for part in parts
-            if _PARAM_NAME_END_PATTERN.split(part.lower())[0] not in _SERVER_ADDED_VIA_PARAMS
+            part for part in parts if _PARAM_NAME_END_PATTERN.split(part.lower())[0] not in _SERVER_ADDED_VIA_PARAMS
         ]
         params = b"".join(b";" + part for part in kept_params)
         needs_received = via.rport >= 0 or via.host != source.host  # as in `top_via_with_received`
@@ -75,9 +65,7 @@ def _top_via_for_response(value: bytes, source: Address | None) -> bytes:
     return b", ".join([top_via, *rest])
 
 
-def build_parse_error_response(
-    data: bytes, error: BadMessage, source: Address | None = None
-) -> bytes | None:
+def build_parse_error_response(data: bytes, error: BadMessage, source: Address | None = None) -> bytes | None:
     """Build the error response to a request that failed to parse.
 
     Return None if the message must be dropped because it is a response, is an ACK or has no usable
@@ -97,9 +85,7 @@ def build_parse_error_response(
     lines = [b"SIP/2.0 %d %b" % (error.status, error.reason.encode("ascii", "replace"))]
     lines += [b"Via: " + value for value in vias]
     lines += [
-        name + b": " + headers[number]
-        for number, name in _HEADERS_COPIED_FROM_REQUEST.items()
-        if number in headers
+        name + b": " + headers[number] for number, name in _HEADERS_COPIED_FROM_REQUEST.items() if number in headers
     ]
     return b"\r\n".join([*lines, b"Content-Length: 0", b"", b""])
 

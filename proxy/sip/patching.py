@@ -8,29 +8,12 @@ from proxy.constants import TRANSPORT_SPECS, UDP
 from proxy.errors import BadMessage
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.bytes_builder import BytesBuilder
-from proxy.sip.header_ids import (
-    CALL_ID,
-    CSEQ,
-    FROM,
-    MAX_FORWARDS,
-    REASON,
-    RECORD_ROUTE,
-    ROUTE,
-    TIMESTAMP,
-    TO,
-    VIA,
-)
+from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, MAX_FORWARDS, REASON, RECORD_ROUTE, ROUTE, TIMESTAMP, TO, VIA
 from proxy.sip.headers import Via
 from proxy.sip.message import Message, parse
 
 if not cython.compiled:
-    from proxy.sip.grammar import (
-        equals_ignore_case,
-        scan_param,
-        skip_lws,
-        slice_bytes,
-        slice_equals,
-    )
+    from proxy.sip.grammar import equals_ignore_case, scan_param, skip_lws, slice_bytes, slice_equals
     from proxy.sip.values import scan_name_addr
 
 _DECIMAL_TEXT_BY_NUMBER = [b"%d" % number for number in range(256)]
@@ -127,9 +110,7 @@ def top_via_with_received(request: Message, source: Address) -> bytes:
     """
     data = request.data
     via_offsets = request.via_offsets
-    if via_offsets[7] >= 0 or (
-        via_offsets[9] >= 0 and not via_offsets[9] == via_offsets[10] == via_offsets[11]
-    ):
+    if via_offsets[7] >= 0 or (via_offsets[9] >= 0 and not via_offsets[9] == via_offsets[10] == via_offsets[11]):
         return _rewrite_top_via(data, via_offsets, source)
     if via_offsets[9] >= 0:
         draft = _reusable_message_builder
@@ -154,10 +135,7 @@ def _via_matches_source(data: bytes, via_offsets: list[int], source: Address) ->
         return True
     if data[via_offsets[2]] != ord("["):
         return False
-    return (
-        parse_address(slice_bytes(data, via_offsets[2], via_offsets[3]), source.port).host
-        == source.host
-    )
+    return parse_address(slice_bytes(data, via_offsets[2], via_offsets[3]), source.port).host == source.host
 
 
 def _rewrite_top_via(data: bytes, via_offsets: list[int], source: Address) -> bytes:
@@ -175,9 +153,7 @@ def _rewrite_top_via(data: bytes, via_offsets: list[int], source: Address) -> by
     end = via_offsets[13]
     while i < end:
         i = scan_param(p, i + 1, end, offsets)
-        if offsets[20] == offsets[21] or equals_ignore_case(
-            p, offsets[20], offsets[21], b"received"
-        ):
+        if offsets[20] == offsets[21] or equals_ignore_case(p, offsets[20], offsets[21], b"received"):
             continue
         if equals_ignore_case(p, offsets[20], offsets[21], b"rport"):
             continue
@@ -215,9 +191,7 @@ def response_address_for_closed_flow(response: bytes, closed_flow: Address) -> A
     if closed_flow.transport == UDP or transport.is_websocket:
         return None
     address = parse_address(closed_flow.host, via.port or transport.default_port)
-    return address_with_transport(
-        address, closed_flow.transport, 0, via.host if transport.is_secure else b""
-    )
+    return address_with_transport(address, closed_flow.transport, 0, via.host if transport.is_secure else b"")
 
 
 class MessageEdits:
@@ -271,9 +245,7 @@ class MessageEdits:
             index = request.next_header_index(index)
         return 0
 
-    def add_header_edits(
-        self, message: Message, edits: tuple[tuple[int, bytes | None], ...]
-    ) -> int:
+    def add_header_edits(self, message: Message, edits: tuple[tuple[int, bytes | None], ...]) -> int:
         """Add edits from (header index, new value) pairs; a value of None removes the line."""
         for index, value in edits:
             if not 0 <= index < message.header_count:
@@ -352,9 +324,7 @@ def build_forwarded_request(
 
 
 def build_forwarded_response(
-    response: Message,
-    header_edits: tuple[tuple[int, bytes | None], ...] = (),
-    extra_header_lines: bytes = b"",
+    response: Message, header_edits: tuple[tuple[int, bytes | None], ...] = (), extra_header_lines: bytes = b""
 ) -> bytes:
     """Build the response to forward, without its topmost Via value (RFC 3261 §16.7 step 3)."""
     data = response.data
@@ -392,19 +362,13 @@ def _raw_header_lines(message: Message, header_id: int) -> bytes:
     pieces = []
     index = message.first_header_index(header_id)
     while index >= 0:
-        pieces.append(
-            slice_bytes(message.data, message.name_start[index], message.name_start[index + 1])
-        )
+        pieces.append(slice_bytes(message.data, message.name_start[index], message.name_start[index + 1]))
         index = message.next_header_index(index)
     return b"".join(pieces)
 
 
 def _build_hop_by_hop_request(
-    request_sent: Message,
-    method: bytes,
-    to_line: bytes,
-    max_forwards: int,
-    extra_headers: bytes = b"",
+    request_sent: Message, method: bytes, to_line: bytes, max_forwards: int, extra_headers: bytes = b""
 ) -> bytes:
     """Build a CANCEL or a non-2xx ACK that matches the previously sent request `request_sent`.
 
@@ -413,9 +377,7 @@ def _build_hop_by_hop_request(
     return b"".join(
         (
             method + b" " + request_sent.request_uri + b" SIP/2.0\r\nVia: ",
-            slice_bytes(
-                request_sent.data, request_sent.via_offsets[14], request_sent.via_offsets[13]
-            ),
+            slice_bytes(request_sent.data, request_sent.via_offsets[14], request_sent.via_offsets[13]),
             b"\r\nMax-Forwards: %d\r\n" % max_forwards,
             _raw_header_lines(request_sent, ROUTE),
             _raw_header_lines(request_sent, FROM),
@@ -430,18 +392,14 @@ def _build_hop_by_hop_request(
 
 def build_ack(request_sent: Message, response: Message, max_forwards: int = 70) -> bytes:
     """Build a client transaction's ACK for a non-2xx final response (RFC 3261 §17.1.1.3)."""
-    return _build_hop_by_hop_request(
-        request_sent, b"ACK", _raw_header_lines(response, TO), max_forwards
-    )
+    return _build_hop_by_hop_request(request_sent, b"ACK", _raw_header_lines(response, TO), max_forwards)
 
 
 def build_cancel(request_sent: Message, max_forwards: int = 70, reason: bytes = b"") -> bytes:
     """Build the CANCEL for a sent request (RFC 3261 §9.1); `reason` holds Reason lines (RFC
     3326).
     """
-    return _build_hop_by_hop_request(
-        request_sent, b"CANCEL", _raw_header_lines(request_sent, TO), max_forwards, reason
-    )
+    return _build_hop_by_hop_request(request_sent, b"CANCEL", _raw_header_lines(request_sent, TO), max_forwards, reason)
 
 
 def reason_header_lines(cancel: Message) -> bytes:

@@ -20,9 +20,7 @@ _DEFAULT_AUDIO_SECTION: Final = (
 )
 
 
-def build_placeholder_sdp(
-    offer: bytes, local_address: Address, version: int, plays_audio: bool
-) -> bytes:
+def build_placeholder_sdp(offer: bytes, local_address: Address, version: int, plays_audio: bool) -> bytes:
     """Build SDP on behalf of a party that has no media endpoint.
 
     The result is an answer to `offer`, or an offer if `offer` is empty. `plays_audio` is True if
@@ -31,9 +29,7 @@ def build_placeholder_sdp(
     """
     sections = _MEDIA_SECTION_PATTERN.split(offer)
     media_sections = (
-        [_DEFAULT_AUDIO_SECTION]
-        if not offer
-        else [_answer_media_section(section) for section in sections[1:]]
+        [_DEFAULT_AUDIO_SECTION] if not offer else [_answer_media_section(section) for section in sections[1:]]
     )
     if not any(section.startswith(b"m=audio 9 ") for section in media_sections):
         return b""
@@ -56,7 +52,5 @@ def _answer_media_section(section: bytes) -> bytes:
     if kind != b"m=audio" or port == b"0" or len(rest) < 2:
         return b" ".join([kind, b"0", *rest]) + b"\r\n"
     keys = [line for line in lines if line.startswith(b"a=crypto:")]
-    attributes = [line for line in lines if line.startswith(_ATTRIBUTES_COPIED_FROM_OFFER)] + keys[
-        :1
-    ]
+    attributes = [line for line in lines if line.startswith(_ATTRIBUTES_COPIED_FROM_OFFER)] + keys[:1]
     return b"\r\n".join([b" ".join([kind, b"%d" % _DISCARD_PORT, *rest]), *attributes, b""])

@@ -30,9 +30,7 @@ DIALOG_TAG_PARAM_PATTERN = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s
 METHODS_REFERRING_TO_OWN_REQUEST: Final = ("PRACK", "SUBSCRIBE")
 
 
-def renumber_cseq_in_rack_and_event(
-    request: Message, map_cseq: Callable[[int], int]
-) -> dict[int, bytes]:
+def renumber_cseq_in_rack_and_event(request: Message, map_cseq: Callable[[int], int]) -> dict[int, bytes]:
     """Renumber the CSeq that a request's RAck or `Event: refer;id=` header refers to.
 
     This is needed when the proxy has changed the CSeq of the earlier request. `map_cseq` maps the
@@ -44,11 +42,7 @@ def renumber_cseq_in_rack_and_event(
     for index in request.header_indexes_by_name(name):
         value = request.value(index)
         match = pattern.match(value)
-        if (
-            match
-            and int(match[1]) <= MAX_CSEQ
-            and 0 <= (cseq := map_cseq(int(match[1]))) <= MAX_CSEQ
-        ):
+        if match and int(match[1]) <= MAX_CSEQ and 0 <= (cseq := map_cseq(int(match[1]))) <= MAX_CSEQ:
             values[index] = b"%b%d%b" % (value[: match.start(1)], cseq, value[match.end(1) :])
     return values
 

@@ -9,14 +9,7 @@ import cython
 from proxy.constants import FNV_OFFSET_BASIS, FNV_PRIME
 
 if not cython.compiled:
-    from proxy.sip.grammar import (
-        CALL_ID_CHARS,
-        LWS_CHARS,
-        equals_ignore_case,
-        find_byte,
-        span_call_id,
-        word_at,
-    )
+    from proxy.sip.grammar import CALL_ID_CHARS, LWS_CHARS, equals_ignore_case, find_byte, span_call_id, word_at
 
 DATAGRAM_KIND_KEEPALIVE: Final = 0
 DATAGRAM_KIND_STUN: Final = 1
@@ -100,10 +93,7 @@ def find_call_id_offsets(data: bytes) -> int:
         if p[i] | 32 == ord("c"):
             if p[i + 1] | 32 != ord("a"):  # Contact, CSeq
                 continue
-            if (
-                i + 8 <= end
-                and word_at(p, i) | _MASK_TO_LOWERCASE_CALL_ID_NAME == _CALL_ID_HEADER_PREFIX
-            ):
+            if i + 8 <= end and word_at(p, i) | _MASK_TO_LOWERCASE_CALL_ID_NAME == _CALL_ID_HEADER_PREFIX:
                 return _call_id_value_span(p, i + 8, end)
             if not equals_ignore_case(p, i, min(i + 7, end), b"call-id"):
                 continue

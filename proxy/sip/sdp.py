@@ -14,19 +14,10 @@ from proxy.sip.message import Message
 
 SDP_CONTENT_TYPE: Final = b"application/sdp"
 _SDP_FIRST_LINE: Final = b"v=0"  # identifies SDP when Content-Type is missing
-STATIC_PAYLOAD_TYPES: Final = {
-    "0": "PCMU",
-    "3": "GSM",
-    "4": "G723",
-    "8": "PCMA",
-    "9": "G722",
-    "18": "G729",
-}
+STATIC_PAYLOAD_TYPES: Final = {"0": "PCMU", "3": "GSM", "4": "G723", "8": "PCMA", "9": "G722", "18": "G729"}
 _DIRECTIONS: Final = ("sendrecv", "sendonly", "recvonly", "inactive")
 NULL_ADDRESSES: Final = ("0.0.0.0", "::")
-_SDP_PART_TYPE_PATTERN = re.compile(
-    rb"(?im)^content-type[ \t]*:[ \t]*application/sdp[ \t]*(?:;|\r?$)"
-)
+_SDP_PART_TYPE_PATTERN = re.compile(rb"(?im)^content-type[ \t]*:[ \t]*application/sdp[ \t]*(?:;|\r?$)")
 
 
 @dataclass(slots=True)
@@ -65,12 +56,9 @@ class SessionDescription:
     @property
     def is_hold(self) -> bool:
         """True if the SDP puts all audio streams on hold (RFC 3264 §8.4)."""
-        media_streams = [
-            stream for stream in self.streams if stream.kind == "audio" and stream.port
-        ]
+        media_streams = [stream for stream in self.streams if stream.kind == "audio" and stream.port]
         return bool(media_streams) and all(
-            stream.direction in ("sendonly", "inactive") or stream.address in NULL_ADDRESSES
-            for stream in media_streams
+            stream.direction in ("sendonly", "inactive") or stream.address in NULL_ADDRESSES for stream in media_streams
         )
 
 
@@ -144,9 +132,7 @@ def _sdp_span(message: Message) -> tuple[int, int]:
         return start, end
     kind, _, params = content_type.partition(b";")
     kind = kind.strip().lower()
-    if kind == SDP_CONTENT_TYPE or (
-        not kind and message.data.startswith(_SDP_FIRST_LINE, start, end)
-    ):
+    if kind == SDP_CONTENT_TYPE or (not kind and message.data.startswith(_SDP_FIRST_LINE, start, end)):
         return start, end
     if kind.startswith(b"multipart/"):
         try:

@@ -35,12 +35,8 @@ def filter_codecs(sdp: str, media: str, is_wanted: Callable[[str], bool]) -> str
     return "".join(sections)
 
 
-def _filter_section(
-    section: str, line: re.Match[str], is_wanted: Callable[[str], bool]
-) -> str | None:
-    names = STATIC_PAYLOAD_TYPES | {
-        key: name.upper() for key, name in _RTPMAP_PATTERN.findall(section)
-    }
+def _filter_section(section: str, line: re.Match[str], is_wanted: Callable[[str], bool]) -> str | None:
+    names = STATIC_PAYLOAD_TYPES | {key: name.upper() for key, name in _RTPMAP_PATTERN.findall(section)}
     formats = line[4].split()
     removed = {item for item in formats if not is_wanted(names.get(item, item))}
     removed |= {rtx for rtx, original in _RTX_FMTP_PATTERN.findall(section) if original in removed}

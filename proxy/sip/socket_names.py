@@ -16,6 +16,4 @@ def to_opensips_socket(address: bytes) -> bytes:
 def convert_from_opensips_socket_name(name: bytes) -> bytes:
     """Convert OpenSIPS' "transport:host:port" to "host:port[;transport=x]"; b"" if invalid."""
     transport, _, hostport = name.partition(b":")
-    return (
-        hostport if transport == b"udp" or not hostport else hostport + _TRANSPORT_PARAM + transport
-    )
+    return hostport if transport == b"udp" or not hostport else hostport + _TRANSPORT_PARAM + transport

@@ -22,11 +22,7 @@ def stun_binding_response(data: bytes, source: Address) -> bytes:
     if len(data) < _STUN_HEADER_STRUCT.size:
         return b""
     kind, length, cookie, transaction = _STUN_HEADER_STRUCT.unpack_from(data)
-    if (
-        kind != _BINDING_REQUEST
-        or cookie != _MAGIC_COOKIE
-        or length != len(data) - _STUN_HEADER_STRUCT.size
-    ):
+    if kind != _BINDING_REQUEST or cookie != _MAGIC_COOKIE or length != len(data) - _STUN_HEADER_STRUCT.size:
         return b""
     key = struct.pack("!I", _MAGIC_COOKIE) + transaction
     port = source.port ^ (_MAGIC_COOKIE >> 16)
@@ -34,6 +30,4 @@ def stun_binding_response(data: bytes, source: Address) -> bytes:
     address = _xor(raw, key)
     value = struct.pack("!BBH", 0, 2 if source.is_v6 else 1, port) + address
     attribute = struct.pack("!HH", _XOR_MAPPED_ADDRESS, len(value)) + value
-    return (
-        _STUN_HEADER_STRUCT.pack(_BINDING_SUCCESS, len(attribute), cookie, transaction) + attribute
-    )
+    return _STUN_HEADER_STRUCT.pack(_BINDING_SUCCESS, len(attribute), cookie, transaction) + attribute

@@ -36,9 +36,7 @@ _DEFAULT_PORTS = {b"sip": 5060, b"sips": 5061}
 # §2.2).
 _CHARS_KEPT_ESCAPED_IN_USER = frozenset(b':@%"<>\\')
 _RESERVED_CHARACTERS = frozenset(b";/?&=+$,") | _CHARS_KEPT_ESCAPED_IN_USER
-_UNESCAPED_USER_CHARS = frozenset(
-    b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.!~*'()&=+$,;?/"
-)
+_UNESCAPED_USER_CHARS = frozenset(b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.!~*'()&=+$,;?/")
 _uri_buffer = BytesBuilder()
 _MUST_MATCH_PARAMS = (b"user", b"ttl", b"method", b"maddr", b"transport")
 
@@ -241,9 +239,7 @@ def _read_params(uri: Uri, data: bytes, pos: int, end: int) -> int:
         if count > _MAX_PARAMS:
             raise BadUri("A URI with too many parameters")
         offset = pos
-        while (
-            pos < end and data[pos] != ord("=") and data[pos] != ord(";") and data[pos] != ord("?")
-        ):
+        while pos < end and data[pos] != ord("=") and data[pos] != ord(";") and data[pos] != ord("?"):
             pos += 1
         name_end = pos
         if pos < end and data[pos] == ord("="):
@@ -262,9 +258,7 @@ def _read_params(uri: Uri, data: bytes, pos: int, end: int) -> int:
                 uri.transport, _lowercase_slice(uri.raw, data, value, pos), "transport"
             )
         elif equals_ignore_case(data, offset, name_end, b"maddr"):
-            uri.maddr = _reject_conflicting_param_value(
-                uri.maddr, _lowercase_slice(uri.raw, data, value, pos), "maddr"
-            )
+            uri.maddr = _reject_conflicting_param_value(uri.maddr, _lowercase_slice(uri.raw, data, value, pos), "maddr")
         if pos == end or data[pos] == ord("?"):
             return pos
         pos += 1
@@ -283,11 +277,7 @@ def _reject_conflicting_param_value(earlier_value: bytes, value: bytes, name: st
 
 def unescape_user(user: bytes) -> bytes:
     """Return the canonical form of a user part: %2B49 becomes +49 (RFC 3261 §10.3 step 5)."""
-    return (
-        _decode_percent_escapes(user, _CHARS_KEPT_ESCAPED_IN_USER)
-        if contains_text(user, b"%")
-        else user
-    )
+    return _decode_percent_escapes(user, _CHARS_KEPT_ESCAPED_IN_USER) if contains_text(user, b"%") else user
 
 
 def _decode_percent_escapes(text: bytes, keep_escaped: frozenset[int]) -> bytes:
@@ -306,9 +296,7 @@ def _decode_percent_escapes(text: bytes, keep_escaped: frozenset[int]) -> bytes:
 
 def escape_user(text: bytes) -> bytes:
     """Percent-escape arbitrary bytes for use as the user part of a URI (RFC 3261 §25.1)."""
-    return b"".join(
-        bytes((byte,)) if byte in _UNESCAPED_USER_CHARS else b"%%%02X" % byte for byte in text
-    )
+    return b"".join(bytes((byte,)) if byte in _UNESCAPED_USER_CHARS else b"%%%02X" % byte for byte in text)
 
 
 def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None) -> bytes:
@@ -340,9 +328,7 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
     except BadMessage as error:
         raise ValueError(f"{result!r} is not a valid URI: {error.reason}") from None
     bare_host = None if host is None else host.lower().strip(b"[]")
-    if (user is not None and parsed.user != user) or (
-        bare_host is not None and parsed.host != bare_host
-    ):
+    if (user is not None and parsed.user != user) or (bare_host is not None and parsed.host != bare_host):
         raise ValueError(f"{user or host!r} is not a valid user or host for {result!r}")
     return result
 
@@ -394,11 +380,7 @@ def aor_key(uri: Uri, domain: bytes = b"") -> bytes:
 
 def aor_key_of_version_0_1_0(uri: Uri) -> bytes:
     """Return the AoR key that version 0.1.0 used, which kept the host, port and escapes."""
-    user = (
-        _decode_percent_escapes(uri.user, _RESERVED_CHARACTERS)
-        if contains_text(uri.user, b"%")
-        else uri.user
-    )
+    user = _decode_percent_escapes(uri.user, _RESERVED_CHARACTERS) if contains_text(uri.user, b"%") else uri.user
     key = user + b"@" + _canonical_host(uri)
     if uri.port and uri.port != _DEFAULT_PORTS[uri.scheme]:
         key += b":%d" % uri.port

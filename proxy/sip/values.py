@@ -65,12 +65,7 @@ def _skip_via_protocol_and_version(data: bytes, pos: int, end: int) -> int:
     if pos >= end or data[pos] != ord("/"):
         raise BadMessage("Via: bad sent-protocol")
     pos = skip_lws(data, pos + 1, end)
-    if (
-        pos + 3 > end
-        or data[pos] != ord("2")
-        or data[pos + 1] != ord(".")
-        or data[pos + 2] != ord("0")
-    ):
+    if pos + 3 > end or data[pos] != ord("2") or data[pos + 1] != ord(".") or data[pos + 2] != ord("0"):
         raise BadMessage("Via: the version is not 2.0")
     pos = skip_lws(data, pos + 3, end)
     if pos >= end or data[pos] != ord("/"):
@@ -139,9 +134,7 @@ def _scan_via_fast(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
     """Fast path of `scan_via` for a typical Via; return -1 if the full scan is needed."""
     if pos + 16 > end or word_at(data, pos) != _VIA_PROTOCOL_PREFIX or data[pos + 11] != ord(" "):
         return -1
-    if not (
-        TOKEN_CHARS[data[pos + 8]] and TOKEN_CHARS[data[pos + 9]] and TOKEN_CHARS[data[pos + 10]]
-    ):
+    if not (TOKEN_CHARS[data[pos + 8]] and TOKEN_CHARS[data[pos + 9]] and TOKEN_CHARS[data[pos + 10]]):
         return -1
     offsets[0] = pos + 8
     offsets[1] = pos + 11
@@ -191,11 +184,7 @@ def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
         if data[offset] != ord("="):
             return -1
         offset += 1
-    elif (
-        pos + 10 <= end
-        and word_at(data, pos) == _RECEIVED_PARAM_PREFIX
-        and data[pos + 8] == ord("d")
-    ):
+    elif pos + 10 <= end and word_at(data, pos) == _RECEIVED_PARAM_PREFIX and data[pos + 8] == ord("d"):
         if data[pos + 9] != ord("="):
             return -1
         slot = 7
@@ -412,13 +401,7 @@ def scan_cseq(data: bytes, start: int, end: int, offsets: list[int]) -> int:
     method_start = i = skip_lws(data, digits_end, end)
     while i < end and TOKEN_CHARS[data[i]]:
         i += 1
-    if (
-        digits_end == start
-        or number > _MAX_CSEQ
-        or method_start == digits_end
-        or i == method_start
-        or i != end
-    ):
+    if digits_end == start or number > _MAX_CSEQ or method_start == digits_end or i == method_start or i != end:
         raise BadMessage("CSeq: not a number below 2^31 and a method")
     offsets[0] = number
     offsets[1] = method_start
@@ -486,9 +469,7 @@ def scan_from_and_to(
     return 0
 
 
-def _scan_from_or_to_lenient(
-    data: bytes, start: int, end: int, offsets: list[int], name: str
-) -> int:
+def _scan_from_or_to_lenient(data: bytes, start: int, end: int, offsets: list[int], name: str) -> int:
     """Scan a From or To value, also accepting an unquoted display name that contains a comma.
 
     If the value is invalid, the BadMessage error starts with the header name `name`.

@@ -72,9 +72,7 @@ def row_checksum(column_names: Sequence[str], row: Sequence[Any]) -> int:
     under a newer schema with additional columns.
     """
     assignments = [
-        f"{name}={value}"
-        for name, value in zip(column_names, row, strict=True)
-        if value is not None and value != ""
+        f"{name}={value}" for name, value in zip(column_names, row, strict=True) if value is not None and value != ""
     ]
     return _hash_text("\x1f".join(assignments))
 
@@ -107,10 +105,7 @@ def next_record_version(now_ms: int, node: int, previous_version: int) -> int:
     It is built from the time and the node ID, and is always higher than the record's previous
     version `previous_version`, even with clock skew.
     """
-    return (
-        max(now_ms, (previous_version >> NODE_ID_BITS_IN_VERSION) + 1) << NODE_ID_BITS_IN_VERSION
-        | node
-    )
+    return max(now_ms, (previous_version >> NODE_ID_BITS_IN_VERSION) + 1) << NODE_ID_BITS_IN_VERSION | node
 
 
 class ProvisioningChecksumIndex:
@@ -152,22 +147,16 @@ class ProvisioningChecksumIndex:
         """A hash over the checksums of all provisioned records, equal on nodes that hold the same
         data.
         """
-        return int.from_bytes(
-            blake2b(self.bucket_checksums.tobytes(), digest_size=8).digest(), "little"
-        )
+        return int.from_bytes(blake2b(self.bucket_checksums.tobytes(), digest_size=8).digest(), "little")
 
-    def should_accept_peer_record(
-        self, table: str, record_id: int, peer_version: int, peer_checksum: int
-    ) -> bool:
+    def should_accept_peer_record(self, table: str, record_id: int, peer_version: int, peer_checksum: int) -> bool:
         """Return True if a peer's copy of a provisioned record should replace the local one.
 
         That is the case if the record is unknown here, or if the peer's copy is newer and has
         different contents.
         """
         state = self.record_states_by_table[table].get(record_id)
-        return state is None or (
-            peer_checksum != state.origin_node_checksum and peer_version > state.version
-        )
+        return state is None or (peer_checksum != state.origin_node_checksum and peer_version > state.version)
 
     def differing_buckets(self, peer_checksums: Sequence[int], first_bucket: int) -> Iterator[int]:
         """Yield the indexes of the record buckets whose checksums differ from a peer's.
@@ -180,9 +169,7 @@ class ProvisioningChecksumIndex:
             if self.bucket_checksums[bucket] != peer_checksums[bucket]
         )
 
-    def changed_record_ids(
-        self, table: str, record_ids: Iterable[int], checksums: Mapping[int, int]
-    ) -> list[int]:
+    def changed_record_ids(self, table: str, record_ids: Iterable[int], checksums: Mapping[int, int]) -> list[int]:
         """Return the IDs of the provisioned records whose rows have changed in the local database.
 
         Only the IDs in `record_ids` are checked. `checksums` holds the current checksums of the
@@ -192,8 +179,7 @@ class ProvisioningChecksumIndex:
         return [
             record_id
             for record_id in record_ids
-            if checksums.get(record_id, 0)
-            != (states[record_id].local_database_checksum if record_id in states else 0)
+            if checksums.get(record_id, 0) != (states[record_id].local_database_checksum if record_id in states else 0)
         ]
 
 

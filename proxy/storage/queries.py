@@ -16,14 +16,7 @@ from typing import Final, NamedTuple
 import cython
 
 if not cython.compiled:
-    from proxy.shm.little_endian import (
-        get_u16,
-        get_u32,
-        immutable_copy,
-        put_u16,
-        put_u32,
-        zeroed_buffer,
-    )
+    from proxy.shm.little_endian import get_u16, get_u32, immutable_copy, put_u16, put_u32, zeroed_buffer
     from proxy.sip.bytes_builder import put_bytes
 
 FieldValues = list[bytes | None]

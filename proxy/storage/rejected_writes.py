@@ -50,9 +50,7 @@ class RejectedWritesCache:
         serial = self.shared_rejection_list.modification_count
         if serial != self._list_version_at_last_load:
             self._list_version_at_last_load = serial
-            self.complete_from_ring_position, *change_hashes = array(
-                "Q", self.shared_rejection_list.read() or bytes(8)
-            )
+            self.complete_from_ring_position, *change_hashes = array("Q", self.shared_rejection_list.read() or bytes(8))
             self.rejected_change_hashes = frozenset(change_hashes)
         return serial != 0
 
@@ -65,14 +63,10 @@ class RejectedWriteLog:
 
     def __init__(self, shared_rejection_list: SharedByteString) -> None:
         self.shared_rejection_list = shared_rejection_list
-        self.complete_from_ring_position, *change_hashes = array(
-            "Q", shared_rejection_list.read() or bytes(8)
-        )
+        self.complete_from_ring_position, *change_hashes = array("Q", shared_rejection_list.read() or bytes(8))
         self.rejected_change_hashes = deque(change_hashes, MAX_REJECTED_WRITES)
 
-    def publish_rejected_writes(
-        self, change_hashes: Iterable[int], change_log_position: int
-    ) -> None:
+    def publish_rejected_writes(self, change_hashes: Iterable[int], change_log_position: int) -> None:
         """Tell the workers, through shared memory, which registration writes the database rejected.
 
         `change_hashes` are the writes' hashes from `hash_aor_and_version`. All of the writes
@@ -84,7 +78,5 @@ class RejectedWriteLog:
                 self.complete_from_ring_position = change_log_position
             self.rejected_change_hashes.extend(new)
             self.shared_rejection_list.write(
-                array(
-                    "Q", [self.complete_from_ring_position, *self.rejected_change_hashes]
-                ).tobytes()
+                array("Q", [self.complete_from_ring_position, *self.rejected_change_hashes]).tobytes()
             )

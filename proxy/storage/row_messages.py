@@ -78,9 +78,9 @@ def encode_checksum_announcement(table_names_hash: int, data_checksum: int) -> b
 
     A peer whose own checksum differs then requests the differing rows.
     """
-    return _MESSAGE_HEADER_STRUCT.pack(
-        ALL_ROWS_HASH_ANNOUNCEMENT, table_names_hash
-    ) + _ALL_ROWS_HASH_STRUCT.pack(data_checksum)
+    return _MESSAGE_HEADER_STRUCT.pack(ALL_ROWS_HASH_ANNOUNCEMENT, table_names_hash) + _ALL_ROWS_HASH_STRUCT.pack(
+        data_checksum
+    )
 
 
 def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: array[int]) -> bytes:
@@ -115,9 +115,7 @@ def _encode_json(value: object) -> bytes:
     return orjson.dumps(value, default=_json_default, option=orjson.OPT_PASSTHROUGH_DATETIME)
 
 
-def decode_database_sync_message(
-    data: bytes,
-) -> tuple[int, int, int | tuple[int, array[int]] | DatabaseSyncResponse]:
+def decode_database_sync_message(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | DatabaseSyncResponse]:
     """Parse a provisioning replication message; raise ValueError if it is malformed.
 
     Return the message type, the hash of the names of the sender's replicated tables, and the
@@ -126,50 +124,30 @@ def decode_database_sync_message(
     try:
         kind, root_digest = _MESSAGE_HEADER_STRUCT.unpack_from(data)
         if kind == ALL_ROWS_HASH_ANNOUNCEMENT:
-            return (
-                kind,
-                root_digest,
-                _ALL_ROWS_HASH_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)[0],
-            )
+            return (kind, root_digest, _ALL_ROWS_HASH_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)[0])
         if kind == ROW_SYNC_REQUEST:
-            (first_bucket,) = _SYNC_BUCKET_INDEX_STRUCT.unpack_from(
-                data, _MESSAGE_HEADER_STRUCT.size
-            )
+            (first_bucket,) = _SYNC_BUCKET_INDEX_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)
             offset = _MESSAGE_HEADER_STRUCT.size + _SYNC_BUCKET_INDEX_STRUCT.size
             checksums = array("Q", data[offset : offset + 8 * SYNC_BUCKET_COUNT])
             if len(checksums) != SYNC_BUCKET_COUNT:
                 raise ValueError("truncated query")
             return kind, root_digest, (first_bucket, _swap_if_big_endian(checksums))
         if kind == ROW_SYNC_RESPONSE:
-            return (
-                kind,
-                root_digest,
-                _parse_sync_response(orjson.loads(data[_MESSAGE_HEADER_STRUCT.size :])),
-            )
+            return (kind, root_digest, _parse_sync_response(orjson.loads(data[_MESSAGE_HEADER_STRUCT.size :])))
     except (error, AttributeError, KeyError, TypeError) as exception:
         raise ValueError(f"invalid table replication message: {exception}") from None
     raise ValueError(f"unknown table replication message type {kind}")
 
 
 def _parse_sync_response(document: dict[str, Any]) -> DatabaseSyncResponse:
-    columns = {
-        str(table): [str(name) for name in names] for table, names in document["columns"].items()
-    }
+    columns = {str(table): [str(name) for name in names] for table, names in document["columns"].items()}
     records = []
     for table, key, version, checksum, rows in document["rows"]:
         width = len(columns[table])
-        has_valid_numbers = all(
-            isinstance(item, int) and 0 <= item <= MAX_BIGINT for item in (version, checksum)
-        )
-        if (
-            not has_valid_numbers
-            or any(len(row) != width for row in rows)
-            or bool(checksum) != bool(rows)
-        ):
+        has_valid_numbers = all(isinstance(item, int) and 0 <= item <= MAX_BIGINT for item in (version, checksum))
+        if not has_valid_numbers or any(len(row) != width for row in rows) or bool(checksum) != bool(rows):
             raise ValueError("inconsistent record")
-        records.append(
-            ProvisionedRecord(table, [str(item) for item in key], version, checksum, rows)
-        )
+        records.append(ProvisionedRecord(table, [str(item) for item in key], version, checksum, rows))
     return DatabaseSyncResponse(columns, records, int(document["next"]))
 
 

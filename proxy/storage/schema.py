@@ -44,15 +44,11 @@ _TABLE_OPTIONS: Final[dict[str, Any]] = {
 _UNSIGNED_INT: Final = Integer().with_variant(mysql.INTEGER(unsigned=True), *_MYSQL)
 # In PostgreSQL, the SMALLINT that OpenSIPS uses is signed and cannot hold ports above 32,767.
 _UNSIGNED_SMALLINT: Final = (
-    SmallInteger()
-    .with_variant(mysql.SMALLINT(unsigned=True), *_MYSQL)
-    .with_variant(Integer(), POSTGRESQL)
+    SmallInteger().with_variant(mysql.SMALLINT(unsigned=True), *_MYSQL).with_variant(Integer(), POSTGRESQL)
 )
 # SQLite auto-increments only columns declared INTEGER, which hold 63 bits.
 _UNSIGNED_BIGINT: Final = (
-    BigInteger()
-    .with_variant(mysql.BIGINT(unsigned=True), *_MYSQL)
-    .with_variant(Integer(), "sqlite")
+    BigInteger().with_variant(mysql.BIGINT(unsigned=True), *_MYSQL).with_variant(Integer(), "sqlite")
 )
 
 
@@ -93,9 +89,7 @@ def _number_column(name: str, default: int | None, column_type: Any = _UNSIGNED_
 
 
 def _last_modified_column() -> Column[Any]:
-    return Column(
-        "last_modified", DATETIME_TYPE, nullable=False, server_default=NEVER_MODIFIED_TIMESTAMP
-    )
+    return Column("last_modified", DATETIME_TYPE, nullable=False, server_default=NEVER_MODIFIED_TIMESTAMP)
 
 
 def _table(name: str, *parts: Any, **options: Any) -> Table:
@@ -253,9 +247,7 @@ load_balancer_table = _table(
     _text_column("description", 128),
     Index("dsturi_idx", "dst_uri"),
 )
-_INFO_FOR_TABLE_THAT_MAY_BE_MISSING: Final = {
-    "optional": True
-}  # the table may be missing from a database
+_INFO_FOR_TABLE_THAT_MAY_BE_MISSING: Final = {"optional": True}  # the table may be missing from a database
 dr_gateways_table = _table(
     "dr_gateways",
     _id_column(),
@@ -412,9 +404,7 @@ cdr_index_table = _table(
     Index("ended_at_idx", "ended_at"),
 )
 
-acc_table = _accounting_table(
-    "acc", _number_column("duration", 0), _number_column("ms_duration", 0)
-)
+acc_table = _accounting_table("acc", _number_column("duration", 0), _number_column("ms_duration", 0))
 missed_calls_table = _accounting_table("missed_calls")
 
 TABLE_VERSIONS: Final = {

@@ -13,17 +13,7 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import (
-    BindParameter,
-    Table,
-    TextClause,
-    bindparam,
-    delete,
-    literal,
-    or_,
-    select,
-    text,
-)
+from sqlalchemy import BindParameter, Table, TextClause, bindparam, delete, literal, or_, select, text
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.sql import Select
 from sqlalchemy.sql.dml import Delete, Insert
@@ -52,18 +42,14 @@ class VersionColumn(NamedTuple):
         """The length of the prefix that marks a column value as a sipherd row version."""
         return len(self.marker_prefix)
 
-    def version_as_sql_literal(
-        self, version_hex: str, dialect: str, with_version_prefix: bool = False
-    ) -> str:
+    def version_as_sql_literal(self, version_hex: str, dialect: str, with_version_prefix: bool = False) -> str:
         """Return an SQL literal for the hex digits of a row version.
 
         If `with_version_prefix` is True, the literal starts with the prefix that marks a column
         value as a sipherd version.
         """
         if isinstance(self.marker_prefix, bytes):
-            digits = (
-                (self.marker_prefix if with_version_prefix else b"") + version_hex.encode()
-            ).hex()
+            digits = ((self.marker_prefix if with_version_prefix else b"") + version_hex.encode()).hex()
             return f"'\\x{digits}'::bytea" if dialect == POSTGRESQL else f"X'{digits}'"
         return f"'{self.marker_prefix if with_version_prefix else ''}{version_hex}'"
 
@@ -87,9 +73,7 @@ LOCATION_VERSION_COLUMN: Final = VersionColumn(schema.location_table, "kv_store"
 DIALOG_VERSION_COLUMN: Final = VersionColumn(schema.dialog_table, "vars", VARS_COLUMN_PREFIX)
 ROWS_PER_PAGE: Final = 10_000
 # Dialects that support INSERT ... ON CONFLICT DO UPDATE.
-UPSERT_BUILDER_BY_DIALECT: Final[
-    dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]
-] = {
+UPSERT_BUILDER_BY_DIALECT: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] = {
     "sqlite": sqlite.insert,
     POSTGRESQL: postgresql.insert,
 }
@@ -113,9 +97,7 @@ def build_upsert_keeping_newer_row(version_column: VersionColumn, dialect: str) 
             f"{version_column.sql_to_extract_version(dialect, 'excluded.')} OR "
             f"{version_column.sql_condition_for_invalid_version(dialect, old)}".replace(":", "\\:")
         )
-        return insert.on_conflict_do_update(
-            index_elements=[key], set_={name: new[name] for name in names}, where=newer
-        )
+        return insert.on_conflict_do_update(index_elements=[key], set_={name: new[name] for name in names}, where=newer)
     insert_mysql = mysql.insert(table)
     # Assignments take effect from left to right, so the version column must come last.
     names.sort(key=lambda name: name == column)
@@ -183,9 +165,7 @@ def delete_row_unless_newer(version_column: VersionColumn, dialect: str) -> Dele
         f"OR {version_column.sql_condition_for_invalid_version(dialect)})"
     )
     key_matches = key == bindparam("identity")
-    return delete(version_column.table).where(
-        key_matches, text(condition).bindparams(known_version, own_prefix)
-    )
+    return delete(version_column.table).where(key_matches, text(condition).bindparams(known_version, own_prefix))
 
 
 def select_page(table: Table, limit: int = ROWS_PER_PAGE) -> Select[Any]:
@@ -219,13 +199,8 @@ def select_one_contact_written_by_opensips() -> Select[Any]:
     Manually inserted rows have no modification time and do not match.
     """
     table = schema.location_table.c
-    opensips_conditions = (
-        table.kv_store.is_(None),
-        ~table.kv_store.startswith(KV_STORE_PREFIX, autoescape=True),
-    )
-    has_modified_time = table.last_modified > literal(
-        schema.NEVER_MODIFIED_TIMESTAMP, schema.DATETIME_TYPE
-    )
+    opensips_conditions = (table.kv_store.is_(None), ~table.kv_store.startswith(KV_STORE_PREFIX, autoescape=True))
+    has_modified_time = table.last_modified > literal(schema.NEVER_MODIFIED_TIMESTAMP, schema.DATETIME_TYPE)
     return select(table.contact_id).where(or_(*opensips_conditions), has_modified_time).limit(1)
 
 
@@ -252,9 +227,7 @@ def upsert_tombstone(dialect: str) -> Insert:
         insert = UPSERT_BUILDER_BY_DIALECT[dialect](table)
         new = insert.excluded
         return insert.on_conflict_do_update(
-            index_elements=[table.c.id],
-            set_={name: new[name] for name in names},
-            where=new.version > table.c.version,
+            index_elements=[table.c.id], set_={name: new[name] for name in names}, where=new.version > table.c.version
         )
     old = table.name
     newer = f"VALUES(`version`) > {old}.`version`"
@@ -276,9 +249,7 @@ def delete_old_tombstones() -> Delete:
     """Build a DELETE for the markers of removed contacts (tombstones) that were written before the
     time in the bound parameter `before`.
     """
-    return delete(schema.removed_contacts_table).where(
-        schema.removed_contacts_table.c.noted_at < bindparam("before")
-    )
+    return delete(schema.removed_contacts_table).where(schema.removed_contacts_table.c.noted_at < bindparam("before"))
 
 
 def build_upsert_for_row_version(dialect: str) -> Insert | TextClause:

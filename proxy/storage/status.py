@@ -14,9 +14,5 @@ def persisted_deletions_watermark(storage_status: bytes, table_id: int) -> int:
     `storage_status` is the JSON status that the storage process publishes. The result is 0 until
     that process has published a version for the table.
     """
-    versions = (
-        orjson.loads(storage_status).get(JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS, {})
-        if storage_status
-        else {}
-    )
+    versions = orjson.loads(storage_status).get(JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS, {}) if storage_status else {}
     return int(versions.get(str(table_id), 0))

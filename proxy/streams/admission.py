@@ -51,9 +51,7 @@ class ConnectionAdmission:
         if source in self.banned_sources:
             return False
         count = self.connection_count_by_source.get(source, 0)
-        if count >= self.limits.max_connections_per_source and not self.limits.is_source_exempt(
-            source
-        ):
+        if count >= self.limits.max_connections_per_source and not self.limits.is_source_exempt(source):
             return False
         self.connection_count_by_source[source] = count + 1
         self.open_connection_count += 1

@@ -123,11 +123,7 @@ class SipStreamFramer:
             return self._set_error("Invalid start of message", 400)
         size = message_size(data, start, end)
         if size == 0:
-            return (
-                self._set_error("The headers are too long", 513)
-                if end - start > MAX_MESSAGE_BYTES
-                else 0
-            )
+            return self._set_error("The headers are too long", 513) if end - start > MAX_MESSAGE_BYTES else 0
         if size == _CONTENT_LENGTH_MISSING:
             return self._set_error("Content-Length is missing", 400)
         if size == _CONTENT_LENGTH_INVALID:

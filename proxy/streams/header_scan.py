@@ -144,9 +144,7 @@ class HeaderScanner:
         self.branch_start = self.branch_end = 0
         self.call_id_hash = 0
         self.ack_or_cancel_marker = (
-            0
-            if end - start > 3 and data[start + 3] == ord("/")
-            else _classify_method(data, start, end)
+            0 if end - start > 3 and data[start + 3] == ord("/") else _classify_method(data, start, end)
         )
         return 0
 
@@ -160,9 +158,7 @@ class HeaderScanner:
             position = _skip_header_name(data, position, end, b"cseq")
             if position < 0:
                 return False
-        self.ack_or_cancel_marker = _classify_method(
-            data, position, _next_header_offset(data, position, end)
-        )
+        self.ack_or_cancel_marker = _classify_method(data, position, _next_header_offset(data, position, end))
         return True
 
     def _find_branch(self, data: bytes, position: int, end: int) -> int:
@@ -331,8 +327,4 @@ def _classify_method(data: bytes, position: int, end: int) -> int:
         position += 1
     if position + 2 < end and data[position] == ord("A") and data[position + 1] == ord("C"):
         return ord("A")
-    return (
-        ord("C")
-        if position + 2 < end and data[position] == ord("C") and data[position + 1] == ord("A")
-        else 1
-    )
+    return ord("C") if position + 2 < end and data[position] == ord("C") and data[position + 1] == ord("A") else 1

@@ -87,9 +87,7 @@ class StreamRequestRetryQueue:
     ) -> None:
         self.timers = timers
         self.first_retransmit_interval_s = first_retransmit_interval_s
-        self.first_retransmit_timer_queue = timers.get_queue_for_duration(
-            first_retransmit_interval_s
-        )
+        self.first_retransmit_timer_queue = timers.get_queue_for_duration(first_retransmit_interval_s)
         self.max_pending_bytes = max_pending_bytes
         self.resend_callback = resend_callback
         # hash chains, keyed by branch
@@ -100,9 +98,7 @@ class StreamRequestRetryQueue:
         self.pending_bytes = 0
         self.retransmission_count = 0
 
-    def track_request(
-        self, connection: Any, header_scan: HeaderScanner, data: bytes, now: float
-    ) -> None:
+    def track_request(self, connection: Any, header_scan: HeaderScanner, data: bytes, now: float) -> None:
         """Keep a request from a stream connection so that it can be passed to a worker again.
 
         It is not stored if it is already being tracked or the memory limit has been reached.
@@ -153,9 +149,7 @@ class StreamRequestRetryQueue:
                     request.ack_or_cancel_marker == header_scan.ack_or_cancel_marker
                     or header_scan.ack_or_cancel_marker == 0
                 )
-                and ranges_equal(
-                    request.data, request.via_branch_offset, data, header_scan.branch_start, size
-                )
+                and ranges_equal(request.data, request.via_branch_offset, data, header_scan.branch_start, size)
             ):
                 return request
             request = request.next_in_bucket
@@ -186,13 +180,9 @@ class StreamRequestRetryQueue:
         """
         if request.data:
             request.total_wait_s += request.retransmit_interval_s
-            if request.total_wait_s < _RETRANSMIT_TIMEOUT_S and self.resend_callback(
-                request.connection, request.data
-            ):
+            if request.total_wait_s < _RETRANSMIT_TIMEOUT_S and self.resend_callback(request.connection, request.data):
                 self.retransmission_count += 1
-                request.retransmit_interval_s = min(
-                    2 * request.retransmit_interval_s, _MAX_RETRANSMIT_INTERVAL_S
-                )
+                request.retransmit_interval_s = min(2 * request.retransmit_interval_s, _MAX_RETRANSMIT_INTERVAL_S)
                 self.timers.start(now, request.retransmit_interval_s, request, 0)
                 return
             self.stop_tracking_request(request)

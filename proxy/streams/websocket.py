@@ -91,9 +91,7 @@ class WebSocketFrameReader:
             i += consumed
         return frames
 
-    def _parse_frame(
-        self, data: bytes, start: int, end: int, results: list[tuple[int, bytes]]
-    ) -> int:
+    def _parse_frame(self, data: bytes, start: int, end: int, results: list[tuple[int, bytes]]) -> int:
         """Parse the frame at index `start` and return its size, or 0 if it is incomplete or
         invalid.
         """
@@ -125,15 +123,11 @@ class WebSocketFrameReader:
         if available < head + size:
             self.min_bytes_for_next_parse = head + size
             return 0
-        payload = _unmask_payload(
-            data[start + head : start + head + size], data[start + head - 4 : start + head]
-        )
+        payload = _unmask_payload(data[start + head : start + head + size], data[start + head - 4 : start + head])
         self._on_frame(p[start] & 15, p[start] & _FIN_BIT != 0, payload, results)
         return head + size
 
-    def _on_frame(
-        self, opcode: int, is_final: bool, payload: bytes, results: list[tuple[int, bytes]]
-    ) -> None:
+    def _on_frame(self, opcode: int, is_final: bool, payload: bytes, results: list[tuple[int, bytes]]) -> None:
         """Process a control frame or a message fragment, adding complete results to `results`."""
         if opcode & _CONTROL_OPCODE_BIT:
             if (

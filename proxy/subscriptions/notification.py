@@ -36,13 +36,7 @@ class Notification(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the notification for the worker that will send the NOTIFY."""
-        fields = (
-            self.aor,
-            encode_bindings([self.watcher]),
-            b"%d" % self.cseq,
-            b"%d" % self.expires_s,
-            self.body,
-        )
+        fields = (self.aor, encode_bindings([self.watcher]), b"%d" % self.cseq, b"%d" % self.expires_s, self.body)
         return encode_pairs([(b"", field) for field in fields])
 
     @classmethod
@@ -61,24 +55,17 @@ class Notification(NamedTuple):
         party.nat_address = nat_address
         return in_dialog_destination_of(party)
 
-    def build_request(
-        self, routing: InDialogDestination, method: str, via: bytes, local_address: bytes
-    ) -> bytes:
+    def build_request(self, routing: InDialogDestination, method: str, via: bytes, local_address: bytes) -> bytes:
         """Build the NOTIFY request as a datagram."""
         watcher, fields = self.watcher, defaultdict(bytes, self.watcher.optional_fields)
-        state = (
-            b"active;expires=%d" % self.expires_s
-            if self.expires_s
-            else b"terminated;reason=timeout"
-        )
+        state = b"active;expires=%d" % self.expires_s if self.expires_s else b"terminated;reason=timeout"
         lines = (
             b"%b %b SIP/2.0\r\n" % (method.encode(), routing.request_uri),
             via,
             b"Max-Forwards: %d\r\n" % MAX_FORWARDS,
             b"Route: " + b", ".join(routing.routes) + b"\r\n" if routing.routes else b"",
             b"From: <%b>;tag=%b\r\n" % (fields[WATCHED_URI_FIELD], fields[LOCAL_TAG_FIELD]),
-            b"To: <%b>;tag=%b\r\n"
-            % (fields[WATCHER_URI_FIELD], watcher.instance.partition(b" ")[2]),
+            b"To: <%b>;tag=%b\r\n" % (fields[WATCHER_URI_FIELD], watcher.instance.partition(b" ")[2]),
             b"Call-ID: %b\r\nCSeq: %d NOTIFY\r\n" % (watcher.call_id, self.cseq),
             b"Contact: <sip:%b@%b>\r\n" % (self.aor.partition(b"@")[0], local_address),
             b"Event: %b\r\nSubscription-State: %b\r\n" % (fields[EVENT_FIELD], state),

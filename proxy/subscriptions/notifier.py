@@ -153,10 +153,7 @@ class Notifier:
         if user.registered_contact_ids != phones.keys():
             self._schedule_check(aor, now)
         elif aor in self._connected_phones_by_aor:  # the same phone may have a new connection
-            self._connected_phones_by_aor[aor] = (
-                [*phones.values()],
-                self._connected_phones_by_aor[aor][1],
-            )
+            self._connected_phones_by_aor[aor] = ([*phones.values()], self._connected_phones_by_aor[aor][1])
 
     def on_call_change(self, parties: Iterable[bytes], now: float) -> None:
         """Schedule a BLF update for each watched user among the `parties` of calls that have
@@ -185,8 +182,7 @@ class Notifier:
         """
         for aor, user in self._watched_users.items():
             is_recent = any(
-                notified.sent_at >= now - _LONGEST_NOTIFY_DELIVERY_TIME_S
-                for notified in user.notified_states.values()
+                notified.sent_at >= now - _LONGEST_NOTIFY_DELIVERY_TIME_S for notified in user.notified_states.values()
             )
             if is_recent:
                 self._schedule_check(aor, now)
@@ -202,10 +198,7 @@ class Notifier:
         call_keys = (
             key
             for key, parties in self.calls_by_user.live_calls()
-            if any(
-                self._aor_by_registered_contact_id.get(party, party) in self._watched_users
-                for party in parties
-            )
+            if any(self._aor_by_registered_contact_id.get(party, party) in self._watched_users for party in parties)
         )
         self._possibly_ended_call_keys = list(call_keys)
 
@@ -226,10 +219,7 @@ class Notifier:
                 if any(map(self._is_phone_connected, phones)) != was_connected:
                     self._schedule_check(aor, now)
         for _ in range(MAX_USERS_CHECKED_PER_TICK):
-            if (
-                not self._heap_of_scheduled_user_checks
-                or self._heap_of_scheduled_user_checks[0][0] > now
-            ):
+            if not self._heap_of_scheduled_user_checks or self._heap_of_scheduled_user_checks[0][0] > now:
                 return
             due_at, aor = heapq.heappop(self._heap_of_scheduled_user_checks)
             if self._next_check_time_by_aor.get(aor) == due_at:
@@ -252,19 +242,13 @@ class Notifier:
             return
         self._schedule_check(aor, now + _WATCHED_USER_RECHECK_INTERVAL_S)
         packages = [subscription_event_package(watcher) for watcher in watchers]
-        state_by_package = self._state_by_event_package(
-            aor, phones_by_id, PRESENCE_PACKAGE in packages
-        )
+        state_by_package = self._state_by_event_package(aor, phones_by_id, PRESENCE_PACKAGE in packages)
         new_states = self._watched_users[aor].notified_states
         is_up_to_date = True
         for watcher, package in zip(watchers, packages, strict=True):
             notified, state_xml = old_states.get(watcher.instance), state_by_package[package]
-            notified_state = StateLastSentToWatcher(
-                now, watcher.cseq, not watcher.is_live(wall_s), state_xml
-            )
-            if not watcher.is_unresponsive and (
-                notified is None or not notified.is_up_to_date(notified_state)
-            ):
+            notified_state = StateLastSentToWatcher(now, watcher.cseq, not watcher.is_live(wall_s), state_xml)
+            if not watcher.is_unresponsive and (notified is None or not notified.is_up_to_date(notified_state)):
                 if notified is not None and now < notified.sent_at + MIN_NOTIFY_INTERVAL_S:
                     retry_at = notified.sent_at + MIN_NOTIFY_INTERVAL_S
                 elif self._send_notify(aor, watcher, state_xml, wall_ms):
@@ -290,9 +274,7 @@ class Notifier:
         old, new = self._watched_users.pop(aor, None) or WatchedUser(), WatchedUser()
         new.registered_contact_ids = phones
         new.watchers = [
-            binding.optional_fields.get(WATCHER_AOR_FIELD)
-            for binding in watchers
-            if binding.is_live(wall_s)
+            binding.optional_fields.get(WATCHER_AOR_FIELD) for binding in watchers if binding.is_live(wall_s)
         ]
         if phones != old.registered_contact_ids:
             for phone in old.registered_contact_ids - phones:
@@ -321,17 +303,11 @@ class Notifier:
         """
         calls = self.calls_by_user.find_calls_of_user(aor, phones_by_id)
         first_call = calls[0] if calls else None
-        phones = [
-            phone
-            for phone in phones_by_id.values()
-            if with_presence and self._is_phone_connected(phone)
-        ]
+        phones = [phone for phone in phones_by_id.values() if with_presence and self._is_phone_connected(phone)]
         if with_presence and any(b";flow=" in phone.received for phone in phones_by_id.values()):
             self._connected_phones_by_aor[aor] = [*phones_by_id.values()], bool(phones)
         return {
-            DIALOG_PACKAGE: build_dialog_info_element(
-                first_call, b"sip:" + aor, self._shows_caller_identity
-            ),
+            DIALOG_PACKAGE: build_dialog_info_element(first_call, b"sip:" + aor, self._shows_caller_identity),
             PRESENCE_PACKAGE: presence_state(phones, calls) if with_presence else "",
         }
 

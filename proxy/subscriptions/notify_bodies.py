@@ -87,10 +87,7 @@ def presence_state(bindings: list[Target], calls: list[UserRoleInCall]) -> str:
     if one of `bindings` is reachable, and "closed" if none is.
     """
     if any(not role.is_ringing for role in calls):
-        return (
-            _PIDF_TUPLE_TEMPLATE.format("open", "<note>On the phone</note>")
-            + _ON_THE_PHONE_ACTIVITY
-        )
+        return _PIDF_TUPLE_TEMPLATE.format("open", "<note>On the phone</note>") + _ON_THE_PHONE_ACTIVITY
     # a negative q means that it fails its NAT pings
     is_registered = any(phone.q >= 0 for phone in bindings)
     return _PIDF_TUPLE_TEMPLATE.format("open" if is_registered else "closed", "")

@@ -97,11 +97,7 @@ class Subscriptions:
     """One process's interface to the shared subscription table."""
 
     def __init__(
-        self,
-        table: SharedHashTable,
-        version_clock: HybridClock,
-        node_id: int = 1,
-        sharing_tag: bytes = b"",
+        self, table: SharedHashTable, version_clock: HybridClock, node_id: int = 1, sharing_tag: bytes = b""
     ) -> None:
         self.table = table
         self.version_clock = version_clock
@@ -134,11 +130,7 @@ class Subscriptions:
 
     def find_by_contact(self, aor: bytes, contact: bytes) -> list[Binding]:
         """Return the subscriptions to a user that have this Contact."""
-        return [
-            binding
-            for binding in self._watchers_in_records_containing(aor, contact)
-            if binding.contact == contact
-        ]
+        return [binding for binding in self._watchers_in_records_containing(aor, contact) if binding.contact == contact]
 
     def _watchers_in_records_containing(self, aor: bytes, text: bytes) -> Iterator[Binding]:
         """Yield the subscriptions to a user that are stored in a record whose bytes contain `text`.
@@ -175,9 +167,7 @@ class Subscriptions:
                 return True
         raise LockTimeout(f"the watchers of {aor!r} are changing too fast")
 
-    def _find_record(
-        self, aor: bytes, watcher: Binding, now: int
-    ) -> tuple[bytes, bytes | None, int] | None:
+    def _find_record(self, aor: bytes, watcher: Binding, now: int) -> tuple[bytes, bytes | None, int] | None:
         """Find the table record in which to store the subscription `watcher` to the user `aor`.
 
         A user's subscriptions can span several records. The record that already holds this
@@ -193,11 +183,7 @@ class Subscriptions:
             count = 0 if payload is None else max(binding_count(payload), 0)
             if payload is not None:
                 watcher_count += count_live_bindings(payload, count, now)
-            if (
-                record_slot is None
-                and count < MAX_BLF_WATCHERS_PER_TABLE_RECORD
-                and len(payload or b"") <= size
-            ):
+            if record_slot is None and count < MAX_BLF_WATCHERS_PER_TABLE_RECORD and len(payload or b"") <= size:
                 record_slot = key, payload, cas_token
         return record_slot if watcher_count < MAX_BLF_WATCHERS_PER_USER else None
 

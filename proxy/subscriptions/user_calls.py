@@ -52,11 +52,7 @@ def device_id_of_binding(binding: Target) -> bytes:
     It consists of the normalized Contact URI and the host at which the phone is really reached.
     """
     contact = normalize_contact(binding.uri)
-    return (
-        contact
-        + b" "
-        + extract_host(binding.received or _first_route_address(binding.path) or contact)
-    )
+    return contact + b" " + extract_host(binding.received or _first_route_address(binding.path) or contact)
 
 
 def possible_device_ids_of_party(
@@ -130,9 +126,7 @@ class UserCallIndex:
         """
         is_known = payload is not None and is_record_well_formed(payload)
         parties = frozenset(self._parties_of(payload)) if is_known and payload else _NO_CALL_PARTIES
-        is_live = (
-            is_known and payload is not None and payload[layout.STATE_OFFSET] != DialogState.DELETED
-        )
+        is_live = is_known and payload is not None and payload[layout.STATE_OFFSET] != DialogState.DELETED
         old_parties = self._parties_by_call_key.pop(key, _NO_CALL_PARTIES)
         for party in old_parties - parties if is_live else old_parties:
             self._call_keys_by_party[party].discard(key)
@@ -152,28 +146,19 @@ class UserCallIndex:
 
     def registered_phones(self, aor: bytes, now: int) -> dict[bytes, Target]:
         """Return a user's registered contacts by phone ID."""
-        return {
-            device_id_of_binding(phone): phone
-            for phone in lookup(self._location_table, aor, "", now)
-        }
+        return {device_id_of_binding(phone): phone for phone in lookup(self._location_table, aor, "", now)}
 
-    def find_calls_of_user(
-        self, aor: bytes, bindings_by_device_id: dict[bytes, Target]
-    ) -> list[UserRoleInCall]:
+    def find_calls_of_user(self, aor: bytes, bindings_by_device_id: dict[bytes, Target]) -> list[UserRoleInCall]:
         """Return the calls in which a user takes part, ringing ones first and then oldest first.
 
         `bindings_by_device_id` holds the user's registered contacts by phone ID.
         """
-        keys = set().union(
-            *(self._call_keys_by_party.get(party, ()) for party in (aor, *bindings_by_device_id))
-        )
+        keys = set().union(*(self._call_keys_by_party.get(party, ()) for party in (aor, *bindings_by_device_id)))
         roles: list[UserRoleInCall] = []
         for key in keys:
             payload = self._dialog_table.read(key)
             if payload is not None and is_record_well_formed(payload):
-                roles += self._roles_in_call(
-                    decode_dialog_record(key, payload), aor, bindings_by_device_id
-                )
+                roles += self._roles_in_call(decode_dialog_record(key, payload), aor, bindings_by_device_id)
         return sorted(
             roles,
             key=lambda call_role: (
@@ -186,9 +171,7 @@ class UserCallIndex:
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
         yield self._aor_for_uri(read_dialog_string(payload, layout.FROM_URI_INDEX))
         yield self._aor_for_uri(read_dialog_string(payload, layout.TO_URI_INDEX))
-        yield dict(decode_pairs(read_dialog_string(payload, layout.OPTIONAL_FIELDS_INDEX))).get(
-            b"account", b""
-        )
+        yield dict(decode_pairs(read_dialog_string(payload, layout.OPTIONAL_FIELDS_INDEX))).get(b"account", b"")
         yield from possible_device_ids_of_party(
             *(read_dialog_string(payload, field) for field in _CALLER_ADDRESS_FIELDS)
         )
@@ -216,22 +199,16 @@ class UserCallIndex:
         if call.state == DialogState.DELETED:
             return
         caller = call.caller
-        phones = possible_device_ids_of_party(
-            caller.contact, caller.nat_address, caller.route_set, call.source
-        )
+        phones = possible_device_ids_of_party(caller.contact, caller.nat_address, caller.route_set, call.source)
         is_users_leg = aor in (self._aor_for_uri(call.from_uri), call.caller_account)
-        if (is_users_leg or not phones.isdisjoint(phones_by_id)) and is_party_still_in_call(
-            call, True
-        ):
+        if (is_users_leg or not phones.isdisjoint(phones_by_id)) and is_party_still_in_call(call, True):
             yield UserRoleInCall(call, None)
         if not is_party_still_in_call(call, False):
             return
         is_callee = self._aor_for_uri(call.to_uri) == aor
         is_up = call.state >= DialogState.CONFIRMED_NA
         for leg in call.callees:
-            phones = possible_device_ids_of_party(
-                leg.contact, leg.nat_address, leg.route_set, leg.destination
-            )
+            phones = possible_device_ids_of_party(leg.contact, leg.nat_address, leg.route_set, leg.destination)
             is_users_leg = not phones.isdisjoint(phones_by_id) or (
                 is_callee and is_leg_to_users_device(leg, phones_by_id)
             )
@@ -251,7 +228,6 @@ def is_leg_to_users_device(leg: Leg, bindings_by_device_id: dict[bytes, Target])
         return not leg.flags & layout.LEG_FLAG_CALLEE_IS_EXTERNAL
     destination = leg.destination.removesuffix(b":5060")
     return any(
-        destination
-        in (phone.received.removesuffix(b":5060"), normalize_contact(phone.uri).rpartition(b"@")[2])
+        destination in (phone.received.removesuffix(b":5060"), normalize_contact(phone.uri).rpartition(b"@")[2])
         for phone in bindings_by_device_id.values()
     )

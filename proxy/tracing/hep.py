@@ -81,11 +81,7 @@ def encode_hep(
             destination[4:8],
         )
     call_id_span = find_call_id_offsets(message)
-    call_id = (
-        message[call_id_span >> 16 : call_id_span & 0xFFFF][:MAX_CALL_ID_BYTES]
-        if call_id_span > 0
-        else b""
-    )
+    call_id = message[call_id_span >> 16 : call_id_span & 0xFFFF][:MAX_CALL_ID_BYTES] if call_id_span > 0 else b""
     chunks = b"".join(
         (
             *address_chunks,
@@ -114,6 +110,4 @@ def encode_hep(
     overhead = len(_HEP3_MAGIC) + _U16_STRUCT.size + len(chunks) + _CHUNK_HEADER_STRUCT.size
     payload = message[: MAX_PACKET_BYTES - overhead]
     length = _U16_STRUCT.pack(overhead + len(payload))
-    return b"".join(
-        (_HEP3_MAGIC, length, chunks, _chunk_header(_PAYLOAD_CHUNK_TYPE, len(payload)), payload)
-    )
+    return b"".join((_HEP3_MAGIC, length, chunks, _chunk_header(_PAYLOAD_CHUNK_TYPE, len(payload)), payload))

@@ -29,15 +29,8 @@ class TracedMessage(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message for storage."""
-        texts = (
-            self.source,
-            self.destination,
-            self.call_id[:MAX_CALL_ID_BYTES],
-            self.data[:MAX_MESSAGE_BYTES],
-        )
-        return b"".join(
-            (_MESSAGE_RECORD_HEADER_STRUCT.pack(self.timestamp_us, *map(len, texts)), *texts)
-        )
+        texts = (self.source, self.destination, self.call_id[:MAX_CALL_ID_BYTES], self.data[:MAX_MESSAGE_BYTES])
+        return b"".join((_MESSAGE_RECORD_HEADER_STRUCT.pack(self.timestamp_us, *map(len, texts)), *texts))
 
     @classmethod
     def decode(cls, body: bytes) -> Self:
@@ -85,13 +78,9 @@ class TracedMessageStore(EventRingFile):
         bucket = hash_search_term_to_bucket(normalize_search_term(call_id))
         return [
             TracedMessage.decode(body)
-            for _, body in islice(
-                self.events_in_index_bucket(bucket), _MAX_MESSAGES_SEARCHED_PER_BUCKET
-            )
+            for _, body in islice(self.events_in_index_bucket(bucket), _MAX_MESSAGES_SEARCHED_PER_BUCKET)
         ]
 
     def delete_older_than(self, before_us: int, max_messages: int) -> None:
         """Delete up to `max_messages` messages that are older than `before_us`."""
-        self.delete_oldest_events(
-            lambda body: TracedMessage.decode(body).timestamp_us < before_us, max_messages
-        )
+        self.delete_oldest_events(lambda body: TracedMessage.decode(body).timestamp_us < before_us, max_messages)

@@ -63,9 +63,7 @@ class _CallerOrCalleePattern:
                 credentials = parse_credentials(value)
             except BadMessage:
                 continue
-            if credentials is not None and self.matches_uri(
-                b"sip:%b@%b" % (credentials.username, credentials.realm)
-            ):
+            if credentials is not None and self.matches_uri(b"sip:%b@%b" % (credentials.username, credentials.realm)):
                 return True
         return False
 
@@ -130,11 +128,8 @@ class TraceSelector:
         mask = cached_mask
         message: Message | None = None
         for trace_filter in self.filters:
-            if (
-                cached_mask & trace_filter.trace_mask_bit
-                or not trace_filter.may_match_before_parsing(
-                    data, address_from_sockaddr(sockaddr).host
-                )
+            if cached_mask & trace_filter.trace_mask_bit or not trace_filter.may_match_before_parsing(
+                data, address_from_sockaddr(sockaddr).host
             ):
                 continue
             if message is None:

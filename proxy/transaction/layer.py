@@ -18,12 +18,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_ack
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
-from proxy.transaction.matching import (
-    TransactionEntry,
-    TransactionTable,
-    has_magic_cookie,
-    server_transaction_key,
-)
+from proxy.transaction.matching import TransactionEntry, TransactionTable, has_magic_cookie, server_transaction_key
 from proxy.transaction.states import (
     INITIAL_TRANSITIONS,
     TransactionAction,
@@ -84,18 +79,12 @@ if not cython.compiled:
         [0] * (4 * _STATE_COUNT * _STIMULUS_COUNT),
         [0] * (4 * _STATE_COUNT * _STIMULUS_COUNT * _MAX_ACTIONS_PER_TRANSITION),
     )
-for row, entry in enumerate(
-    step for machine in TransactionKind for step in flatten_transition_table(machine)
-):
+for row, entry in enumerate(step for machine in TransactionKind for step in flatten_transition_table(machine)):
     NEXT_STATE[row] = _STIMULUS_IGNORED if entry is None else entry[0]
     for column in range(_MAX_ACTIONS_PER_TRANSITION):
         done = () if entry is None else entry[1]
-        ACTIONS[row * _MAX_ACTIONS_PER_TRANSITION + column] = (
-            done[column] if column < len(done) else _NO_ACTION
-        )
-_INITIAL_STATE_BY_TRANSACTION_TYPE = tuple(
-    int(INITIAL_TRANSITIONS[machine][0]) for machine in TransactionKind
-)
+        ACTIONS[row * _MAX_ACTIONS_PER_TRANSITION + column] = done[column] if column < len(done) else _NO_ACTION
+_INITIAL_STATE_BY_TRANSACTION_TYPE = tuple(int(INITIAL_TRANSITIONS[machine][0]) for machine in TransactionKind)
 _INITIAL_ACTIONS_BY_TRANSACTION_TYPE = tuple(
     tuple(int(action) for action in INITIAL_TRANSITIONS[machine][1]) for machine in TransactionKind
 )
@@ -180,11 +169,7 @@ class Transaction(TransactionEntry):
                 self.transaction_user.on_timer(timer - _STIMULUS_COUNT, now)
         elif self.state != _STATE_TERMINATED:
             has_transition = self.layer.apply_event_to_state_machine(self, timer, None, now)
-            if (
-                has_transition
-                and timer == RETRANSMIT_TIMER_FIRED
-                and self.transaction_type >= SERVER_INVITE
-            ):
+            if has_transition and timer == RETRANSMIT_TIMER_FIRED and self.transaction_type >= SERVER_INVITE:
                 self.layer.stats[_STAT_RESPONSE_RESENT] += 1
 
     def start_transaction_user_timer(self, now: float, duration: float, timer: int) -> None:
@@ -204,9 +189,7 @@ class Transaction(TransactionEntry):
         elif status < 300:
             stimulus = TU_SENDS_2XX
         if (
-            NEXT_STATE[
-                (self.transaction_type * _STATE_COUNT + self.state) * _STIMULUS_COUNT + stimulus
-            ]
+            NEXT_STATE[(self.transaction_type * _STATE_COUNT + self.state) * _STIMULUS_COUNT + stimulus]
             == _STIMULUS_IGNORED
         ):
             return False
@@ -261,9 +244,7 @@ class TransactionLayer:
         """
         return self.capacity_slots_used + 1 >= self.capacity
 
-    def count_message_size_against_capacity(
-        self, transaction: Transaction, size_bytes: int
-    ) -> None:
+    def count_message_size_against_capacity(self, transaction: Transaction, size_bytes: int) -> None:
         """Count a stored message of `size_bytes` bytes against the transaction layer's capacity.
         Capacity is measured in slots: a transaction takes one, plus one for every
         `BYTES_PER_TRANSACTION_SLOT` bytes of its largest message.
@@ -335,9 +316,7 @@ class TransactionLayer:
         """
         if not self.server_transactions.transaction_count:
             return None  # avoids computing the key
-        transaction: Transaction | None = self.server_transactions.find(
-            method, server_transaction_key(request)
-        )
+        transaction: Transaction | None = self.server_transactions.find(method, server_transaction_key(request))
         return transaction
 
     def get_server_transaction(self, request: Message) -> Transaction | None:
@@ -405,12 +384,7 @@ class TransactionLayer:
         return client
 
     def restore_invite_transaction(
-        self,
-        invite: Message,
-        address: Address,
-        listener: int,
-        user: TransactionUser,
-        call_id_hash: int,
+        self, invite: Message, address: Address, listener: int, user: TransactionUser, call_id_hash: int
     ) -> Transaction:
         """Create the client transaction of an INVITE that another worker has sent.
 
@@ -444,16 +418,13 @@ class TransactionLayer:
         """Apply an event (`event`), such as a received message or an expired timer, to a
         transaction's state machine. Return False if the current state ignores that event.
         """
-        row = (
-            transaction.transaction_type * _STATE_COUNT + transaction.state
-        ) * _STIMULUS_COUNT + event
+        row = (transaction.transaction_type * _STATE_COUNT + transaction.state) * _STIMULUS_COUNT + event
         state = NEXT_STATE[row]
         if state == _STIMULUS_IGNORED:
             return False
         transaction.state = state
         for column in range(
-            row * _MAX_ACTIONS_PER_TRANSITION,
-            row * _MAX_ACTIONS_PER_TRANSITION + _MAX_ACTIONS_PER_TRANSITION,
+            row * _MAX_ACTIONS_PER_TRANSITION, row * _MAX_ACTIONS_PER_TRANSITION + _MAX_ACTIONS_PER_TRANSITION
         ):
             if ACTIONS[column] == _NO_ACTION:
                 break
@@ -462,18 +433,14 @@ class TransactionLayer:
             self._clean_up(transaction)
         return True
 
-    def _perform_action(
-        self, transaction: Transaction, action: int, message: Message | None, now: float
-    ) -> None:
+    def _perform_action(self, transaction: Transaction, action: int, message: Message | None, now: float) -> None:
         """Perform one `TransactionAction` of a state machine transition."""
         if action == PASS_TO_TU:
             self._pass_to_transaction_user(transaction, message, now)
         elif action == SEND_RESPONSE:
             self._queue_datagram(transaction)
         elif action == START_CLEANUP_TIMER:
-            self.timeout_timer_queue.start(
-                now + self.transaction_timeout_s, transaction, CLEANUP_TIMER_FIRED
-            )
+            self.timeout_timer_queue.start(now + self.transaction_timeout_s, transaction, CLEANUP_TIMER_FIRED)
         elif action == START_CLEANUP_TIMER_T4:
             self.t4_timer_queue.start(now + self.t4, transaction, CLEANUP_TIMER_FIRED)
         elif action == START_RETRANSMIT_TIMER:
@@ -484,9 +451,7 @@ class TransactionLayer:
             transaction.retransmit_interval_s = self.t2
             self.timers.start(now, self.t2, transaction, RETRANSMIT_TIMER_FIRED)
         elif action == START_TIMEOUT_TIMER:
-            self.timeout_timer_queue.start(
-                now + self.transaction_timeout_s, transaction, TIMEOUT_TIMER_FIRED
-            )
+            self.timeout_timer_queue.start(now + self.transaction_timeout_s, transaction, TIMEOUT_TIMER_FIRED)
         elif action == RESEND_RESPONSE:
             self._queue_datagram(transaction)
         elif action == SEND_REQUEST:
@@ -509,9 +474,7 @@ class TransactionLayer:
         if transaction.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             self._deliver_locally(transaction.datagram)
         elif transaction.datagram:
-            self.outbox.append(
-                (transaction.datagram, transaction.address, transaction.listener, transaction)
-            )
+            self.outbox.append((transaction.datagram, transaction.address, transaction.listener, transaction))
 
     def _start_retransmit(self, transaction: Transaction, now: float) -> None:
         """Start the retransmission timer (timer A, E or G of RFC 3261). The first interval is T1,
@@ -540,11 +503,7 @@ class TransactionLayer:
         """
         if interval >= 8 * self.t1:
             return _STAT_LATER_REQUEST_RETRANSMISSIONS
-        return (
-            _STAT_FIRST_REQUEST_RETRANSMISSIONS
-            + (interval >= 2 * self.t1)
-            + (interval >= 4 * self.t1)
-        )
+        return _STAT_FIRST_REQUEST_RETRANSMISSIONS + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
 
     def _send_ack(self, client: Transaction, response: Message | None) -> None:
         """Send the ACK for a non-2xx final response, and store it for retransmission in place of
@@ -588,9 +547,7 @@ class TransactionLayer:
         if user is not None:
             user.on_response_overdue(client, now)
 
-    def _pass_to_transaction_user(
-        self, transaction: Transaction, message: Message | None, now: float
-    ) -> None:
+    def _pass_to_transaction_user(self, transaction: Transaction, message: Message | None, now: float) -> None:
         """Pass a response to the transaction user.
 
         An ACK is not passed on here; `match_received_message` reports it through its result.
@@ -622,9 +579,7 @@ class TransactionLayer:
         """Free what a completed transaction no longer needs, and remove a terminated one."""
         machine = transaction.transaction_type
         if transaction.state == _STATE_TERMINATED:
-            table = (
-                self.client_transactions if machine < SERVER_INVITE else self.server_transactions
-            )
+            table = self.client_transactions if machine < SERVER_INVITE else self.server_transactions
             table.remove(transaction)
             self.capacity_slots_used -= transaction.capacity_slots_used
             transaction.capacity_slots_used = 0

@@ -21,9 +21,7 @@ if not cython.compiled:
 
         The eight characters at `offset` are used.
         """
-        return (
-            int.from_bytes(key[offset : offset + 8], "little") * HASH_MULTIPLIER >> 32 & 0xFFFFFFFF
-        )
+        return int.from_bytes(key[offset : offset + 8], "little") * HASH_MULTIPLIER >> 32 & 0xFFFFFFFF
 
 
 _MAGIC_COOKIE_LENGTH = len(VIA_BRANCH_MAGIC_COOKIE)

@@ -96,9 +96,7 @@ class TransactionKind(IntEnum):
     SERVER_NON_INVITE = 3
 
 
-TransitionsByStimulus = dict[
-    TransactionEvent, tuple[TransactionState, tuple[TransactionAction, ...]] | None
-]
+TransitionsByStimulus = dict[TransactionEvent, tuple[TransactionState, tuple[TransactionAction, ...]] | None]
 NO_TRANSITION = None
 
 _State, _Stimulus, _Action = TransactionState, TransactionEvent, TransactionAction
@@ -106,17 +104,11 @@ _State, _Stimulus, _Action = TransactionState, TransactionEvent, TransactionActi
 # RFC 3261 figure 5, RFC 6026 §7.2 (ACCEPTED, timer M)
 _CLIENT_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.CALLING: {
-        _Stimulus.RETRANSMIT_TIMER_FIRED: (
-            _State.CALLING,
-            (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER),
-        ),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: (_State.CALLING, (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER)),
         _Stimulus.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
         _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
         _Stimulus.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
-        _Stimulus.RECEIVED_2XX: (
-            _State.ACCEPTED,
-            (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
-        ),
+        _Stimulus.RECEIVED_2XX: (_State.ACCEPTED, (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU)),
         _Stimulus.RECEIVED_300_699: (
             _State.COMPLETED,
             (_Action.SEND_ACK, _Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
@@ -129,10 +121,7 @@ _CLIENT_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
         _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
         _Stimulus.TRANSPORT_ERROR: NO_TRANSITION,
         _Stimulus.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
-        _Stimulus.RECEIVED_2XX: (
-            _State.ACCEPTED,
-            (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
-        ),
+        _Stimulus.RECEIVED_2XX: (_State.ACCEPTED, (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU)),
         _Stimulus.RECEIVED_300_699: (
             _State.COMPLETED,
             (_Action.SEND_ACK, _Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
@@ -163,21 +152,12 @@ _CLIENT_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
 # RFC 3261 figure 6
 _CLIENT_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.TRYING: {
-        _Stimulus.RETRANSMIT_TIMER_FIRED: (
-            _State.TRYING,
-            (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER),
-        ),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: (_State.TRYING, (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER)),
         _Stimulus.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
         _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
         _Stimulus.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
-        _Stimulus.RECEIVED_2XX: (
-            _State.COMPLETED,
-            (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
-        ),
-        _Stimulus.RECEIVED_300_699: (
-            _State.COMPLETED,
-            (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
-        ),
+        _Stimulus.RECEIVED_2XX: (_State.COMPLETED, (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU)),
+        _Stimulus.RECEIVED_300_699: (_State.COMPLETED, (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU)),
         _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.PROCEEDING: {
@@ -188,14 +168,8 @@ _CLIENT_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = 
         _Stimulus.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
         _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
         _Stimulus.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
-        _Stimulus.RECEIVED_2XX: (
-            _State.COMPLETED,
-            (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
-        ),
-        _Stimulus.RECEIVED_300_699: (
-            _State.COMPLETED,
-            (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
-        ),
+        _Stimulus.RECEIVED_2XX: (_State.COMPLETED, (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU)),
+        _Stimulus.RECEIVED_300_699: (_State.COMPLETED, (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU)),
         _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.COMPLETED: {
@@ -215,10 +189,7 @@ _SERVER_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
         _Stimulus.REQUEST_RECEIVED_AGAIN: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
         _Stimulus.ACK_RECEIVED: NO_TRANSITION,
         _Stimulus.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
-        _Stimulus.TU_SENDS_2XX: (
-            _State.ACCEPTED,
-            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
-        ),
+        _Stimulus.TU_SENDS_2XX: (_State.ACCEPTED, (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER)),
         _Stimulus.TU_SENDS_300_699: (
             _State.COMPLETED,
             (_Action.SEND_RESPONSE, _Action.START_RETRANSMIT_TIMER, _Action.START_TIMEOUT_TIMER),
@@ -235,10 +206,7 @@ _SERVER_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
         _Stimulus.TU_SENDS_2XX: NO_TRANSITION,
         _Stimulus.TU_SENDS_300_699: NO_TRANSITION,
         _Stimulus.TRANSPORT_ERROR: (_State.COMPLETED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Stimulus.RETRANSMIT_TIMER_FIRED: (
-            _State.COMPLETED,
-            (_Action.RESEND_RESPONSE, _Action.START_RETRANSMIT_TIMER),
-        ),
+        _Stimulus.RETRANSMIT_TIMER_FIRED: (_State.COMPLETED, (_Action.RESEND_RESPONSE, _Action.START_RETRANSMIT_TIMER)),
         _Stimulus.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
         _Stimulus.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
@@ -273,14 +241,8 @@ _SERVER_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = 
         _Stimulus.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
         _Stimulus.ACK_RECEIVED: NO_TRANSITION,
         _Stimulus.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
-        _Stimulus.TU_SENDS_2XX: (
-            _State.COMPLETED,
-            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
-        ),
-        _Stimulus.TU_SENDS_300_699: (
-            _State.COMPLETED,
-            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
-        ),
+        _Stimulus.TU_SENDS_2XX: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER)),
+        _Stimulus.TU_SENDS_300_699: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER)),
         _Stimulus.TRANSPORT_ERROR: NO_TRANSITION,
         _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
         _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
@@ -290,14 +252,8 @@ _SERVER_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = 
         _Stimulus.REQUEST_RECEIVED_AGAIN: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
         _Stimulus.ACK_RECEIVED: NO_TRANSITION,
         _Stimulus.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
-        _Stimulus.TU_SENDS_2XX: (
-            _State.COMPLETED,
-            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
-        ),
-        _Stimulus.TU_SENDS_300_699: (
-            _State.COMPLETED,
-            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
-        ),
+        _Stimulus.TU_SENDS_2XX: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER)),
+        _Stimulus.TU_SENDS_300_699: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER)),
         _Stimulus.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
         _Stimulus.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
         _Stimulus.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
@@ -323,9 +279,7 @@ TRANSITION_TABLES: dict[TransactionKind, dict[TransactionState, TransitionsBySti
     TransactionKind.SERVER_NON_INVITE: _SERVER_NON_INVITE_TRANSITIONS,
 }
 # The initial state and actions. A server transaction waits for its user's response.
-INITIAL_TRANSITIONS: dict[
-    TransactionKind, tuple[TransactionState, tuple[TransactionAction, ...]]
-] = {
+INITIAL_TRANSITIONS: dict[TransactionKind, tuple[TransactionState, tuple[TransactionAction, ...]]] = {
     TransactionKind.CLIENT_INVITE: (
         _State.CALLING,
         (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER, _Action.START_TIMEOUT_TIMER),
@@ -339,9 +293,7 @@ INITIAL_TRANSITIONS: dict[
 }
 
 
-def flatten_transition_table(
-    machine: TransactionKind,
-) -> tuple[tuple[int, tuple[int, ...]] | None, ...]:
+def flatten_transition_table(machine: TransactionKind) -> tuple[tuple[int, tuple[int, ...]] | None, ...]:
     """Flatten a state machine's table, indexed by state * len(TransactionEvent) + stimulus."""
     table = TRANSITION_TABLES[machine]
     flat: list[tuple[int, tuple[int, ...]] | None] = []

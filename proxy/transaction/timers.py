@@ -62,9 +62,7 @@ class TimerQueue:
         self.oldest_block = self.newest_block = TimerQueueChunk()
         self.blocks_after_oldest: deque[TimerQueueChunk] = deque()
         self.first_deadline = NO_DEADLINE
-        self.batching_delay_s = min(
-            duration * _TIMER_BATCHING_DELAY_FRACTION, _MAX_BATCHING_DELAY_S
-        )
+        self.batching_delay_s = min(duration * _TIMER_BATCHING_DELAY_FRACTION, _MAX_BATCHING_DELAY_S)
         self.last_fired_at = -NO_DEADLINE
 
     def start(self, deadline: float, owner: TimerOwner, timer: int) -> int:
@@ -159,9 +157,7 @@ class Timers:
         """
         earliest = NO_DEADLINE
         for queue in self._queues:
-            earliest = min(
-                earliest, max(queue.first_deadline, queue.last_fired_at + queue.batching_delay_s)
-            )
+            earliest = min(earliest, max(queue.first_deadline, queue.last_fired_at + queue.batching_delay_s))
         return earliest
 
     def fire_due(self, now: float) -> int:

@@ -44,9 +44,7 @@ class HybridClock:
 
     def observe_peer_version(self, version: int, now_ms: int) -> bool:
         """Advance the clock to a peer's version; return False if it is too far in the future."""
-        if (version >> _LOGICAL_COUNTER_BITS) > (
-            now_ms & _MILLISECONDS_MASK
-        ) + self.max_peer_clock_lead_ms:
+        if (version >> _LOGICAL_COUNTER_BITS) > (now_ms & _MILLISECONDS_MASK) + self.max_peer_clock_lead_ms:
             return False
         if version > self.last_version:
             self.last_version = version

@@ -63,9 +63,7 @@ class RecordCodec:
         """
         return encoded_record
 
-    def rebuild_record_from_delta(
-        self, encoded_record: bytes, local_record: bytes | None
-    ) -> bytes | None:
+    def rebuild_record_from_delta(self, encoded_record: bytes, local_record: bytes | None) -> bytes | None:
         """Rebuild a full record from a peer's delta record and the local record.
 
         A delta record omits the static part, the data that most changes leave untouched. Return
@@ -81,12 +79,7 @@ class RecordCodec:
         raise NotImplementedError
 
     def copy_without_expired_entries(
-        self,
-        encoded_record: bytes,
-        local_node_id: int,
-        now_s: int,
-        grace_s: int,
-        tombstone_cutoff: int,
+        self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return a copy of a record without its expired entries, such as the expired bindings of an
         AoR. Return None if no entry is left.
@@ -99,10 +92,7 @@ class RecordCodec:
 
 
 def merge_peer_record(
-    codec: RecordCodec,
-    local: bytes | None,
-    remote: bytes,
-    expiry_cutoffs: tuple[int, int, int, int],
+    codec: RecordCodec, local: bytes | None, remote: bytes, expiry_cutoffs: tuple[int, int, int, int]
 ) -> bytes | None:
     """Merge the record `remote`, received from a peer, into the local record `local`. Return the
     record to store, or None if there is nothing to store.
@@ -120,9 +110,7 @@ def merge_peer_record(
     codec.last_merge_mixed_local_and_peer = False
     if local is None:
         local_node_id, now_s, grace_s, tombstone_cutoff = expiry_cutoffs
-        return codec.copy_without_expired_entries(
-            expanded, local_node_id, now_s, grace_s, tombstone_cutoff
-        )
+        return codec.copy_without_expired_entries(expanded, local_node_id, now_s, grace_s, tombstone_cutoff)
     merged = codec.merge(local, expanded)
     if merged is local:
         return None

@@ -5,13 +5,9 @@ import json
 import pytest
 
 
-@pytest.mark.parametrize(
-    "arguments", [[], ["--nodes", "3", "--lose"]], ids=["two nodes", "three nodes, one crashes"]
-)
+@pytest.mark.parametrize("arguments", [[], ["--nodes", "3", "--lose"]], ids=["two nodes", "three nodes, one crashes"])
 def test_all_calls_complete_with_anycast(arguments, run_load_test):
-    done = run_load_test(
-        "loadtests.reliability.anycast", "--calls", "28", "--seed", "1", *arguments
-    )
+    done = run_load_test("loadtests.reliability.anycast", "--calls", "28", "--seed", "1", *arguments)
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)
     assert report["ended"] == 28

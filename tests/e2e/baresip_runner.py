@@ -242,9 +242,7 @@ class Baresip:
 
     def media_source(self) -> int:
         """Return the source port of the latest incoming RTP stream."""
-        ports = re.findall(
-            r"incoming rtp for 'audio' established, receiving from \S+:(\d+)", self.output
-        )
+        ports = re.findall(r"incoming rtp for 'audio' established, receiving from \S+:(\d+)", self.output)
         assert ports, f"{self.user} received no RTP:\n{self.output}"
         return int(ports[-1])
 

@@ -72,9 +72,7 @@ def run_server(directory: Path, **options: object) -> Iterator[Server]:
     try:
         yield server
         assert server.process is not None
-        assert server.process.poll() is None, (
-            f"the server exited unexpectedly:\n{server.log[-4000:]}"
-        )
+        assert server.process.poll() is None, f"the server exited unexpectedly:\n{server.log[-4000:]}"
         status = server.stop()
         assert status == 0, f"exit status {status} after SIGTERM:\n{server.log[-4000:]}"
         markers = [word for word in LOG_ERROR_MARKERS if word in server.log]

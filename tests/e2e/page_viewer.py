@@ -83,9 +83,7 @@ class Viewer:
     def open(self, url: str) -> None:
         """Navigate to a URL and wait until it has loaded."""
         self.send_command("Page.navigate", url=url)
-        wait_for(
-            lambda: self.evaluate(f"document.readyState == 'complete' && location.href == '{url}'")
-        )
+        wait_for(lambda: self.evaluate(f"document.readyState == 'complete' && location.href == '{url}'"))
 
     def type(self, text: str) -> None:
         """Type text into the focused element and press Enter."""

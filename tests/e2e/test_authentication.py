@@ -42,9 +42,7 @@ def guesser(sipherd: Sipherd) -> Iterator[GuesserFactory]:
         yield make
 
 
-def test_sipp_registers_only_with_correct_password(
-    sipherd: Sipherd, sipp: Callable[..., Sipp]
-) -> None:
+def test_sipp_registers_only_with_correct_password(sipherd: Sipherd, sipp: Callable[..., Sipp]) -> None:
     right = ("-au", "alice", "-ap", PASSWORD, "-auth_uri", "example.com")
     sipp("register_auth", calls=20, rate=50, user="alice", options=right).wait().check(20)
     for user, password in (("alice", "wrong"), ("nobody", PASSWORD), ("bob", "x")):
@@ -56,17 +54,13 @@ def test_sipp_registers_only_with_correct_password(
     assert statistics["sipherd:internal_errors"] == 0
 
 
-def test_sipp_refreshes_and_unregisters_with_the_password(
-    sipherd: Sipherd, sipp: Callable[..., Sipp]
-) -> None:
+def test_sipp_refreshes_and_unregisters_with_the_password(sipherd: Sipherd, sipp: Callable[..., Sipp]) -> None:
     auth_options = ("-au", "bob", "-ap", PASSWORD, "-auth_uri", "example.com", "-d", "20")
     sipp("register_digest", calls=5, rate=50, user="bob", options=auth_options).wait().check(5)
     assert not sipherd.bindings().get("bob@example.com")
 
 
-def test_authenticated_softphones_complete_a_call(
-    sipherd: Sipherd, baresip: Callable[..., Baresip]
-) -> None:
+def test_authenticated_softphones_complete_a_call(sipherd: Sipherd, baresip: Callable[..., Baresip]) -> None:
     alice = baresip("alice", tone=440.0, password=PASSWORD)
     bob = baresip("bob", tone=700.0, password=PASSWORD)
     alice.wait_registered()
@@ -98,9 +92,7 @@ def test_500_wrong_passwords_are_all_rejected(guesser: GuesserFactory) -> None:
     assert statuses == {401}
 
 
-def test_replayed_credentials_are_rejected_by_every_worker(
-    sipherd: Sipherd, guesser: GuesserFactory
-) -> None:
+def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, guesser: GuesserFactory) -> None:
     """The credentials are replayed with other Call-IDs, which other workers own."""
     alice = guesser("alice")
     assert alice.guess(PASSWORD, 0) == 200
@@ -109,17 +101,11 @@ def test_replayed_credentials_are_rejected_by_every_worker(
     assert sipherd.statistics("sipherd:")["sipherd:auth_replays"] >= 12
 
 
-def test_hung_database_serves_cached_users_and_gives_others_503(
-    sipherd: Sipherd, guesser: GuesserFactory
-) -> None:
+def test_hung_database_serves_cached_users_and_gives_others_503(sipherd: Sipherd, guesser: GuesserFactory) -> None:
     cached_user, uncached_user = guesser("alice"), guesser("carol")
     assert cached_user.guess(PASSWORD, 0) == 200
     uncached_user.send_credentials()
-    (storage,) = [
-        pid
-        for pid in processes.child_pids(sipherd.pid)
-        if "storage" in processes.process_title(pid)
-    ]
+    (storage,) = [pid for pid in processes.child_pids(sipherd.pid) if "storage" in processes.process_title(pid)]
     os.kill(storage, signal.SIGSTOP)
     try:
         assert uncached_user.guess(PASSWORD, 0) == 503

@@ -149,9 +149,7 @@ CONNECT_STEPS = [
 def test_trigger_scenario_connects_two_parties(sipherd, phones, party_name, when, trigger):
     """The parties are connected even if all workers are killed at any one step."""
     ann, _, carl = phones(f"-start-{CONNECT_STEPS.index((party_name, when, trigger))}")
-    crash = (
-        WorkerCrash(sipherd, ann if party_name == "ann" else carl, when, trigger) if when else None
-    )
+    crash = WorkerCrash(sipherd, ann if party_name == "ann" else carl, when, trigger) if when else None
     connect(sipherd, ann, carl)
     invite = carl.expect("INVITE", "m=audio")  # with Ann's SDP
     assert invite.get("From").startswith(f'"Ann" <sip:{ann.user}@example.com>')
@@ -183,9 +181,7 @@ STEPS = [
 
 
 @pytest.mark.parametrize(("party_name", "when", "trigger"), STEPS)
-def test_bridging_survives_worker_crash_at_each_step(
-    sipherd, phones_in_call, party_name, when, trigger
-):
+def test_bridging_survives_worker_crash_at_each_step(sipherd, phones_in_call, party_name, when, trigger):
     """All workers are killed at the given step."""
     parties, dialog = phones_in_call(f"-{STEPS.index((party_name, when, trigger))}")
     ann, bob, carl = parties

@@ -12,10 +12,7 @@ from tests.e2e.browser_runner import Browser, is_browser_available
 from tests.e2e.conftest import run_server
 from tests.support.streams.pki import certificate
 
-pytestmark = [
-    pytest.mark.ours,
-    pytest.mark.skipif(not is_browser_available(), reason="needs chromium and npm"),
-]
+pytestmark = [pytest.mark.ours, pytest.mark.skipif(not is_browser_available(), reason="needs chromium and npm")]
 FINGERPRINT = ":".join(["AB"] * 32)
 # The minimal SDP that a browser accepts; real audio would need a media relay.
 SDP = (
@@ -34,9 +31,7 @@ def test_browser_and_udp_phone_call_each_other(tmp_path):
     port = find_free_port()
     path, key = certificate(tmp_path, "sip.test")
     settings = f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n'
-    for server in run_server(
-        tmp_path, stream_listen_addresses={"wss": [f"127.0.0.1:{port}"]}, settings=settings
-    ):
+    for server in run_server(tmp_path, stream_listen_addresses={"wss": [f"127.0.0.1:{port}"]}, settings=settings):
         browser = Browser(tmp_path, "browser", f"wss://127.0.0.1:{port}")
         try:
             with Phone("desk", (server.host, server.port)) as desk:

@@ -53,10 +53,7 @@ class Carriers:
         script.write_text(POLICY)
         addresses = {name: f"127.0.0.1:{port}" for name, port in self.north.items()}
         addresses["unknown"] = "carrier.invalid"
-        sets = [
-            GATEWAY_SET_TEMPLATE.format(name=name, north=at, south=self.south)
-            for name, at in addresses.items()
-        ]
+        sets = [GATEWAY_SET_TEMPLATE.format(name=name, north=at, south=self.south) for name, at in addresses.items()]
         resolver = f'[resolver]\nnameservers = ["127.0.0.1:{find_free_port()}"]\n'
         return f'[routing]\nscript = "{script}"\n{resolver}' + "".join(sets)
 

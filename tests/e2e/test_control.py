@@ -72,10 +72,7 @@ def test_added_contact_gets_calls(sipherd, phone):
     erin.respond(received, 486, "Busy Here")
     alice.send_ack_for_failure(invite, alice.expect(486, "INVITE"))
     erin.expect(method="ACK")
-    assert (
-        sipherd.ctl("ul_rm_contact", table_name="location", aor="erin@example.com", contact=contact)
-        == "OK"
-    )
+    assert sipherd.ctl("ul_rm_contact", table_name="location", aor="erin@example.com", contact=contact) == "OK"
     assert not any("erin" in aor for aor in sipherd.bindings())
 
 

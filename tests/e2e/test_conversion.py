@@ -85,9 +85,7 @@ def test_converted_default_script_works_on_kamailios_database(tmp_path):
     ]
     plan = comparison.ComparisonTestSetup(("127.0.0.1", 5060), "127.0.0.1", [], scenarios)
     command = [sys.executable, "-m", "workers", "run", "-c", str(settings)]
-    played = run_isolated(
-        comparison._run_scenarios_on_server, command, tmp_path / "log", plan, timeout_s=120
-    )
+    played = run_isolated(comparison._run_scenarios_on_server, command, tmp_path / "log", plan, timeout_s=120)
     last = [steps[-1][1][-1].data[:11] for steps in played]
     assert last == [b"SIP/2.0 200", b"SIP/2.0 200", b"SIP/2.0 401"]
     assert played[1][-1][0] == "200 to BYE from 10.77.0.2"

@@ -109,8 +109,7 @@ def script(port: int) -> str:
     """Return a Kamailio script with one route per case, selected by the X-Case header."""
     calls = "".join(f'if ($hdr(X-Case) == "{at}") route(CASE_{at});\n' for at in range(len(CASES)))
     routes = "".join(
-        f'route[CASE_{at}] {{\n$var(out) = "no";\n{case}\n'
-        'sl_send_reply("486", "is $var(out)");\nexit;\n}\n'
+        f'route[CASE_{at}] {{\n$var(out) = "no";\n{case}\nsl_send_reply("486", "is $var(out)");\nexit;\n}}\n'
         for at, case in enumerate(CASES)
     )
     modules = "".join(f'loadmodule "{name}.so"\n' for name in MODULES)

@@ -15,13 +15,7 @@ from loadtests.nodes.rtpengine import Rtpengine
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import decode_dialog_record
 from tests.support.convert.oracle.cases import DOMAIN, Case, parse_cases
-from tests.support.convert.oracle.converted import (
-    KitNetwork,
-    compare_case,
-    convert_case,
-    format_steps,
-    list_decisions,
-)
+from tests.support.convert.oracle.converted import KitNetwork, compare_case, convert_case, format_steps, list_decisions
 from tests.support.convert.oracle.original import Results, call_label, is_installed, play_all
 from workers.testing.policy_kit import PolicyKit
 
@@ -124,6 +118,4 @@ def test_cdr_has_the_values_of_kamailios_record(kamailio, tmp_path):
     ours = {"from_tag": cdr["caller_tag"], "to_tag": cdr["callee_tag"], "code": str(cdr["code"])}
     ours |= {"call_id": cdr["call_id"], **cdr["variables"]}
     theirs = dict(field.split("=") for field in record.split(";"))
-    assert ours == {
-        name: theirs[name] for name in theirs.keys() - {"timestamp", "method", "reason"}
-    }
+    assert ours == {name: theirs[name] for name in theirs.keys() - {"timestamp", "method", "reason"}}

@@ -22,10 +22,7 @@ from loadtests.nodes.servers import PROJECT_ROOT, wait_for
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone, hang_up
 from workers.storage.setup import create_tables
 
-pytestmark = [
-    pytest.mark.ours,
-    pytest.mark.skipif(not shutil.which("prometheus"), reason="needs prometheus"),
-]
+pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("prometheus"), reason="needs prometheus")]
 POLICY = """
 async def on_request(request):
     if request.in_dialog:
@@ -106,9 +103,7 @@ class MonitoredCluster:
             create_tables(database)
             text = SETTINGS.replace("SCRIPT", str(script)).replace("NORTH", self.carrier.address)
             settings.append(text.replace("METRICS", target).replace("DATABASE", database))
-        self.nodes = make_cluster_pair(
-            directory, 1_000, settings, ("location", "dialogs", "profiles")
-        )
+        self.nodes = make_cluster_pair(directory, 1_000, settings, ("location", "dialogs", "profiles"))
         for node in self.nodes:
             stack.enter_context(node)
         self.prometheus = Prometheus(directory, targets)
@@ -163,9 +158,7 @@ def test_every_grafana_panel_has_data(cluster):
     # A late scrape leaves a gap, so all panels are queried at one time without a gap.
     whole = "count(sipherd_gateway_attempts_total == 4) and sum(up) == 2"
     ask = partial(ask, at=wait_for(lambda: ask(whole, at := time.time() - 1) and at))
-    series_by_title = {
-        title: [ask(query) for query in queries] for title, queries in panels().items()
-    }
+    series_by_title = {title: [ask(query) for query in queries] for title, queries in panels().items()}
     assert [title for title, series in series_by_title.items() if not any(series)] == []
     (ratio,) = series_by_title["Answer-seizure ratio"][0]
     assert (ratio["gateway"], ratio["value"]) == ("north", 0.5)

@@ -144,9 +144,7 @@ def test_parallel_fork_cancels_unanswered_branch(phone):
 
 def test_max_forwards_zero_gets_483(phone):
     alice = phone("alice")
-    alice.send(
-        alice.build_request("OPTIONS", "sip:bob@example.com").replace("Forwards: 70", "Forwards: 0")
-    )
+    alice.send(alice.build_request("OPTIONS", "sip:bob@example.com").replace("Forwards: 70", "Forwards: 0"))
     alice.expect(483, "OPTIONS")
 
 
@@ -175,9 +173,7 @@ def ping_and_collect_non_sip(phone: Phone) -> list[bytes]:
     while (data := phone.receive_raw(WAIT_TIMEOUT_S)) is not None and not data.startswith(b"SIP/"):
         datagrams.append(data)
     assert data is not None
-    assert (ReceivedSipMessage(data).status, ReceivedSipMessage(data).method) == (200, "OPTIONS"), (
-        data
-    )
+    assert (ReceivedSipMessage(data).status, ReceivedSipMessage(data).method) == (200, "OPTIONS"), data
     return datagrams
 
 
@@ -203,9 +199,7 @@ def test_crlf_keepalives_are_not_logged(server, phone):
     for ping in (b"\r\n\r\n", b"\r\n", b"\0", b"\0\0\0\0", b" ", b"", b"\r\n\r\n\r\n\r\n"):
         for _ in range(20):
             alice.send(ping)
-    assert set(all_non_sip_replies(alice)) <= {b"\r\n"}, (
-        "RFC 5626 defines only one response to a keepalive"
-    )
+    assert set(all_non_sip_replies(alice)) <= {b"\r\n"}, "RFC 5626 defines only one response to a keepalive"
     assert server.log == before
 
 

@@ -7,12 +7,7 @@ import os
 import pytest
 
 from tests.support.convert.oracle.cases import load_cases
-from tests.support.convert.oracle.converted import (
-    compare_case,
-    convert_case,
-    format_steps,
-    list_decisions,
-)
+from tests.support.convert.oracle.converted import compare_case, convert_case, format_steps, list_decisions
 from tests.support.convert.oracle.generator import compare_scripts, generate_script
 from tests.support.convert.oracle.original import is_installed, play_to_original
 
@@ -43,12 +38,7 @@ def test_conversion_behaves_like_the_original(case, original_results, tmp_path):
     expected = original_results[case.name]
     if isinstance(expected, str):
         pytest.fail(f"{case.program} fails: {expected}", pytrace=False)
-    print(
-        made.output_text_by_file_name["routing.py"],
-        f"{case.program} sent:",
-        format_steps(expected),
-        sep="\n",
-    )
+    print(made.output_text_by_file_name["routing.py"], f"{case.program} sent:", format_steps(expected), sep="\n")
     differences = compare_case(case, tmp_path, expected)
     if "differs" in case.marks:
         assert differences, "the case no longer differs: remove its mark"

@@ -35,10 +35,7 @@ def first_bytes(listener: socket.socket) -> ReceivedSipMessage:
 
 def test_large_request_is_sent_over_tcp(server):
     port = find_free_port()
-    with (
-        socket.create_server(("127.0.0.1", port)) as carrier,
-        Phone("large", (server.host, server.port)) as caller,
-    ):
+    with socket.create_server(("127.0.0.1", port)) as carrier, Phone("large", (server.host, server.port)) as caller:
         caller.send(caller.build_invite(f"sip:1@127.0.0.1:{port}", LONG_HEADER))
         data = first_bytes(carrier)
         assert data.method == "INVITE"
@@ -51,9 +48,7 @@ def test_request_within_size_limit_stays_on_udp(server):
         socket.create_server(carrier.sock.getsockname()) as listener,
         Phone("caller", (server.host, server.port)) as caller,
     ):
-        invite = caller.build_invite(
-            f"sip:1@{carrier.address}", LONG_HEADER.replace("y" * LIMIT, "y" * 2_000)
-        )
+        invite = caller.build_invite(f"sip:1@{carrier.address}", LONG_HEADER.replace("y" * LIMIT, "y" * 2_000))
         caller.send(invite)
         carrier.respond(carrier.expect(method="INVITE"), 486, "Busy Here")
         assert caller.expect(486, "INVITE")
@@ -63,10 +58,7 @@ def test_request_within_size_limit_stays_on_udp(server):
 
 
 def test_large_request_falls_back_to_udp_without_tcp(server):
-    with (
-        Phone("carrier", (server.host, server.port)) as carrier,
-        Phone("caller", (server.host, server.port)) as caller,
-    ):
+    with Phone("carrier", (server.host, server.port)) as carrier, Phone("caller", (server.host, server.port)) as caller:
         port = carrier.sock.getsockname()[1]
         for headers, params in ((LONG_HEADER, ""), (LONG_HEADER, ";transport=udp"), ("", "")):
             caller.send(caller.build_invite(f"sip:1@127.0.0.1:{port}{params}", headers))

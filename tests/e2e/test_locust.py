@@ -11,21 +11,13 @@ import pytest
 from loadtests.nodes.servers import PROJECT_ROOT
 
 # Not imported here, because Locust monkey-patches the sockets of its process.
-pytestmark = pytest.mark.skipif(
-    find_spec("locust") is None, reason="needs locust: pip install 'sipherd[load]'"
-)
+pytestmark = pytest.mark.skipif(find_spec("locust") is None, reason="needs locust: pip install 'sipherd[load]'")
 
 
 def test_every_scenario_ends_without_a_failure(server, tmp_path):
     run = subprocess.run(
         [
-            *(
-                sys.executable,
-                "-m",
-                "locust",
-                "-f",
-                str(PROJECT_ROOT / "loadtests" / "locustfile.py"),
-            ),
+            *(sys.executable, "-m", "locust", "-f", str(PROJECT_ROOT / "loadtests" / "locustfile.py")),
             *("--host", f"sip://127.0.0.1:{server.port}", "--sip-domain", server.domain),
             *("--headless", "-u", "24", "-r", "24", "-t", "10s", "--csv", str(tmp_path / "run")),
         ],

@@ -16,15 +16,11 @@ pytestmark = pytest.mark.ours
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["plain", "tracked"])
-def server(
-    tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
-) -> Iterator[tuple[Sipherd, int]]:
+def server(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[tuple[Sipherd, int]]:
     port = find_free_port()
     settings = "[dialog]\nenabled = true\n" if request.param else ""
     directory = tmp_path_factory.mktemp("lost")
-    for server in run_server(
-        directory, stream_listen_addresses={"tcp": [f"127.0.0.1:{port}"]}, settings=settings
-    ):
+    for server in run_server(directory, stream_listen_addresses={"tcp": [f"127.0.0.1:{port}"]}, settings=settings):
         yield server, port
 
 
@@ -61,9 +57,7 @@ def test_bye_reaches_reconnected_phone(server: tuple[Sipherd, int], lost: str, e
 
 
 @pytest.mark.parametrize("lost", ["caller", "callee", "server"])
-def test_server_generated_bye_reaches_reconnected_phone(
-    server: tuple[Sipherd, int], lost: str
-) -> None:
+def test_server_generated_bye_reaches_reconnected_phone(server: tuple[Sipherd, int], lost: str) -> None:
     node, port = server
     if "[dialog]" not in node.config_path.read_text():
         pytest.skip("it does not know of calls")

@@ -42,17 +42,11 @@ from tests.support.servers.rtp import (
 from tests.support.streams.pki import certificate
 from workers.storage.setup import create_tables
 
-pytestmark = [
-    pytest.mark.ours,
-    pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing"),
-]
+pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")]
 
 PUBLIC_IP = "10.79.0.1"
 PASSWORD = "correct-horse"
-MASQUERADE = (
-    "table ip nat { chain out { type nat hook postrouting priority 100; "
-    'oifname "wan" masquerade; }; }'
-)
+MASQUERADE = 'table ip nat { chain out { type nat hook postrouting priority 100; oifname "wan" masquerade; }; }'
 
 
 class HomeNetworks(NamespaceNetwork):
@@ -88,9 +82,7 @@ class HomeNetworks(NamespaceNetwork):
     def is_receiving_rtp(self, node: int) -> bool:
         """Return True if RTP (50 packets per second) is arriving at a home."""
         count = Path("/sys/class/net/eth0/statistics/rx_packets")
-        command = self.command_in_namespace(
-            node, ["sh", "-c", f"cat {count}; sleep 0.5; cat {count}"]
-        )
+        command = self.command_in_namespace(node, ["sh", "-c", f"cat {count}; sleep 0.5; cat {count}"])
         stdout = subprocess.run(command, check=True, capture_output=True, text=True).stdout
         before, after = map(int, stdout.split())
         return after - before > 10
@@ -98,9 +90,7 @@ class HomeNetworks(NamespaceNetwork):
     def _remove_namespaces(self) -> None:
         super()._remove_namespaces()
         for node in self.nodes:
-            subprocess.run(
-                ["ip", "netns", "del", self.namespace_name(f"router{node}")], capture_output=True
-            )
+            subprocess.run(["ip", "netns", "del", self.namespace_name(f"router{node}")], capture_output=True)
 
 
 @pytest.fixture
@@ -129,14 +119,8 @@ def server(home_networks: HomeNetworks, relay: Rtpengine, tmp_path: Path) -> Ite
     text += f'\n[media]\nrtpengine = ["{relay.address}"]\n'
     server.config_path.write_text(text)
     shutil.copy(examples / "residential.py", tmp_path)
-    for arguments in (
-        ("create",),
-        ("add-user", "alice@example.com"),
-        ("add-user", "bob@example.com"),
-    ):
-        done = server.run_command(
-            "db", *arguments, "-c", str(server.config_path), stdin_text=PASSWORD, timeout=120
-        )
+    for arguments in (("create",), ("add-user", "alice@example.com"), ("add-user", "bob@example.com")):
+        done = server.run_command("db", *arguments, "-c", str(server.config_path), stdin_text=PASSWORD, timeout=120)
         assert done.returncode == 0, done.stderr
     with server:
         yield server
@@ -167,9 +151,7 @@ def assert_two_way_audio(phones: list[Baresip]) -> None:
     """Assert that both phones receive each other's tone from now on."""
     since = [(phone.recording(), phone.recording().stat().st_size) for phone in phones]
     for phone, other, before in zip(phones, phones[::-1], since, strict=True):
-        has_audio = wait_until(
-            lambda p=phone, o=other, b=before: p.has_received_tone(o.tone, b), 20, 0.1
-        )
+        has_audio = wait_until(lambda p=phone, o=other, b=before: p.has_received_tone(o.tone, b), 20, 0.1)
         assert has_audio, phone.output
 
 
@@ -184,13 +166,9 @@ def test_phones_behind_different_nats_have_two_way_audio(home_networks, phones, 
     assert_two_way_audio(phones)
     for holder in phones:  # baresip 1.0 stops recording after a hold
         holder.command("hold")
-        assert wait_until(
-            lambda: not any(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20
-        ), relay.log_tail
+        assert wait_until(lambda: not any(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20), relay.log_tail
         holder.command("resume")
-        assert wait_until(
-            lambda: all(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20
-        ), relay.log_tail
+        assert wait_until(lambda: all(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20), relay.log_tail
     assert len(relay.active_call_ids()) == 1
     alice.command("hangup")
     bob.wait_event("CALL_CLOSED")
@@ -236,17 +214,12 @@ def rtp_endpoints() -> Iterator[list[RtpEndpoint]]:
 def test_rejected_reinvite_keeps_old_media_address(local_setup, rtp_endpoints, tmp_path):
     server, relays = local_setup
     old, new, rtp = rtp_endpoints
-    with (
-        Phone("alice", (server.host, server.port)) as alice,
-        Phone("bob", (server.host, server.port)) as bob,
-    ):
+    with Phone("alice", (server.host, server.port)) as alice, Phone("bob", (server.host, server.port)) as bob:
         bob.register()
         invite, _, answer = establish_media_call(alice, bob, old, rtp)
 
         dialog = Dialog.for_caller(invite, answer)
-        again = dialog.build_in_dialog_request(
-            alice, "INVITE", alice.cseq + 1, body=new.sdp, via=alice.via()
-        )
+        again = dialog.build_in_dialog_request(alice, "INVITE", alice.cseq + 1, body=new.sdp, via=alice.via())
         alice.send(again)
         bob.respond(bob.expect(method="INVITE"), 488, "Not Acceptable Here")
         alice.send_ack_for_failure(again, alice.expect(488, "INVITE"))
@@ -323,9 +296,7 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(local_setup, rtp_endpoints):
         alice.respond(again, 488, "Not Acceptable Here")
         bob.expect(488, "INVITE")
         alice.expect(method="ACK")
-        assert wait_until(
-            lambda: sum(len(relay.active_call_ids()) for relay in relays) == 1, 20, 0.1
-        )
+        assert wait_until(lambda: sum(len(relay.active_call_ids()) for relay in relays) == 1, 20, 0.1)
         assert first_packet() == before != b""
         hang_up(alice, alice, bob, (invite, packet, answer))
     assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
@@ -347,11 +318,7 @@ def test_early_media_from_other_branch_leaks_no_ports(local_setup, rtp_endpoints
         bob.expect(method="ACK")
         alice.cseq += 1
         dialog = Dialog.for_caller(invite, answer)
-        alice.send(
-            dialog.build_in_dialog_request(
-                alice, "INVITE", alice.cseq, body=one.sdp, via=alice.via()
-            )
-        )
+        alice.send(dialog.build_in_dialog_request(alice, "INVITE", alice.cseq, body=one.sdp, via=alice.via()))
         bob.respond(bob.expect(method="INVITE"), 200, "OK", body=other.sdp)
         alice.expect(200, "INVITE")
         alice.send(dialog.build_in_dialog_request(alice, "ACK", alice.cseq, via=alice.via()))
@@ -395,10 +362,7 @@ def test_relay_bridges_ipv4_and_ipv6_media(rtp_endpoints, tmp_path):
         server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(relay), ipv6=True))
         alice = stack.enter_context(Phone("alice", (server.host, server.port)))
         bob = stack.enter_context(Phone("bob", ("::1", server.port), "::1"))
-        for caller, callee, one, other in (
-            (alice, bob, harness, mobile),
-            (bob, alice, mobile, harness),
-        ):
+        for caller, callee, one, other in ((alice, bob, harness, mobile), (bob, alice, mobile, harness)):
             callee.register()
             hang_up(caller, caller, callee, establish_media_call(caller, callee, one, other))
         assert wait_until(lambda: not relay.active_call_ids(), 20, 0.1)
@@ -553,11 +517,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[FailoverNode], Rtpengine]]:
     """Two nodes with separate tables; the first holds the virtual IP."""
     nodes = []
     try:
-        with (
-            NamespaceNetwork() as network,
-            network.enter_namespace(PHONES_NAMESPACE),
-            ExitStack() as stack,
-        ):
+        with NamespaceNetwork() as network, network.enter_namespace(PHONES_NAMESPACE), ExitStack() as stack:
             relay = stack.enter_context(Rtpengine(tmp_path, PHONES_IP))
             for number in network.nodes:
                 directory = tmp_path / f"node-{number}"
@@ -644,9 +604,7 @@ def test_browser_and_desk_phone_have_two_way_audio(rtp_endpoints, tmp_path):
             f'[routing]\nscript = "policy.py"\n[media]\nrtpengine = ["{relay.address}"]\n'
         )
         wss = {"wss": [f"127.0.0.1:{port}"]}
-        server = stack.enter_context(
-            Sipherd(tmp_path, settings=settings, stream_listen_addresses=wss)
-        )
+        server = stack.enter_context(Sipherd(tmp_path, settings=settings, stream_listen_addresses=wss))
         browser = Browser(tmp_path, "browser", f"wss://127.0.0.1:{port}")
         stack.callback(browser.stop)
         desk = stack.enter_context(Phone("desk", (server.host, server.port)))

@@ -16,12 +16,7 @@ from loadtests.phones.wire import Dialog
 from tests.e2e.baresip_runner import Baresip, start_external_call
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
-from tests.support.servers.rtp import (
-    RtpEndpoint,
-    establish_media_call,
-    has_two_way_audio,
-    relay_settings,
-)
+from tests.support.servers.rtp import RtpEndpoint, establish_media_call, has_two_way_audio, relay_settings
 from tests.support.servers.transfers import answer_reinvite, refer, update_remote_media
 
 pytestmark = pytest.mark.ours
@@ -147,9 +142,7 @@ STEPS = [
 
 
 @pytest.mark.parametrize(("party_name", "when", "trigger"), STEPS)
-def test_music_on_hold_survives_worker_crash_at_each_step(
-    sipherd, party, party_name, when, trigger
-):
+def test_music_on_hold_survives_worker_crash_at_each_step(sipherd, party, party_name, when, trigger):
     """All workers are killed at one step of a transfer by REFER or by command.
 
     With a command the transferee makes the SDP offer; with REFER the media server does.
@@ -191,12 +184,7 @@ def test_caller_is_connected_after_announcement(sipherd, party, party_name, when
     caller_dialog = caller.call(f"sip:after-{bob.user}+{media.user}@example.com")
     media.expect("ACK")
     crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
-    assert (
-        media.wait_for_final_response(
-            media.send_request("BYE", media.wait_for_incoming_dialog())
-        ).status
-        == 200
-    )
+    assert media.wait_for_final_response(media.send_request("BYE", media.wait_for_incoming_dialog())).status == 200
     caller.expect("ACK")
     crash.wait()
     caller.wait_until_bridged(caller_dialog, bob)

@@ -40,9 +40,7 @@ async def on_request(request):
         request.park(place, seconds=2 if place == b"70c" else 120)
 """
 MUSIC_HERTZ = 600.0
-OTHER_SDP = SAMPLE_AUDIO_SDP.replace(
-    "RTP/AVP 0 8", "RTP/AVP 9"
-)  # a different codec from the parked caller's
+OTHER_SDP = SAMPLE_AUDIO_SDP.replace("RTP/AVP 0 8", "RTP/AVP 9")  # a different codec from the parked caller's
 
 
 @pytest.fixture(scope="module")
@@ -123,13 +121,9 @@ STEPS = [
 
 
 @pytest.mark.parametrize(("stage", "party_name", "when", "trigger"), STEPS)
-def test_park_and_retrieve_survive_worker_crash_at_each_step(
-    sipherd, party, stage, party_name, when, trigger
-):
+def test_park_and_retrieve_survive_worker_crash_at_each_step(sipherd, party, stage, party_name, when, trigger):
     """All workers are killed at the given step."""
-    number = STEPS.index(
-        (stage, party_name, when, trigger)
-    )  # separate phones and slot for each case
+    number = STEPS.index((stage, party_name, when, trigger))  # separate phones and slot for each case
     slot = f"70{number}"
     parties = {name: party(f"{name}-p{number}") for name in ("caller", "bob", "carol")}
     caller, bob, carol = parties.values()
@@ -175,10 +169,7 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
 
     def park(caller: AutoReplyUserAgent) -> tuple[Dialog, ReceivedSipMessage]:
         """Transfer a new caller to the slot; return the dialog and Bob's final NOTIFY."""
-        ack_count, packet = (
-            len(bob.received_requests("ACK")),
-            len(bob.received_requests("NOTIFY", "terminated")),
-        )
+        ack_count, packet = (len(bob.received_requests("ACK")), len(bob.received_requests("NOTIFY", "terminated")))
         call = caller.call(f"sip:{bob.user}@example.com")
         bob.expect("ACK", after=ack_count)
         bob.refer(bob.wait_for_incoming_dialog(), "70b@example.com")
@@ -214,16 +205,11 @@ def test_b2b_bridge_command_parks_a_call(sipherd, party):
     for phone in (ann, bob, carol):
         phone.register()
     caller_dialog, _ = ann.establish_call_with_party(bob)
-    assert (
-        sipherd.ctl("b2b_bridge", dialog_id=caller_dialog.call_id, new_uri="sip:70d@example.com")
-        == "OK"
-    )
+    assert sipherd.ctl("b2b_bridge", dialog_id=caller_dialog.call_id, new_uri="sip:70d@example.com") == "OK"
     bob.expect("BYE")
     parker_by_slot = {call["place"]: call["parked_by"] for call in sipherd.ctl("parked_list")}
     assert parker_by_slot["70d@example.com"] == "b2b_bridge"
-    refer = ann.send_request(
-        "REFER", caller_dialog, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n"
-    )
+    refer = ann.send_request("REFER", caller_dialog, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n")
     assert ann.wait_for_final_response(refer).status == 405  # there is no other party to transfer
     carol.call("sip:70d@example.com")
     carol.expect("ACK", "m=audio")

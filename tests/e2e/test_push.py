@@ -32,9 +32,7 @@ def port() -> int:
 
 
 @pytest.fixture(scope="module")
-def server(
-    tmp_path_factory: pytest.TempPathFactory, service: FakePushService, port: int
-) -> Iterator[Sipherd]:
+def server(tmp_path_factory: pytest.TempPathFactory, service: FakePushService, port: int) -> Iterator[Sipherd]:
     directory = tmp_path_factory.mktemp("waking")
     path, key = certificate(directory, "sip.test")
     settings = f"""
@@ -44,9 +42,7 @@ key = "{key}"
 [push]
 url = "{service.url}"
 """
-    yield from run_server(
-        directory, stream_listen_addresses={"tls": [f"127.0.0.1:{port}"]}, settings=settings
-    )
+    yield from run_server(directory, stream_listen_addresses={"tls": [f"127.0.0.1:{port}"]}, settings=settings)
 
 
 def sleep(app: App, server: Sipherd) -> None:
@@ -114,10 +110,7 @@ def reload(server: Sipherd) -> None:
 @pytest.mark.parametrize("disturb", [replace_workers, reload])
 def test_app_rings_once_despite_crash_or_reload_after_push(server, port, service, disturb):
     server_address = (server.host, server.port)
-    with (
-        App("orphan", (server.host, port), "TLS") as app,
-        Phone("caller", server_address) as caller,
-    ):
+    with App("orphan", (server.host, port), "TLS") as app, Phone("caller", server_address) as caller:
         wake(app)
         sleep(app, server)
         invite = caller.build_invite("orphan")

@@ -30,15 +30,8 @@ def call(
     user = callee or f"{uas}-{'six' if ':' in local else 'four'}"
     uas_process = sipp(uas, local, calls=calls, options=uas_options, timeout=timeout)
     uas_process.wait_listening()
-    sipp(
-        "register_only",
-        local,
-        user=user,
-        options=("-key", "target", uas_process.address),
-    ).wait().check(1)
-    calling = sipp(
-        uac, local, calls=calls, rate=rate, user=user, options=uac_options, timeout=timeout
-    )
+    sipp("register_only", local, user=user, options=("-key", "target", uas_process.address)).wait().check(1)
+    calling = sipp(uac, local, calls=calls, rate=rate, user=user, options=uac_options, timeout=timeout)
     return calling.wait(), uas_process.wait()
 
 
@@ -48,20 +41,10 @@ def test_register_refresh_fetch_unregister(sipp):
 
 def test_two_hundred_calls(server, sipp):
     before = wakeup_counts(server)
-    caller, callee = call(
-        sipp,
-        "uac",
-        "uas",
-        calls=200,
-        rate=50,
-        uac_options=("-d", "200"),
-    )
+    caller, callee = call(sipp, "uac", "uas", calls=200, rate=50, uac_options=("-d", "200"))
     caller.check(200)
     callee.check(200)
-    woken = [
-        new_count - old_count
-        for old_count, new_count in zip(before, wakeup_counts(server), strict=True)
-    ]
+    woken = [new_count - old_count for old_count, new_count in zip(before, wakeup_counts(server), strict=True)]
     assert all(times > 50 for times in woken), "both workers share the load of one trunk"
 
 
@@ -107,14 +90,7 @@ def test_reinvite(sipp):
 
 def test_calls_survive_lost_datagrams(sipp):
     """Retransmissions complete every call although a tenth of the datagrams is lost."""
-    caller, callee = call(
-        sipp,
-        "uac_lossy",
-        "uas_lossy",
-        calls=40,
-        rate=40,
-        uac_options=("-d", "100"),
-    )
+    caller, callee = call(sipp, "uac_lossy", "uas_lossy", calls=40, rate=40, uac_options=("-d", "100"))
     caller.check(40)
     callee.check(40)
     assert caller.retransmissions > 0, "the run must include packet loss"

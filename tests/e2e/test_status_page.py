@@ -14,10 +14,7 @@ from loadtests.phones.phone import Phone, establish_call
 from tests.e2e.conftest import run_server
 from tests.e2e.page_viewer import Viewer
 
-pytestmark = [
-    pytest.mark.ours,
-    pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium"),
-]
+pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")]
 SCREENSHOT = Path(__file__).parents[2] / "docs" / "pictures" / "page.png"
 SETTINGS = """
 [dialog]
@@ -38,11 +35,7 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
     settings = SETTINGS.replace("PORT", str(port))
     for server in run_server(tmp_path, settings=settings):
         address = (server.host, server.port)
-        with (
-            Phone("4930111", address) as caller,
-            Phone("4930222", address) as callee,
-            Viewer(tmp_path) as viewer,
-        ):
+        with Phone("4930111", address) as caller, Phone("4930222", address) as callee, Viewer(tmp_path) as viewer:
             caller.register()
             callee.register()
             refused = caller.build_invite("4930333")
@@ -77,9 +70,7 @@ def assert_cross_origin_blocked(viewer: Viewer, port: int) -> None:
     url = f"http://127.0.0.1:{port}/"
     refused = ".then(answer => answer.text(), () => 'refused')"
     assert viewer.evaluate(f"fetch('{url}'){refused}") == "refused"
-    assert (
-        viewer.evaluate(f"fetch('{url}mi', {{method: 'POST', body: '{{}}'}}){refused}") == "refused"
-    )
+    assert viewer.evaluate(f"fetch('{url}mi', {{method: 'POST', body: '{{}}'}}){refused}") == "refused"
     viewer.evaluate(
         f"document.body.innerHTML = `<form method=post action='{url}'><input name=gateway"
         " value=north><input name=to value=0></form>`; document.forms[0].submit()"

@@ -70,9 +70,7 @@ def test_softphones_talk_and_transfer(start):
     bob.command("transfer", f"sip:carol@{carol.domain}")
     carol.wait_event("CALL_INCOMING")
     carol.command("accept")
-    assert bob.wait_event("CALL_CLOSED")["param"] == "Call transfered", (
-        "a NOTIFY reported the transfer to Bob"
-    )
+    assert bob.wait_event("CALL_CLOSED")["param"] == "Call transfered", "a NOTIFY reported the transfer to Bob"
     carol.wait_event("CALL_ESTABLISHED")
     assert wait_until(lambda: carol.has_received_tone(alice.tone), 20, 0.1)
     assert wait_until(lambda: alice.has_received_tone(carol.tone), 20, 0.1)
@@ -88,10 +86,7 @@ def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, when: str, metho
     """All workers are killed while a call is being set up in B2BUA mode."""
     with ExitStack() as stack:
         server = stack.enter_context(hiding_server(*KINDS["between"], tmp_path))
-        ann, bob = (
-            AutoReplyUserAgent(name, SharedUdpTransport((server.host, server.port)))
-            for name in ("ann", "bob")
-        )
+        ann, bob = (AutoReplyUserAgent(name, SharedUdpTransport((server.host, server.port))) for name in ("ann", "bob"))
         for party in (ann, bob):
             stack.callback(party.shared_transport.close)
             party.register()

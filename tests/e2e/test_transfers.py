@@ -139,9 +139,7 @@ def test_transferor_must_authenticate_refer(tmp_path):
         stack.enter_context(server)
         phones = []
         for user in ("alice", "bob"):
-            baresip = Baresip(
-                tmp_path / user, user, server.port, password=PASSWORD, answer_mode="auto"
-            )
+            baresip = Baresip(tmp_path / user, user, server.port, password=PASSWORD, answer_mode="auto")
             stack.callback(baresip.stop)
             baresip.wait_registered()
             phones.append(baresip)
@@ -201,9 +199,7 @@ def anchored(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
     with (
         Rtpengine(tmp_path) as one,
         Rtpengine(tmp_path, SECOND_RELAY_HOST) as other,
-        Sipherd(
-            tmp_path, settings=f'{relay_settings(one, other)}music = "{tmp_path}/music.wav"\n'
-        ) as server,
+        Sipherd(tmp_path, settings=f'{relay_settings(one, other)}music = "{tmp_path}/music.wav"\n') as server,
     ):
         yield server, [one, other]
 
@@ -217,10 +213,7 @@ def test_media_passes_through_relays_of_both_calls(anchored, rtp_endpoints) -> N
         bob.register()
         carol.register()
         invite, packet, answer = establish_media_call(caller, bob, one, two)
-        caller_dialog, bob_dialog = (
-            Dialog.for_caller(invite, answer),
-            Dialog.for_callee(packet, answer.tag("To")),
-        )
+        caller_dialog, bob_dialog = (Dialog.for_caller(invite, answer), Dialog.for_callee(packet, answer.tag("To")))
 
         refer(bob, bob_dialog, "carol@example.com")
         packet = carol.expect(method="INVITE")
@@ -233,11 +226,7 @@ def test_media_passes_through_relays_of_both_calls(anchored, rtp_endpoints) -> N
         assert has_audio_after_stray_rtp(two, three, one)
 
         # The caller moves to another port.
-        caller.send(
-            caller_dialog.build_in_dialog_request(
-                caller, "INVITE", 10, body=moved.sdp, via=caller.via()
-            )
-        )
+        caller.send(caller_dialog.build_in_dialog_request(caller, "INVITE", 10, body=moved.sdp, via=caller.via()))
         change = carol.expect(method="INVITE")
         update_remote_media(three, change)
         carol.respond(change, 200, "OK", body=three.sdp)

@@ -164,6 +164,4 @@ def test_control_commands_list_and_close_connections(server, ports):
         server.ctl("streams_close", flow=row["flow"])
         assert phone.receive_raw(20) is None
         assert server.ctl("streams_list", transport="wss") == []
-        assert server.statistics("sipherd:certificate_days_left") == {
-            "sipherd:certificate_days_left": 29
-        }
+        assert server.statistics("sipherd:certificate_days_left") == {"sipherd:certificate_days_left": 29}

@@ -71,18 +71,14 @@ def uri(name: str, trunk: AutoReplyUserAgent) -> str:
 
 
 @pytest.fixture(scope="module")
-def server(
-    tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, AutoReplyUserAgent]
-) -> Iterator[Sipherd]:
+def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, AutoReplyUserAgent]) -> Iterator[Sipherd]:
     directory = tmp_path_factory.mktemp("server")
     script: Path = directory / "trunks.py"
     script.write_text(POLICY)
     path, key = certificate(directory, "sip.test")
     extra_settings = {"NAMED": f', our_name = "{OUR_NAME}"'}
     sets = [
-        GATEWAY_SET_TEMPLATE.format(
-            name=name.lower(), uri=uri(name, trunk), more=extra_settings.get(name, "")
-        )
+        GATEWAY_SET_TEMPLATE.format(name=name.lower(), uri=uri(name, trunk), more=extra_settings.get(name, ""))
         for name, trunk in trunks.items()
     ]
     settings = (
@@ -90,16 +86,12 @@ def server(
         f'[tls]\ncertificate = "{path}"\nkey = "{key}"\nverify_servers = false\n'
     )
     streams = {name: [f"127.0.0.1:{find_free_port()}"] for name in ("tcp", "tls")}
-    yield from run_server(
-        directory, stream_listen_addresses=streams, settings=settings + "".join(sets)
-    )
+    yield from run_server(directory, stream_listen_addresses=streams, settings=settings + "".join(sets))
 
 
 def is_up(server: Sipherd, name: str) -> bool:
     """Return True if the server considers a gateway up."""
-    is_up_by_name = {
-        gateway["name"]: gateway["up"] for gateway in server.ctl("gateway_list")["Gateways"]
-    }
+    is_up_by_name = {gateway["name"]: gateway["up"] for gateway in server.ctl("gateway_list")["Gateways"]}
     return bool(is_up_by_name[name])
 
 
@@ -109,9 +101,7 @@ def is_registered(server: Sipherd, registrar: str) -> bool:
     return bool(states[registrar] == "REGISTERED_STATE")
 
 
-def call(
-    phone: Phone, trunk: AutoReplyUserAgent, name: str = ""
-) -> tuple[str, ReceivedSipMessage, ReceivedSipMessage]:
+def call(phone: Phone, trunk: AutoReplyUserAgent, name: str = "") -> tuple[str, ReceivedSipMessage, ReceivedSipMessage]:
     """Call a trunk and return the INVITE as sent, the INVITE as received, and the 200."""
     before = len(trunk.received_requests("INVITE")), len(trunk.received_requests("ACK"))
     invite = phone.build_invite(name or trunk.shared_transport.transport.lower())
@@ -141,16 +131,11 @@ def test_incoming_request_is_identified_as_trunk(
 ) -> None:
     trunks[transport].expect("OPTIONS")
     request = trunks[transport].send_request("MESSAGE", uri="sip:bob@example.com")
-    assert (
-        trunks[transport].wait_for_final_response(request).start_line
-        == f"SIP/2.0 200 {transport.lower()}"
-    )
+    assert trunks[transport].wait_for_final_response(request).start_line == f"SIP/2.0 200 {transport.lower()}"
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_either_party_can_hang_up(
-    server: Sipherd, trunks: dict[str, AutoReplyUserAgent], transport: str
-) -> None:
+def test_either_party_can_hang_up(server: Sipherd, trunks: dict[str, AutoReplyUserAgent], transport: str) -> None:
     trunk = trunks[transport]
     with Phone("caller", (server.host, server.port)) as phone:
         invite, packet, answer = call(phone, trunk)
@@ -171,9 +156,7 @@ def test_either_party_can_hang_up(
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_dlg_end_dlg_sends_bye_to_trunk(
-    server: Sipherd, trunks: dict[str, AutoReplyUserAgent], transport: str
-) -> None:
+def test_dlg_end_dlg_sends_bye_to_trunk(server: Sipherd, trunks: dict[str, AutoReplyUserAgent], transport: str) -> None:
     trunk = trunks[transport]
     with Phone("caller", (server.host, server.port)) as phone:
         _, packet, _ = call(phone, trunk)
@@ -216,9 +199,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
             invites = len(trunk.received_requests("INVITE"))
             side, contact = Dialog.for_caller(invite, answer), f"Contact: {phone.contact}\r\n"
             phone.send(
-                side.build_in_dialog_request(
-                    phone, "INVITE", side.cseq + 1, contact, SAMPLE_AUDIO_SDP, phone.via()
-                )
+                side.build_in_dialog_request(phone, "INVITE", side.cseq + 1, contact, SAMPLE_AUDIO_SDP, phone.via())
             )
             phone.expect(200, "INVITE")
             phone.send(side.build_in_dialog_request(phone, "ACK", side.cseq + 1, via=phone.via()))
@@ -226,9 +207,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
             assert again.get("Contact") == received_invite.get("Contact")
             assert again.get("Via").startswith(f"SIP/2.0/TLS {OUR_NAME};")
             if ends == "phone":
-                phone.send(
-                    side.build_in_dialog_request(phone, "BYE", side.cseq + 2, via=phone.via())
-                )
+                phone.send(side.build_in_dialog_request(phone, "BYE", side.cseq + 2, via=phone.via()))
                 assert phone.expect(200, "BYE")
                 trunk.expect("BYE", after=byes)
             else:
@@ -259,9 +238,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 trunk.expect("BYE", after=byes)
 
 
-def test_trunk_is_pinged_during_calls(
-    server: Sipherd, trunks: dict[str, AutoReplyUserAgent]
-) -> None:
+def test_trunk_is_pinged_during_calls(server: Sipherd, trunks: dict[str, AutoReplyUserAgent]) -> None:
     trunk = trunks["NAMED"]
     before = len(trunk.received_requests("OPTIONS"))
     with Phone("busy-phone", (server.host, server.port)) as phone:

@@ -58,12 +58,7 @@ def alice(server: Server, voicemail: Phone) -> Iterator[Phone]:
     at = ("127.0.0.1", server.port)
     voicemail.server = at
     with Phone("alice", at) as phone:
-        assert (
-            phone.send_request_with_digest_auth(
-                "REGISTER", "", Credentials("alice", PASSWORD)
-            ).status
-            == 200
-        )
+        assert phone.send_request_with_digest_auth("REGISTER", "", Credentials("alice", PASSWORD)).status == 200
         yield phone
 
 
@@ -95,9 +90,7 @@ def test_mwi_subscribe_reaches_voicemail_server(alice: Phone, voicemail: Phone) 
         voicemail.send(notify.replace("Content-Type: application/sdp\r\n", ""))
         assert expect_mwi_notify(alice) == messages
         voicemail.expect(200, "NOTIFY")
-    refresh = Dialog.for_caller(subscribe, answer).build_in_dialog_request(
-        alice, "SUBSCRIBE", 9, expected
-    )
+    refresh = Dialog.for_caller(subscribe, answer).build_in_dialog_request(alice, "SUBSCRIBE", 9, expected)
     alice.send(refresh)
     voicemail.respond(voicemail.expect(method="SUBSCRIBE"), 200, "OK", headers="Expires: 600\r\n")
     alice.expect(200, "SUBSCRIBE")

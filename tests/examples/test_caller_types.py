@@ -18,10 +18,7 @@ from workers.testing.policy_kit import credentials
 
 DEFAULT_POLICY = EXAMPLES.parent / "routing.py"
 WITHOUT_CARRIERS = {"mobile"}  # its users only call each other
-POLICIES = [
-    DEFAULT_POLICY,
-    *(p for p in sorted(EXAMPLES.glob("*.py")) if p.stem not in WITHOUT_CARRIERS),
-]
+POLICIES = [DEFAULT_POLICY, *(p for p in sorted(EXAMPLES.glob("*.py")) if p.stem not in WITHOUT_CARRIERS)]
 OUTSIDE, INSIDE = "198.51.100.7:40001", "192.168.1.5:5060"
 CALLEE = "203.0.113.8:5062"  # callee of the default policy, also behind NAT
 CARRIERS = {"members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}

@@ -66,11 +66,7 @@ def refer_from_callee(kit: PolicyKit, refer_to: str) -> list[Sent]:
     assert any(datagram.line.startswith("202") for datagram in sent), [*map(str, sent)]
     sent += kit.answer(sent[-1], 200) + kit.advance(0.2)  # the first NOTIFY
     assert kit.count("sipherd:policy_errors") == 0, kit.log
-    return [
-        datagram
-        for datagram in sent
-        if datagram.line.startswith("INVITE") and not datagram.message.to_tag
-    ]
+    return [datagram for datagram in sent if datagram.line.startswith("INVITE") and not datagram.message.to_tag]
 
 
 def test_teams_is_recognised_anywhere_in_its_networks_but_only_over_tls(tmp_path):
@@ -130,18 +126,14 @@ def provider() -> PolicyKit:
     ],
 )
 def test_most_specific_source_identifies_the_gateway(provider, source, name):
-    gateway = provider.world.worker.features[Gateways].index_by_source_address.find_gateway(
-        address(source), b""
-    )
+    gateway = provider.world.worker.features[Gateways].index_by_source_address.find_gateway(address(source), b"")
     assert (gateway and gateway.name) == name
 
 
 @pytest.mark.parametrize("host", ["198.51.100.99", "[::ffff:198.51.100.99]", "[2001:db8:5::9]"])
 def test_registered_contact_cannot_point_into_gateway_sources(provider, host):
     provider.register("sip:bob@example.com", f"sip:+49900123@{host}", source="203.0.113.9:5060")
-    provider.register(
-        "sip:eve@example.com", "sip:1@10.0.0.1", source="203.0.113.9:5060", path=f"<sip:{host};lr>"
-    )
+    provider.register("sip:eve@example.com", "sip:1@10.0.0.1", source="203.0.113.9:5060", path=f"<sip:{host};lr>")
     assert provider.request("INVITE", "sip:bob@example.com")[-1].to.host == b"203.0.113.9"
     assert provider.request("INVITE", "sip:eve@example.com")[-1].message.status == 480
     assert provider.count("sipherd:forbidden_targets") == 1

@@ -53,12 +53,7 @@ def test_settings_of_paired_nodes_match(directory, kind):
 def test_sites_share_registrations_but_not_dialogs(directory):
     config = load_config(directory / "site-a1.toml")
     (site_cluster,) = config.cluster.further
-    assert config.replicated_data_kinds(site_cluster) == {
-        "location",
-        "profiles",
-        "limits",
-        "destinations",
-    }
+    assert config.replicated_data_kinds(site_cluster) == {"location", "profiles", "limits", "destinations"}
     assert sorted(site_cluster.peers) == [2, 3, 4]
     assert sorted(config.cluster.peers) == [2]
 

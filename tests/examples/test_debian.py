@@ -64,9 +64,7 @@ def machine(tmp_path: Path) -> Machine:
 def test_upgrade_keeps_previous_version(machine):
     machine.install("1")
     settings = machine.directory / "etc/sipherd/sipherd.toml"
-    assert '\nruntime_dir = "/var/lib/sipherd"\n' in settings.read_text().replace(
-        str(machine.directory), ""
-    )
+    assert '\nruntime_dir = "/var/lib/sipherd"\n' in settings.read_text().replace(str(machine.directory), "")
     settings.write_text("# ours\n")
     machine.log.write_text("")
     machine.install("2")

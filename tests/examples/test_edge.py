@@ -32,13 +32,7 @@ def register(kit: PolicyKit, user: str = "bob", listener: int = 0, **headers: st
     aor = f"sip:{user}@example.com"
     headers = {"Contact": f"<{CONTACT}>", "Expires": "3600"} | headers
     (sent,) = kit.request(
-        "REGISTER",
-        "sip:example.com",
-        caller=aor,
-        to=aor,
-        source=PHONE,
-        headers=headers,
-        listener=listener,
+        "REGISTER", "sip:example.com", caller=aor, to=aor, source=PHONE, headers=headers, listener=listener
     )
     return sent
 
@@ -94,8 +88,7 @@ def test_path_of_released_version_stays_valid(kit):
 
 
 @pytest.mark.parametrize(
-    "change",
-    [(PHONE, f"{CARRIER}:5060"), (":40001", ":40002"), ("10.0.0.7", CARRIER), (":5062", ":99999")],
+    "change", [(PHONE, f"{CARRIER}:5060"), (":40001", ":40002"), ("10.0.0.7", CARRIER), (":5062", ":99999")]
 )
 def test_tampered_path_reaches_no_phone(kit, change):
     sent = register(kit)
@@ -108,9 +101,7 @@ def test_path_token_routes_to_its_phone_regardless_of_request_uri(kit):
     assert pbx_of(invite) == PHONE
 
 
-@pytest.mark.parametrize(
-    ("hop", "is_reached"), [(CARRIER, False), (f"{PHONE};maddr={CARRIER}", False), (PHONE, True)]
-)
+@pytest.mark.parametrize(("hop", "is_reached"), [(CARRIER, False), (f"{PHONE};maddr={CARRIER}", False), (PHONE, True)])
 def test_path_supplied_by_the_phone_cannot_route_to_a_carrier(hop, is_reached):
     carriers = {"carriers": {"members": {"north": {"uri": f"sip:{CARRIER}"}}}}
     kit = PolicyKit(settings=SETTINGS, gateways=carriers)
@@ -136,9 +127,7 @@ def test_request_from_the_phone_along_its_own_path_is_not_sent_back(tmp_path):
 def test_only_the_first_hop_adds_ob(kit):
     assert str(register(kit).header("Path")).endswith(";ob>")
     data = register(kit).message.data.replace(b"Path:", b"X-Path:").replace(b"kit-", b"other-")
-    (sent,) = kit.receive(
-        data.replace(EDGE.encode(), b"198.51.100.1:5060"), source="198.51.100.1:5060"
-    )
+    (sent,) = kit.receive(data.replace(EDGE.encode(), b"198.51.100.1:5060"), source="198.51.100.1:5060")
     assert ";ob" not in str(sent.header("Path"))
 
 
@@ -227,9 +216,7 @@ def test_authenticated_retry_goes_to_the_gateway_that_challenged(order):
     kit = PolicyKit(settings=SETTINGS, gateways={"pbx": {"order": order, "members": members}})
     dialog = {"Call-ID": "retried", "From": "<sip:alice@example.com>;tag=1"}
     first = kit.request("INVITE", "sip:100@example.com", headers=dialog)[-1]
-    second = next(
-        datagram for datagram in kit.answer(first, 500) if datagram.line.startswith("INVITE")
-    )
+    second = next(datagram for datagram in kit.answer(first, 500) if datagram.line.startswith("INVITE"))
     assert kit.answer(second, 401, headers=CHALLENGE)[-1].line.startswith("401")
     retry = kit.request("INVITE", "sip:100@example.com", headers=dialog | {"CSeq": "9 INVITE"})[-1]
     assert pbx_of(retry) == pbx_of(second) != pbx_of(first)
@@ -245,9 +232,7 @@ def test_challenge_is_neither_a_failure_nor_a_call(profiles, status):
     gateways = kit.world.worker.features[Gateways]
     for member in gateways.sets["pbx"].members:
         assert gateways.state_table.failures_by_code(member.state_table_row) == {}
-        assert (
-            gateways.state_table.read_counter(member.state_table_row, CALLS_ATTEMPTED_COUNTER) == 0
-        )
+        assert gateways.state_table.read_counter(member.state_table_row, CALLS_ATTEMPTED_COUNTER) == 0
     assert kit.count("sipherd:refusals_gateway") == 0
     assert kit.world.log.history_events == []
 
@@ -260,8 +245,6 @@ def test_history_has_reason_and_warning_of_the_pbx(profiles):
     events = kit.world.log.history_events
     if profiles is not None:
         records = kit.world.dialog_table.scan(0, 99)[0]
-        events = [
-            build_call_history_entry(decoded.decode_dialog_record(*record)) for record in records
-        ]
+        events = [build_call_history_entry(decoded.decode_dialog_record(*record)) for record in records]
     details = b'Reason: Q.850;cause=1, Warning: 399 pbx "no route"'
     assert [(event.code, event.details) for event in events] == [(404, details)]

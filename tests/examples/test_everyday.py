@@ -26,11 +26,7 @@ ALICE, BOB = "sip:+4930555100@example.com", "sip:+4930555200@example.com"
 PHONE = "sip:+4930555200@192.0.2.2:5060"
 EXTERNAL_URI = "sip:+4940123456@example.com"
 FORWARDED = {"Contact": "<sip:+49171123456@example.com>"}
-BLF_HEADERS = {
-    "Event": "dialog",
-    "Accept": "application/dialog-info+xml",
-    "Contact": "<sip:a@192.0.2.1>",
-}
+BLF_HEADERS = {"Event": "dialog", "Accept": "application/dialog-info+xml", "Contact": "<sip:a@192.0.2.1>"}
 METHODS = ("SUBSCRIBE", "MESSAGE", "OPTIONS", "NOTIFY", "PUBLISH", "REFER", "INFO")
 
 

@@ -35,9 +35,7 @@ def wrong_password() -> str:
     kit = kit_of("two_carriers", users={"bob": "new"}, gateways=CARRIERS)
     contact = {"Contact": "<sip:bob@192.0.2.2>"}
     for _ in range(3):
-        kit.request(
-            "REGISTER", "sip:example.com", caller=BOB, to=BOB, headers=contact, password="old"
-        )
+        kit.request("REGISTER", "sip:example.com", caller=BOB, to=BOB, headers=contact, password="old")
     (explanation,) = history_texts(kit, KEY)
     assert ", 3 times since" in explanation
     return explanation
@@ -47,18 +45,13 @@ def registration_expired() -> str:
     kit = kit_of("two_carriers", users={"bob": "new", "alice": "pw"}, gateways=CARRIERS)
     contact = {"Contact": "<sip:bob@192.168.1.2>;expires=60", "User-Agent": "Snom"}
     register = ("REGISTER", "sip:example.com")
-    kit.request(
-        *register, caller=BOB, to=BOB, headers=contact, password="new", source="203.0.113.8:9"
-    )
+    kit.request(*register, caller=BOB, to=BOB, headers=contact, password="new", source="203.0.113.8:9")
     kit.advance(90)
     world = kit.world
     world.log.history_events += build_events_for_expired_bindings(
         KEY, world.location.read(KEY), expiry_cutoffs_without_cluster(1, world.worker.wall)
     )
-    assert (
-        expire_bindings(world.location, KEY, expiry_cutoffs_without_cluster(1, world.worker.wall))
-        == 1
-    )
+    assert expire_bindings(world.location, KEY, expiry_cutoffs_without_cluster(1, world.worker.wall)) == 1
     kit.request("INVITE", BOB, password="pw")
     call, ran_out, registered = history_texts(kit, KEY)
     assert ran_out == "registration expired, last at 203.0.113.8:9 (Snom)"

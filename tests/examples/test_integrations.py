@@ -32,9 +32,7 @@ def test_prepaid_call_is_limited_to_the_credit():
     answer = kit.answer(invite, 200)[-1]
     kit.follow_up(answer, "ACK")
     worker = kit.world.worker
-    record = worker.dialog_tracker.get_dialog(
-        invite.message.call_id + b"\0" + invite.message.from_tag
-    ).record()
+    record = worker.dialog_tracker.get_dialog(invite.message.call_id + b"\0" + invite.message.from_tag).record()
     assert record.timeout_at - worker.wall == 300
     assert dial(kit).line == "403 One call at a time"
     assert kit.follow_up(answer, "REFER")[-1].message.status == 403
@@ -43,8 +41,7 @@ def test_prepaid_call_is_limited_to_the_credit():
 
 
 @pytest.mark.parametrize(
-    ("response", "status"),
-    [((200, b'{"seconds": 0}'), 402), ((200, b"[]"), 503), ((500, b'{"seconds": 9}'), 503)],
+    ("response", "status"), [((200, b'{"seconds": 0}'), 402), ((200, b"[]"), 503), ((500, b'{"seconds": 9}'), 503)]
 )
 def test_without_credit_only_emergency_calls_go_out(response, status):
     kit = kit_for("prepaid")

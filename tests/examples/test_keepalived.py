@@ -22,15 +22,10 @@ FAILOVER = Path(__file__).resolve().parents[2] / "conf" / "failover"
 )
 def test_keepalived_prefers_fully_synced_node(tmp_path, health_line, priority):
     server, health = tmp_path / "sipherd", tmp_path / "health"
-    server.write_text(
-        f'#!/bin/sh\necho "$@" >"{tmp_path}/words"\ncat <<\'END\'\n{health_line}\nEND\n'
-    )
+    server.write_text(f'#!/bin/sh\necho "$@" >"{tmp_path}/words"\ncat <<\'END\'\n{health_line}\nEND\n')
     server.chmod(0o755)
     text = (FAILOVER / "tell-keepalived").read_text()
-    for installed, local_path in (
-        ("/opt/sipherd/bin/sipherd", server),
-        ("/run/sipherd-health", health),
-    ):
+    for installed, local_path in (("/opt/sipherd/bin/sipherd", server), ("/run/sipherd-health", health)):
         assert installed in text
         text = text.replace(installed, str(local_path))
     subprocess.run(["sh", "-c", text, "tell-keepalived", "-c", "FILE"], check=True, timeout=30)

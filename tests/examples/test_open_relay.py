@@ -63,9 +63,7 @@ def forwarded_abuse(script: Path) -> list[str]:
         domains=["example.com"],
         users={"alice": "secret"},
         profiles=["caller", "trunk", "international"],
-        gateways={
-            name: {"members": {name: {"uri": f"sip:{host}"}}} for name, host in GATEWAY_SETS.items()
-        },
+        gateways={name: {"members": {name: {"uri": f"sip:{host}"}}} for name, host in GATEWAY_SETS.items()},
     )
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     server_address = kit.world.worker.server_identity.listeners[0].hostport.decode()

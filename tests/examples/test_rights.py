@@ -33,14 +33,9 @@ def cells() -> Iterator[tuple[str, str, str]]:
     """Yield (action, sender, "yes" or "no") for each cell of the table."""
     text = (ROOT / "SECURITY.md").read_text()
     table = text.partition("## Who may do what")[2].partition("\n## ")[0]
-    rows = [
-        [cell.strip() for cell in line.strip("|").split("|")]
-        for line in re.findall(r"^\|.*", table, re.M)
-    ]
+    rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in re.findall(r"^\|.*", table, re.M)]
     for action, *verdicts in rows[2:]:
-        yield from (
-            (action, sender, verdict) for sender, verdict in zip(rows[0][1:], verdicts, strict=True)
-        )
+        yield from ((action, sender, verdict) for sender, verdict in zip(rows[0][1:], verdicts, strict=True))
 
 
 class Harness:
@@ -65,21 +60,13 @@ class Harness:
         caller, source, password = SENDERS[self.sender]
         header_values = {name.replace("_", "-"): value for name, value in headers.items()}
         return self.kit.request(
-            method,
-            uri,
-            caller=caller,
-            to=to,
-            source=source,
-            headers=header_values,
-            password=password,
+            method, uri, caller=caller, to=to, source=source, headers=header_values, password=password
         )
 
     def reaches_bob(self, method: str, **headers: str) -> list[Sent]:
         sent = self.request(method, BOB, **headers)
         return [
-            datagram
-            for datagram in sent
-            if datagram.line.startswith(method) and str(datagram).startswith(BOBS_PHONE)
+            datagram for datagram in sent if datagram.line.startswith(method) and str(datagram).startswith(BOBS_PHONE)
         ]
 
     def start_third_party_call(self) -> Sent:
@@ -94,10 +81,7 @@ def call(harness: Harness) -> bool:
 
 
 def call_external_number(harness: Harness) -> bool:
-    return any(
-        datagram.line.startswith("INVITE")
-        for datagram in harness.request("INVITE", "sip:x@192.0.2.99")
-    )
+    return any(datagram.line.startswith("INVITE") for datagram in harness.request("INVITE", "sip:x@192.0.2.99"))
 
 
 def register(harness: Harness) -> bool:
@@ -176,9 +160,7 @@ ACTIONS: dict[str, Callable[[Harness], bool]] = {
 }
 
 
-@pytest.mark.parametrize(
-    ("action", "sender", "verdict"), [cell for cell in cells() if cell[2] != "–"]
-)
+@pytest.mark.parametrize(("action", "sender", "verdict"), [cell for cell in cells() if cell[2] != "–"])
 def test_policy_matches_permission_table_cell(tmp_path, action, sender, verdict):
     assert verdict in ("yes", "no")
     assert ACTIONS[action](Harness(tmp_path, sender)) == (verdict == "yes")

@@ -26,9 +26,7 @@ serial = itertools.count(10_000)
 def kit(monkeypatch):
     noon = time.gmtime(43_200)
     monkeypatch.setattr(time, "gmtime", lambda *_: noon)  # the test may run at midnight
-    kit = PolicyKit(
-        settings=EXAMPLES / "spending_caps.toml", users=dict.fromkeys(("alice", "bob"), PASSWORD)
-    )
+    kit = PolicyKit(settings=EXAMPLES / "spending_caps.toml", users=dict.fromkeys(("alice", "bob"), PASSWORD))
     kit.register("sip:bob@example.com", f"sip:bob@{BOBS_PHONE}")
     yield kit
     assert kit.count("sipherd:policy_errors") == 0, kit.log
@@ -160,9 +158,7 @@ def test_both_legs_of_a_transferred_call_keep_counting_after_the_transferor_left
     ],
 )
 def test_no_spelling_reaches_a_blocked_number(kit, spelling):
-    (response,) = [
-        datagram for datagram in dial(kit, spelling) if not datagram.line.startswith("100")
-    ]
+    (response,) = [datagram for datagram in dial(kit, spelling) if not datagram.line.startswith("100")]
     assert response.line[:3] in ("403", "404"), response
 
 
@@ -182,8 +178,7 @@ def test_carrier_receives_the_number_that_was_checked(kit, spelling):
 
 @pytest.mark.parametrize("marking", [{"To": "<sip:112@example.com>"}, {"To": "<urn:service:sos>"}])
 @pytest.mark.parametrize(
-    ("number", "reason"),
-    [(PREMIUM, "Destination blocked"), (INTERNATIONAL, "Too many international calls")],
+    ("number", "reason"), [(PREMIUM, "Destination blocked"), (INTERNATIONAL, "Too many international calls")]
 )
 def test_emergency_marking_does_not_bypass_caps(kit, number, reason, marking):
     for _ in range(2):

@@ -31,8 +31,7 @@ from tests.support.cluster.simulated_store import MemoryStore
 KNOWN_RECORD = encode_bindings([Binding(b"sip:a@192.0.2.1", b"c", 1)])
 # HEARTBEAT, HELLO and WELCOME bring the link up, so that changes are accepted.
 HANDSHAKE_FRAMES = [
-    make_frame(kind, BODIES[kind])
-    for kind in (FrameKind.HEARTBEAT, FrameKind.HELLO, FrameKind.WELCOME)
+    make_frame(kind, BODIES[kind]) for kind in (FrameKind.HEARTBEAT, FrameKind.HELLO, FrameKind.WELCOME)
 ]
 
 
@@ -60,10 +59,7 @@ def location_records(data: bytes) -> None:
         assert form.highest_replication_version(data) > 0
         assert form.rebuild_record_from_delta(data, KNOWN_RECORD) is None
         return
-    assert (
-        form.rebuild_record_from_delta(form.encode_delta(data, form.hash_static_fields(data)), data)
-        == data
-    )
+    assert form.rebuild_record_from_delta(form.encode_delta(data, form.hash_static_fields(data)), data) == data
     assert form.merge(data, bytes(bytearray(data))) is data
     pruned = form.copy_without_expired_entries(data, 1, 10**9, 5, 10**18)
     assert pruned is None or form.is_valid_body(pruned)
@@ -81,9 +77,7 @@ def dialog_records(data: bytes) -> None:
     for now in (0, record.next_check_at, 2**32 - 1):
         reason_to_end_call_now(record, now, DialogTimerSettings())
         list_due_keepalive_requests(record, now, DialogTimerSettings())
-        record.next_check_at = min(
-            next_dialog_timer_deadline(record, now, DialogTimerSettings()), 2**32 - 1
-        )
+        record.next_check_at = min(next_dialog_timer_deadline(record, now, DialogTimerSettings()), 2**32 - 1)
     mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 0)
     assert decode_dialog_record(record.key, encode_dialog_record(record)) == record
     for leg in record.callees:
@@ -92,9 +86,7 @@ def dialog_records(data: bytes) -> None:
                 routing = in_dialog_destination_of(record.caller if to_caller else leg)
             except BadMessage:
                 continue
-            bye = build_in_dialog_request(
-                record, leg, to_caller, "BYE", leg.cseq, routing, b"Via: x\r\n"
-            )
+            bye = build_in_dialog_request(record, leg, to_caller, "BYE", leg.cseq, routing, b"Via: x\r\n")
             assert bye.count(b"\n") == bye.count(b"\r\n") == 9 + bool(routing.routes), bye
 
 
@@ -138,9 +130,4 @@ def check(cluster: Cluster) -> None:
     assert set(cluster.link_by_peer) == {2}
 
 
-TARGETS = {
-    "frame": frame,
-    "location": location_records,
-    "dialogs": dialog_records,
-    "peer": peer,
-}
+TARGETS = {"frame": frame, "location": location_records, "dialogs": dialog_records, "peer": peer}

@@ -26,9 +26,7 @@ PIECES = [
 ]  # fmt: skip
 
 _edit = st.tuples(
-    st.floats(0, 1),
-    st.integers(0, 8),
-    st.one_of(st.sampled_from(PIECES), st.binary(max_size=6), st.just(b"")),
+    st.floats(0, 1), st.integers(0, 8), st.one_of(st.sampled_from(PIECES), st.binary(max_size=6), st.just(b""))
 )
 
 

@@ -22,11 +22,7 @@ from proxy.cluster.messages import (
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode_dialog_record as encode_dialog
-from proxy.dialog.layout import (
-    FLAG_END_REQUESTED,
-    FLAG_OPTIONS_PING_CALLEE,
-    FLAG_REINVITE_PING_CALLER,
-)
+from proxy.dialog.layout import FLAG_END_REQUESTED, FLAG_OPTIONS_PING_CALLEE, FLAG_REINVITE_PING_CALLER
 from proxy.dialog.states import DialogState, EndReason
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
@@ -37,12 +33,7 @@ WALL = 1_700_000_000_000
 def location() -> bytes:
     """Return a location record with a binding and a tombstone."""
     live, tombstone = Binding(b"sip:a@192.0.2.1", b"call", 7), Binding(b"sip:b@192.0.2.1")
-    live.replication_version, live.origin_node, live.instance, live.reg_id = (
-        WALL << 16,
-        1,
-        b"<urn:uuid:1>",
-        1,
-    )
+    live.replication_version, live.origin_node, live.instance, live.reg_id = (WALL << 16, 1, b"<urn:uuid:1>", 1)
     tombstone.replication_version, tombstone.origin_node, tombstone.flags, tombstone.expires_at = (
         WALL << 16 | 1,
         1,
@@ -71,13 +62,7 @@ def dialog() -> bytes:
             caller=Leg(b"tag", b"sip:a@192.0.2.1", b"<sip:p;lr>", b"192.0.2.9:5060", sdp=b"v=0"),
             callees=[
                 Leg(b"x", b"sip:x@192.0.2.2", b"", b"192.0.2.9:5060", DialogState.DELETED),
-                Leg(
-                    b"to",
-                    b"sip:b@192.0.2.2",
-                    b"<sip:q;lr>",
-                    b"192.0.2.9:5060",
-                    DialogState.CONFIRMED,
-                ),
+                Leg(b"to", b"sip:b@192.0.2.2", b"<sip:q;lr>", b"192.0.2.9:5060", DialogState.CONFIRMED),
             ],
         )
     )
@@ -85,11 +70,7 @@ def dialog() -> bytes:
 
 RECORDS = [
     (1, b"alice@example.com", location()),
-    (
-        3,
-        b"1 192.0.2.1:5060",
-        encode_non_tombstone_record(WALL << 16, 1, b"payload", WALL // 1000 + 99),
-    ),
+    (3, b"1 192.0.2.1:5060", encode_non_tombstone_record(WALL << 16, 1, b"payload", WALL // 1000 + 99)),
     (3, b"1 192.0.2.2:5060", encode_tombstone(WALL << 16, 1)),
 ]
 BODIES = {

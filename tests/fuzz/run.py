@@ -45,12 +45,7 @@ def main(name: str, arguments: list[str]) -> None:
         sys.meta_path.insert(0, PurePythonImportFinder())
         from tests.fuzz import cluster_targets, targets
 
-        packages = (
-            "proxy.sip.",
-            "proxy.cluster.",
-            "proxy.registrar.replica_merge",
-            "proxy.dialog.",
-        )
+        packages = ("proxy.sip.", "proxy.cluster.", "proxy.registrar.replica_merge", "proxy.dialog.")
         _instrument([module for key, module in sys.modules.items() if key.startswith(packages)])
         target = {**targets.TARGETS, **cluster_targets.TARGETS}[name]
     from tests.fuzz import frames
@@ -61,9 +56,7 @@ def main(name: str, arguments: list[str]) -> None:
         seeds.mkdir()
         for number, data in enumerate([*SEEDS, *frames.SEEDS, frames.location(), frames.dialog()]):
             Path(seeds, f"{number:03}").write_bytes(data)
-        dictionary.write_text(
-            "".join('"' + "".join(f"\\x{byte:02x}" for byte in piece) + '"\n' for piece in PIECES)
-        )
+        dictionary.write_text("".join('"' + "".join(f"\\x{byte:02x}" for byte in piece) + '"\n' for piece in PIECES))
         options = [sys.argv[0], f"-dict={dictionary}", "-max_len=4096", *arguments, str(seeds)]
         atheris.Setup(options, target)
         atheris.Fuzz()

@@ -77,14 +77,7 @@ def parse_uri(data: bytes) -> None:
 
 
 def _uri_fields(parsed: message.Message) -> tuple[object, ...]:
-    return (
-        parsed.method,
-        parsed.status,
-        parsed.call_id,
-        parsed.from_tag,
-        parsed.cseq,
-        parsed.cseq_method,
-    )
+    return (parsed.method, parsed.status, parsed.call_id, parsed.from_tag, parsed.cseq, parsed.cseq_method)
 
 
 def _other_headers(parsed: message.Message) -> list[tuple[bytes, bytes]]:
@@ -122,11 +115,7 @@ def parse_credentials(data: bytes) -> None:
     if parsed.algorithm:
         formatted += b", algorithm=" + digest_algorithms.ALGORITHM_NAME_BY_ID[parsed.algorithm]
     if parsed.qop:
-        formatted += b', qop=%b, nc=%b, cnonce="%b"' % (
-            parsed.qop_as_received,
-            parsed.nc_as_received,
-            parsed.cnonce,
-        )
+        formatted += b', qop=%b, nc=%b, cnonce="%b"' % (parsed.qop_as_received, parsed.nc_as_received, parsed.cnonce)
     if parsed.algorithm:
         again = credentials.parse_credentials(formatted)
         assert _fields(again, CREDENTIALS) == _fields(parsed, CREDENTIALS)
@@ -154,15 +143,11 @@ def rebuild(data: bytes) -> None:
 def _rebuild_request(parsed: message.Message, fixed: bytes) -> None:
     if parsed.header_count > 120:
         return
-    sent = message.parse(
-        patching.build_forwarded_request(parsed, parsed.request_uri, OUR_VIA, fixed, 69)
-    )
+    sent = message.parse(patching.build_forwarded_request(parsed, parsed.request_uri, OUR_VIA, fixed, 69))
     assert _uri_fields(sent) == _uri_fields(parsed)
     assert _other_headers(sent) == _other_headers(parsed)
     assert (sent.body, sent.max_forwards) == (parsed.body, 69)
-    response = message.parse(
-        patching.build_response(parsed, 200, b"OK", b"mine", via_params=fixed, record_route=True)
-    )
+    response = message.parse(patching.build_response(parsed, 200, b"OK", b"mine", via_params=fixed, record_route=True))
     assert _uri_fields(response)[2:] == _uri_fields(parsed)[2:]
     assert response.to_tag == (parsed.to_tag or b"mine")
     received = message.parse(patching.build_response(sent, 486, b"Busy", b"theirs"))
@@ -195,19 +180,7 @@ FIELDS = [
     "reason",
     "via_span",
 ]
-VIA = [
-    "transport",
-    "host",
-    "host_is_v6",
-    "port",
-    "branch",
-    "received",
-    "rport",
-    "maddr",
-    "ttl",
-    "params",
-    "raw",
-]
+VIA = ["transport", "host", "host_is_v6", "port", "branch", "received", "rport", "maddr", "ttl", "params", "raw"]
 ADDRESS = ["raw", "uri", "params", "tag", "bracketed", "display"]
 CONTACT = [*ADDRESS, "is_wildcard", "q", "expires", "instance", "reg_id"]
 CREDENTIALS = [
@@ -255,17 +228,11 @@ def parse_results(modules: dict[str, ModuleType], data: bytes) -> list[object]:
         scan_.find_call_id_offsets(data),
         scan_.datagram_call_id_hash(data),
     ]
-    for call, names in (
-        (headers_.parse_via, VIA),
-        (headers_.parse_name_addr, ADDRESS),
-        (uri_.parse_uri, URI),
-    ):
+    for call, names in ((headers_.parse_via, VIA), (headers_.parse_name_addr, ADDRESS), (uri_.parse_uri, URI)):
         result = result_or_error(call, data)
         results.append(result if isinstance(result, tuple) else _fields(result, names))
     for call in (headers_.split_commas, headers_.parse_expires):
-        results.append(
-            result_or_error(call, data if call is headers_.parse_expires else data[:200])
-        )
+        results.append(result_or_error(call, data if call is headers_.parse_expires else data[:200]))
     contacts = result_or_error(headers_.parse_contacts, [data])
     if isinstance(contacts, list):
         contacts = [_fields(contact, CONTACT) for contact in contacts]
@@ -282,13 +249,9 @@ def parse_results(modules: dict[str, ModuleType], data: bytes) -> list[object]:
     results.append(result_or_error(patching_.top_via_with_received, parsed, source))
     results.append(result_or_error(patching_.build_forwarded_response, parsed))
     results.append(
-        result_or_error(
-            patching_.build_forwarded_request, parsed, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 5, 1
-        )
+        result_or_error(patching_.build_forwarded_request, parsed, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 5, 1)
     )
-    results.append(
-        result_or_error(patching_.build_response, parsed, 100, b"Trying", b"t", b"A: b\r\n")
-    )
+    results.append(result_or_error(patching_.build_response, parsed, 100, b"Trying", b"t", b"A: b\r\n"))
     return results
 
 
@@ -300,10 +263,4 @@ COMPILED = {
     "headers": headers,
     "patching": patching,
 }
-TARGETS = {
-    "scan": scan,
-    "parse": parse,
-    "uri": parse_uri,
-    "rebuild": rebuild,
-    "credentials": parse_credentials,
-}
+TARGETS = {"scan": scan, "parse": parse, "uri": parse_uri, "rebuild": rebuild, "credentials": parse_credentials}

@@ -7,9 +7,7 @@ from hypothesis import strategies as st
 from proxy.cluster.messages import FrameKind
 from tests.fuzz import cluster_targets, frames
 
-FUZZ_SETTINGS = settings(
-    max_examples=500, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True
-)
+FUZZ_SETTINGS = settings(max_examples=500, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True)
 
 
 @FUZZ_SETTINGS
@@ -56,9 +54,7 @@ def test_valid_bodies_pass_the_peer_target(kind):
 
 def test_fuzzed_node_accepts_valid_changes():
     cluster = cluster_targets.node()
-    cluster.on_frame(
-        frames.make_frame(FrameKind.DATA, frames.BODIES[FrameKind.DATA]), 10, frames.WALL + 10
-    )
+    cluster.on_frame(frames.make_frame(FrameKind.DATA, frames.BODIES[FrameKind.DATA]), 10, frames.WALL + 10)
     store = cluster.replication.replicated_tables
     assert [store.read_record(table, key) for table, key, _ in frames.RECORDS] == [
         body for _, _, body in frames.RECORDS

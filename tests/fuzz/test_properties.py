@@ -12,9 +12,7 @@ from tests.fuzz import corpus, targets
 from tests.support.pure_twin import load_pure
 
 NAMES = [*targets.COMPILED, "address"]
-FUZZ_SETTINGS = settings(
-    max_examples=600, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True
-)
+FUZZ_SETTINGS = settings(max_examples=600, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True)
 
 
 @pytest.fixture(scope="module")

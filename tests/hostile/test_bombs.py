@@ -76,11 +76,7 @@ def test_parallel_forking_amplification_is_limited(tmp_path, method):
 def test_serial_forking_amplification_is_limited(tmp_path, method):
     world = World(tmp_path, transaction_capacity=100_000)
     register_mesh(world, qs=True)
-    assert (
-        PHONE_COUNT
-        < count_amplification(world, datagram(method, "u0"))
-        < 4 * MAX_FORWARDED * PHONE_COUNT
-    )
+    assert PHONE_COUNT < count_amplification(world, datagram(method, "u0")) < 4 * MAX_FORWARDED * PHONE_COUNT
 
 
 def test_long_uris_are_not_cached(tmp_path):

@@ -59,19 +59,10 @@ def codecs(size: int) -> bytes:
 INPUTS: dict[str, tuple[Callable[[bytes], object], Callable[[int], bytes]]] = {
     "white space": (parse_or_reject, lambda size: message(b"Subject: a" + b"\t" * size + b"b")),
     "folds": (parse_or_reject, lambda size: message(b"Subject: a" + b"\r\n b" * (size // 4))),
-    "quoted pairs": (
-        parse_or_reject,
-        lambda size: message(b'Subject: "' + b"\\\1" * (size // 2) + b'"'),
-    ),
+    "quoted pairs": (parse_or_reject, lambda size: message(b'Subject: "' + b"\\\1" * (size // 2) + b'"')),
     "codecs": (parse_or_reject, codecs),
-    "streams": (
-        parse_or_reject,
-        lambda size: message_with_body(b"m=audio 1 RTP/AVP 1\n" * (size // 20)),
-    ),
-    "parts": (
-        parse_or_reject,
-        lambda size: message_with_body(b"--x\r\n" * (size // 5), b"multipart/mixed;boundary=x"),
-    ),
+    "streams": (parse_or_reject, lambda size: message_with_body(b"m=audio 1 RTP/AVP 1\n" * (size // 20))),
+    "parts": (parse_or_reject, lambda size: message_with_body(b"--x\r\n" * (size // 5), b"multipart/mixed;boundary=x")),
     "a challenge's name": (parse_challenge, lambda size: b"Digest " + b"a" * size),
     "a challenge's space": (parse_challenge, lambda size: b"Digest a" + b"\t" * size),
 }
@@ -91,6 +82,4 @@ def seconds(read: Callable[[bytes], object], data: bytes) -> float:
 @pytest.mark.parametrize("name", INPUTS)
 def test_parse_time_grows_linearly(name):
     read, build = INPUTS[name]
-    assert seconds(read, build(SIZE_RATIO * SMALL_BYTES)) < MAX_TIME_RATIO * seconds(
-        read, build(SMALL_BYTES)
-    )
+    assert seconds(read, build(SIZE_RATIO * SMALL_BYTES)) < MAX_TIME_RATIO * seconds(read, build(SMALL_BYTES))

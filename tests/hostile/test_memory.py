@@ -53,8 +53,7 @@ class Flood:
                 caller_address = CALLER.hostport.decode()
                 self.send(
                     build_message_from_template(
-                        build_request_template("REGISTER", "callee", caller_address, CONTACT),
-                        self.number,
+                        build_request_template("REGISTER", "callee", caller_address, CONTACT), self.number
                     )
                 )
             good = build_message_from_template(rng.choice(self.templates), self.number)

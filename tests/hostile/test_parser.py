@@ -66,11 +66,7 @@ def test_accepted_input_can_be_forwarded_and_responded_to(case):
     fixed = top_via_with_received(message, SOURCE)
     sent = parse(
         build_forwarded_request(
-            message,
-            message.request_uri,
-            b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1\r\n",
-            fixed,
-            69,
+            message, message.request_uri, b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1\r\n", fixed, 69
         )
     )
     assert sent.values(h.VIA)[1] == fixed
@@ -94,9 +90,7 @@ SMUGGLED = ["X-Bypass-me", "Route", "P-Asserted-Identity", "Call-ID", "To", "Con
 @pytest.mark.parametrize("name", SMUGGLED)
 def test_byte_before_colon_cannot_smuggle_a_header(name):
     """CVE-2020-28361: one parser sees an unknown header, and the next one obeys it."""
-    other_headers = "".join(
-        line for line in HEADERS.splitlines(keepends=True) if not line.startswith(name + ":")
-    )
+    other_headers = "".join(line for line in HEADERS.splitlines(keepends=True) if not line.startswith(name + ":"))
     value = {"Call-ID": "evil", "To": "<sip:ben@example.com>", "Content-Length": "0"}.get(
         name, "<sip:evil.example.com;lr>"
     )

@@ -6,13 +6,7 @@ from typing import Any
 
 from loadtests.machine.ports import find_free_port
 from loadtests.phones.phone import Phone
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    Server,
-    ServerFactory,
-    is_alive,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, Server, ServerFactory, is_alive, wait_for
 from workers.control.client import send_command
 
 NODE_SETTINGS = """

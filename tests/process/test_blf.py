@@ -14,13 +14,7 @@ import pytest
 from loadtests.phones.phone import Phone, establish_call, hang_up
 from loadtests.phones.wire import ReceivedSipMessage
 from proxy.limits.bounds import MAX_WATCHED_USERS
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    WAIT_TIMEOUT_S,
-    Server,
-    ServerFactory,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Server, ServerFactory, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -36,9 +30,7 @@ class Watcher(Phone):
         self.last_body = ""
         lines = f"Contact: {self.contact}\r\nEvent: dialog\r\nExpires: 600\r\n"
         uris = [f"sip:{user}@example.com" for user in users]
-        self.subscribes = [
-            self.build_request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=lines) for uri in uris
-        ]
+        self.subscribes = [self.build_request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=lines) for uri in uris]
         self.send_request_with_digest_auth()
 
     def send_request_with_digest_auth(self) -> None:

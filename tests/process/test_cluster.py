@@ -125,9 +125,7 @@ def test_clusterer_control_commands(two):
     wait_for(lambda: has_binding(other, "carol"))
 
 
-def test_disabled_states_survive_clusterer_crash(
-    two,
-):
+def test_disabled_states_survive_clusterer_crash(two):
     one, other = two
     assert one.ctl("clusterer_set_cap_status", 1, "ratelimit-pipe-repl", 0) == "OK"
     assert one.ctl("clusterer_set_cap_status", 1, "usrloc-contact-repl", 0) == "OK"
@@ -136,9 +134,9 @@ def test_disabled_states_survive_clusterer_crash(
     assert other.ctl("clusterer_remove_node", 1, 1) == "OK"
     replace_clusterer(one)
     assert not status(one)["enabled"]
-    assert [
-        capability["name"] for capability in capabilities(one) if capability["enabled"] == "no"
-    ] == ["ratelimit-pipe-repl"]
+    assert [capability["name"] for capability in capabilities(one) if capability["enabled"] == "no"] == [
+        "ratelimit-pipe-repl"
+    ]
     replace_clusterer(other)
     assert other.ctl("clusterer_list")["Clusters"][0]["Nodes"] == []
     other.signal(signal.SIGHUP)
@@ -255,9 +253,7 @@ def test_nodes_are_loaded_from_clusterer_table(pair, make_server, tmp_path):
             " flags TEXT, description TEXT)"
         )
         connection.executemany(
-            "INSERT INTO clusterer (id, cluster_id, node_id, url, state, flags)"
-            " VALUES (?, ?, ?, ?, ?, ?)",
-            rows,
+            "INSERT INTO clusterer (id, cluster_id, node_id, url, state, flags) VALUES (?, ?, ?, ?, ?, ?)", rows
         )
     connection.close()
     more = f'insecure = true\nfrom_database = true\n[storage]\nurls = ["sqlite:///{database}"]'
@@ -294,10 +290,7 @@ def test_two_clusters_share_one_bus(pair):
 
     def second_cluster(*peers: int) -> str:
         urls = ", ".join(pair.url(number) for number in peers)
-        return (
-            "insecure = true\n[[cluster.further]]\nid = 9\nseed = true\n"
-            f'contents = ["limits"]\npeers = {{ {urls} }}'
-        )
+        return f'insecure = true\n[[cluster.further]]\nid = 9\nseed = true\ncontents = ["limits"]\npeers = {{ {urls} }}'
 
     one = pair.node(1, pair.url(2), second_cluster(2, 3)).start()
     two = pair.node(2, pair.url(1), second_cluster(1, 3)).start()
@@ -316,11 +309,7 @@ def test_two_clusters_share_one_bus(pair):
 def all_synced(server: Server, clusters: int) -> bool:
     statuses = server.ctl("cluster_status")["Clusters"]
     states = {state for cluster in statuses for state in cluster["nodes"].values()}
-    return (
-        len(statuses) == clusters
-        and all(cluster["synced"] for cluster in statuses)
-        and states == {UP_TO_DATE_TEXT}
-    )
+    return len(statuses) == clusters and all(cluster["synced"] for cluster in statuses) and states == {UP_TO_DATE_TEXT}
 
 
 def list_clusters(server: Server) -> list[dict[str, Any]]:
@@ -454,9 +443,7 @@ def test_provisioned_rows_replicate_and_take_effect(make_server):
     sql(one, "INSERT INTO domain (domain) VALUES ('example.net')")
     users = "SELECT username, ha1 FROM subscriber"
     wait_for(lambda: sql(other, users) == sql(one, users) and "example.net" in domains(other), 60)
-    assert "example.net" in domains(one), (
-        "the node that wrote the row needs no domain_reload either"
-    )
+    assert "example.net" in domains(one), "the node that wrote the row needs no domain_reload either"
 
     other.stop()
     sql(one, "DELETE FROM domain")

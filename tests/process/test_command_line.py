@@ -19,9 +19,7 @@ def at_terminal(*arguments: str, directory: Path) -> str:
     """Run `sipherd ctl` on a pseudo-terminal and return its output."""
     master, slave = pty.openpty()
     with open(master, "rb", buffering=0) as screen:
-        subprocess.run(
-            [*COMMAND, *arguments], stdout=slave, stderr=slave, cwd=directory, env=ENVIRONMENT
-        )
+        subprocess.run([*COMMAND, *arguments], stdout=slave, stderr=slave, cwd=directory, env=ENVIRONMENT)
         os.close(slave)
         output = b""
         try:
@@ -47,12 +45,7 @@ def test_output_is_table_on_terminal_and_json_in_pipe(server):
         *_, alice = at_terminal(*arguments[:2], method, directory=server.directory).splitlines()
         assert (alice[: len(row)], len(alice) <= 80) == (row, True)
     refused = at_terminal(
-        "-c",
-        str(server.config_path),
-        "ul_show_contact",
-        "location",
-        "x@y",
-        directory=server.directory,
+        "-c", str(server.config_path), "ul_show_contact", "location", "x@y", directory=server.directory
     )
     assert refused.startswith("sipherd: AOR not found.")
 

@@ -10,13 +10,7 @@ import pytest
 
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import ReceivedSipMessage
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    WAIT_TIMEOUT_S,
-    Server,
-    ServerFactory,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Server, ServerFactory, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -85,10 +79,7 @@ def gateway() -> Iterator[Gateway]:
 
 
 def statistics(server: Server) -> dict[str, int]:
-    return {
-        name.partition(":")[2]: value
-        for name, value in server.ctl("get_statistics", "dialog:").items()
-    }
+    return {name.partition(":")[2]: value for name, value in server.ctl("get_statistics", "dialog:").items()}
 
 
 def size(server: Server) -> int:
@@ -97,10 +88,7 @@ def size(server: Server) -> int:
 
 def make_calls(make_server: ServerFactory, gateway: Gateway) -> Server:
     """Start a server and send ten times as many concurrent calls as the trunk allows."""
-    settings = (
-        f'{SETTINGS}\n[dialog]\nenabled = true\ncapacity = 1000\nprofiles = ["trunk"]\n'
-        f"delete_delay = 0\n"
-    )
+    settings = f'{SETTINGS}\n[dialog]\nenabled = true\ncapacity = 1000\nprofiles = ["trunk"]\ndelete_delay = 0\n'
     server = make_server(settings, "sip", POLICY.replace("GATEWAY", gateway.address)).start()
     gateway.server = gateway.caller.server = ("127.0.0.1", server.port)
     for number in range(10 * CALL_LIMIT):

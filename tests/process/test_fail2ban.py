@@ -30,8 +30,7 @@ VICTIM = "192.0.2.99"
 FORGED_NAMES = (
     f"x source={VICTIM} user=y",
     f" warning udp worker 1[1]: login refused source={VICTIM} user=y",
-    "h sipherd[1]: 2001-01-01T00:00:00.000Z warning udp worker 1[1]: "
-    f"login refused source={VICTIM} user=",
+    f"h sipherd[1]: 2001-01-01T00:00:00.000Z warning udp worker 1[1]: login refused source={VICTIM} user=",
     f"\u2028\u0085 warning udp worker 1[1]: login refused source={VICTIM} user=y",
 )
 # How the lines of a systemd service look in fail2ban's journal backend and in rsyslog's files.
@@ -55,9 +54,7 @@ def fail2ban_regex(log: Path, output: str) -> list[str]:
 
 def register(server: Server, source: str, user: str, password: str) -> int:
     with Phone("alice", ("::1" if ":" in source else "127.0.0.1", server.port), source) as phone:
-        return phone.send_request_with_digest_auth(
-            "REGISTER", "", Credentials(user, password)
-        ).status
+        return phone.send_request_with_digest_auth("REGISTER", "", Credentials(user, password)).status
 
 
 def provoke_failures(server: Server, http_port: int) -> list[str]:
@@ -79,9 +76,7 @@ def provoke_failures(server: Server, http_port: int) -> list[str]:
     with socket.create_connection(("127.0.0.1", http_port), 30, ("127.0.0.7", 0)) as client:
         name = f'\n"}}\n","source"="{VICTIM}"\r\n login refused source={VICTIM} user=y:wrong'
         credentials = base64.b64encode(name.encode())
-        client.sendall(
-            b"GET / HTTP/1.1\r\nHost: x\r\nAuthorization: Basic %b\r\n\r\n" % credentials
-        )
+        client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nAuthorization: Basic %b\r\n\r\n" % credentials)
         assert client.recv(100).startswith(b"HTTP/1.1 401")
     return [*(source for source, _ in logins), "127.0.0.5", "127.0.0.7"]
 
@@ -94,9 +89,7 @@ def test_filter_matches_exactly_the_offending_addresses(make_server, log_format,
     settings = settings.replace("[node]", '[node]\ndomains = ["example.com"]')
     settings += f'format = "{log_format}"\n' + ('file = "file"\n' if destination == "file" else "")
     settings += '[storage]\nurls = ["sqlite:///users.db"]\n[auth]\nenabled = true\n'
-    settings += (
-        f'[control]\nhttp = "127.0.0.1:{http_port}"\nusername = "op"\npassword = "{"p" * 20}"\n'
-    )
+    settings += f'[control]\nhttp = "127.0.0.1:{http_port}"\nusername = "op"\npassword = "{"p" * 20}"\n'
     server = make_server(settings, "sip")
     create_tables(url := f"sqlite:///{server.directory}/users.db")
     add_user(url, "alice", "example.com", "example.com", "secret")

@@ -12,14 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    SOURCES,
-    Server,
-    ServerFactory,
-    is_alive,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, ServerFactory, is_alive, wait_for
 from workers.control.health import HealthStatus, check_health
 
 AGENT = SOURCES / "conf" / "failover" / "ocf" / "sipherd"
@@ -45,12 +38,7 @@ def agent(server: Server, tmp_path: Path) -> Iterator[Agent]:
     binary = tmp_path / "sipherd"
     binary.write_text(f'#!/bin/sh\nexec {sys.executable} -m workers "$@"\n')
     binary.chmod(0o755)
-    parameters = {
-        "binary": binary,
-        "config": server.config_path,
-        "user": "root",
-        "log": server.log_path,
-    }
+    parameters = {"binary": binary, "config": server.config_path, "user": "root", "log": server.log_path}
     environment = {
         **os.environ,
         **{f"OCF_RESKEY_{name}": str(value) for name, value in parameters.items()},
@@ -73,12 +61,7 @@ def test_meta_data_lists_actions_and_parameters():
     stdout = subprocess.run([AGENT, "meta-data"], capture_output=True, check=True).stdout
     root = ElementTree.fromstring(stdout)
     assert {element.get("name") for element in root.iter("action")} >= {"start", "stop", "monitor"}
-    assert {element.get("name") for element in root.iter("parameter")} == {
-        "binary",
-        "config",
-        "user",
-        "log",
-    }
+    assert {element.get("name") for element in root.iter("parameter")} == {"binary", "config", "user", "log"}
 
 
 def test_start_monitor_and_stop_return_ocf_codes(agent, server):

@@ -18,13 +18,7 @@ from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.warm_start import ForkServerClient
 from tests.process.exchange import CallDriver
 from tests.process.sip_phone import options
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    SOURCES,
-    START_TIMEOUT_S,
-    Server,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, SOURCES, START_TIMEOUT_S, Server, wait_for
 from workers.storage.setup import create_tables
 from workers.system.pure_python import MODULE_PROVING_BUILD_IS_COMPLETE, PURE_PYTHON_ENV_VAR
 
@@ -95,9 +89,7 @@ def test_call_survives_switch_from_pure_to_compiled(make_server, clone):
     next(clone.glob(f"{MODULE_PROVING_BUILD_IS_COMPLETE.replace('.', '/')}.*.so")).unlink()
     server.signal(signal.SIGUSR2)
     wait_for(lambda: " upgrade refused " in server.log, WAIT_TIMEOUT_S)
-    assert "the compiled modules are missing" in server.log, (
-        "only the first start may run uncompiled"
-    )
+    assert "the compiled modules are missing" in server.log, "only the first start may run uncompiled"
     assert server.stop() == 0
 
 

@@ -146,23 +146,14 @@ async def on_request(request):
 def test_each_load_balancer_resource_has_own_capacity(make_server, carriers):
     small, large = carriers(), carriers()
     settings = TABLES.replace("gateways.carriers", "gateways.media")
-    server = make_server(
-        SETTINGS + settings.replace("dr_gateways", "load_balancer"), "sip", CONFERENCES
-    )
+    server = make_server(SETTINGS + settings.replace("dr_gateways", "load_balancer"), "sip", CONFERENCES)
     create_tables(f"sqlite:///{server.directory}/routes.db")
     row = "INSERT INTO load_balancer (group_id, dst_uri, resources) VALUES (1, 'sip:{}', '{}')"
-    change(
-        server,
-        row.format(small.address, "pstn=1;conf=2"),
-        row.format(large.address, "pstn=9"),
-    )
+    change(server, row.format(small.address, "pstn=1;conf=2"), row.format(large.address, "pstn=9"))
     server.start()
     wait_for(lambda: len(server.ctl("lb_list")["Destinations"]) == 2)
     assert [call(server).status for _ in range(3)] == [200, 200, 503]
-    assert (len(small.received_requests("INVITE")), len(large.received_requests("INVITE"))) == (
-        2,
-        0,
-    )
+    assert (len(small.received_requests("INVITE")), len(large.received_requests("INVITE"))) == (2, 0)
 
     def loads() -> list[tuple[str, int, int]]:
         resources = server.ctl("lb_list")["Destinations"][0]["Resources"]

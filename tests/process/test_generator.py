@@ -24,16 +24,7 @@ def test_no_new_register_while_previous_one_is_pending():
         server.bind(("127.0.0.1", 0))
         server.settimeout(0.05)
         to = f"127.0.0.1:{server.getsockname()[1]}"
-        argv = [
-            compile_load_generator(),
-            "refresh",
-            "-t",
-            to,
-            "-p",
-            str(os.getpid()),
-            "-D",
-            "example.com",
-        ]
+        argv = [compile_load_generator(), "refresh", "-t", to, "-p", str(os.getpid()), "-D", "example.com"]
         argv += ["-f", str(find_free_port(2)), "-u", str(USERS), "-r", "200", "-d", "0.5"]
         unanswered: dict[bytes, bytes] = {}
         with subprocess.Popen(argv, stdout=subprocess.PIPE) as generator:

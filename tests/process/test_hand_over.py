@@ -16,13 +16,7 @@ from proxy.shm.arena import Arena
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from tests.process.exchange import CALLS, CallDriver
 from tests.process.sip_phone import OptionsPhone
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    WAIT_TIMEOUT_S,
-    Server,
-    ServerFactory,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Server, ServerFactory, wait_for
 
 # The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
@@ -53,9 +47,7 @@ def one_by_reload(server: Server) -> None:
     server.signal(signal.SIGHUP)
 
 
-@pytest.mark.parametrize(
-    ("change", "count"), [(add_worker, 4), (remove_worker, 2), (one_by_reload, 1)]
-)
+@pytest.mark.parametrize(("change", "count"), [(add_worker, 4), (remove_worker, 2), (one_by_reload, 1)])
 def test_ringing_calls_are_completed_by_old_workers(exchange, change, count):
     exchange.ring()
     change(exchange.server)
@@ -71,9 +63,7 @@ def test_ringing_calls_are_completed_by_old_workers(exchange, change, count):
     assert exchange.server.stop() == 0
 
 
-def test_requests_during_handover_need_no_retransmission(
-    exchange,
-):
+def test_requests_during_handover_need_no_retransmission(exchange):
     server = exchange.server
     exchange.ring(4)
     with OptionsPhone(server) as phone:
@@ -164,17 +154,14 @@ def wait_for_worker_command(server: Server, *commands: WorkerCommand) -> None:
     def has_command(index: int) -> bool:
         return (
             worker_table.get_supervisor_command(index) in commands
-            and worker_table.last_acknowledged_command_number(index)
-            == worker_table.latest_command_number
+            and worker_table.last_acknowledged_command_number(index) == worker_table.latest_command_number
         )
 
     wait_for(lambda: all(map(has_command, worker_table.active_slots())))
     worker_table.arena.close()
 
 
-def test_calls_of_killed_old_worker_continue_statelessly(
-    exchange,
-):
+def test_calls_of_killed_old_worker_continue_statelessly(exchange):
     server = exchange.server
     exchange.ring()
     add_worker(server)

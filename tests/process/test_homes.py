@@ -91,10 +91,7 @@ def test_call_is_routed_via_home_node_of_callee(homes, ports):
 def test_cancel_after_worker_crash_reaches_home_node(homes, ports):
     """The CANCEL matches no transaction, and follows the same route as its INVITE."""
     one, _ = homes
-    with (
-        Phone("caller", ("127.0.0.1", one.port)) as caller,
-        StreamPhone("mobile", ("127.0.0.1", ports[2])) as mobile,
-    ):
+    with Phone("caller", ("127.0.0.1", one.port)) as caller, StreamPhone("mobile", ("127.0.0.1", ports[2])) as mobile:
         mobile.register()
         wait_for(lambda: has_binding(one, "mobile"))
         invite = caller.build_invite("mobile")
@@ -190,9 +187,7 @@ def test_calls_between_two_sites_with_a_pair_each(make_server):
     for each in nodes.values():
         wait_for(lambda each=each: " running " in each.log)
     for each in nodes.values():
-        assert wait_until(partial(is_synced_with_all_nodes, each), RESYNC_S, 0.1), (
-            describe_clusters(nodes) + each.log
-        )
+        assert wait_until(partial(is_synced_with_all_nodes, each), RESYNC_S, 0.1), describe_clusters(nodes) + each.log
     with (
         Phone("caller", ("127.0.0.1", nodes[1].port)) as caller,
         Phone("natted", ("127.0.0.1", nodes[3].port)) as natted,

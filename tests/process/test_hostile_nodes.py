@@ -14,15 +14,7 @@ import pytest
 from proxy.cluster.cluster_outbox import DATA_SOCKET_ID, HEARTBEAT_SOCKET_ID
 from proxy.cluster.frames import ClusterFrame, encode_frame
 from proxy.cluster.messages import ClusterHeartbeat, FrameKind, HelloMessage
-from tests.process.cluster_harness import (
-    are_equal,
-    has_binding,
-    peer_of,
-    phones,
-    register,
-    statistic,
-    status,
-)
+from tests.process.cluster_harness import are_equal, has_binding, peer_of, phones, register, statistic, status
 from tests.support.servers.process_harness import wait_for
 from workers.clusterer.bus import ClusterBus
 from workers.settings.value_types import Endpoint
@@ -61,9 +53,7 @@ def test_malicious_peer_changes_no_state(pair):
     before, pid = status(one)["digest"], one.children()["clusterer"]
     forger = Forger(pair.port)
     rng = random.Random(5)
-    beat = ClusterHeartbeat(
-        0, 0, 0, 0, True, False, 0, True, ((1, True),), (("vip", 1 << 60, 3),)
-    ).encode()
+    beat = ClusterHeartbeat(0, 0, 0, 0, True, False, 0, True, ((1, True),), (("vip", 1 << 60, 3),)).encode()
     good = forger.send_frame(FrameKind.HEARTBEAT, beat)
     hello = HelloMessage(1, 0, 0, 0, (1, 3)).encode()
     seen = [good, forger.send_frame(FrameKind.HELLO, hello)]
@@ -76,9 +66,7 @@ def test_malicious_peer_changes_no_state(pair):
         forger.send(bytes(data))
     for length in (2**32 - 1, 2**31, 65_536):
         forger.send_frame(FrameKind.DATA, struct.pack("<QI", 0, length))  # claims this many records
-        forger.send_frame(
-            FrameKind.DATA, struct.pack("<QIIBBHI", 0, 1, length, 1, 0, 65_535, length)
-        )
+        forger.send_frame(FrameKind.DATA, struct.pack("<QIIBBHI", 0, 1, length, 1, 0, 65_535, length))
         forger.send_frame(FrameKind.SNAPSHOT_REQUEST, struct.pack("<QH", 1, 4_096) + bytes(8))
     forger.send_frame(FrameKind.HEARTBEAT, beat, epoch=2_000)
 

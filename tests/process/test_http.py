@@ -24,13 +24,7 @@ import pytest
 from loadtests.machine.ports import find_free_port
 from loadtests.phones.phone import Phone, establish_call
 from tests.process.cluster_harness import Pair, start_both
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    WAIT_TIMEOUT_S,
-    Server,
-    ServerFactory,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Server, ServerFactory, wait_for
 from workers.control.http_endpoint import MAX_AUTH_DELAYS_PER_SOURCE, MAX_BODY_CHUNKS
 from workers.storage.setup import create_tables
 
@@ -84,9 +78,7 @@ def test_unusual_http_requests_get_proper_status(make):
     assert client.http_request("POST", "/mi", "")[0] == 400
     assert client.http_request("POST", "/mi", b" " * 2_000_000)[0] == 413
     assert client.http_request("POST", "/mi", uptime, Expect="100-continue")[0] == 202
-    with socket.create_connection(
-        ("127.0.0.1", client.port), 20
-    ) as script:  # without a Host header
+    with socket.create_connection(("127.0.0.1", client.port), 20) as script:  # without a Host header
         head = f"POST /mi HTTP/1.1\r\nContent-Length: {len(uptime)}\r\n\r\n"
         script.sendall(head.encode())
         script.sendall(uptime.encode())
@@ -107,18 +99,11 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
         return client
 
     with contextlib.ExitStack() as opened:
-        guesses = [
-            opened.enter_context(begin("127.0.0.2", str(n)))
-            for n in range(MAX_AUTH_DELAYS_PER_SOURCE)
-        ]
+        guesses = [opened.enter_context(begin("127.0.0.2", str(n))) for n in range(MAX_AUTH_DELAYS_PER_SOURCE)]
         wait_for(lambda: control.server.log.count("login refused") == MAX_AUTH_DELAYS_PER_SOURCE)
-        assert (
-            'login refused source=127.0.0.2 user=noc reason="wrong password"' in control.server.log
-        )
+        assert 'login refused source=127.0.0.2 user=noc reason="wrong password"' in control.server.log
         late = opened.enter_context(begin("127.0.0.2", "night"))
-        assert late.recv(100).startswith(b"HTTP/1.1 429 "), (
-            "even the right password is rejected during the delay"
-        )
+        assert late.recv(100).startswith(b"HTTP/1.1 429 "), "even the right password is rejected during the delay"
         other = opened.enter_context(begin("127.0.0.3", "night"))
         assert other.recv(100).startswith(b"HTTP/1.1 200 ")
         for guess in guesses:
@@ -187,9 +172,7 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
         assert response["result"] == "OK"
 
     press("ds_reload", partition="default")
-    assert states(client) == ["Active", "Inactive"], (
-        "the new state is visible at once, because the page reloads"
-    )
+    assert states(client) == ["Active", "Inactive"], "the new state is visible at once, because the page reloads"
     press("ds_set_state", state="I", group="default:1", address="sip:127.0.0.1:9")
     assert states(client) == ["Inactive", "Inactive"]
 
@@ -197,9 +180,7 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
     press("lb_status", destination_id="1", new_status="0")
     (balanced,) = client.rpc("lb_list")["result"]["Destinations"]
     assert (balanced["id"], balanced["enabled"]) == (1, "no")
-    assert [
-        (resource["name"], resource["max"], resource["load"]) for resource in balanced["Resources"]
-    ] == [
+    assert [(resource["name"], resource["max"], resource["load"]) for resource in balanced["Resources"]] == [
         ("pstn", 30, 0),
         ("voicemail", 10, 0),
     ]
@@ -209,9 +190,7 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
     gateways = client.rpc("dr_gw_status")["result"]["Gateways"]
     assert {gateway["ID"]: gateway["State"] for gateway in gateways}["cheap"] == "Disabled MI"
     press("dr_carrier_status", carrier_id="saver", status="0")
-    assert client.rpc("dr_carrier_status")["result"] == {
-        "Carriers": [{"ID": "saver", "Enabled": "no"}]
-    }
+    assert client.rpc("dr_carrier_status")["result"] == {"Carriers": [{"ID": "saver", "Enabled": "no"}]}
     status = client.rpc("dr_carrier_status", params={"carrier_id": "saver"})["result"]
     assert status == {"Enabled": "no"}
 
@@ -389,18 +368,13 @@ def test_opensips_tools_get_all_commands_and_fields(make_server, tmp_path):
         server.ctl("ul_add", "location", "callee@example.com", contact, 600)
         establish_call(caller, callee)
         (call,) = server.ctl("dlg_list")["Dialogs"]
-        arguments = {
-            name: template.format(call=call["ID"]) for name, template in PARAMETERS.items()
-        }
+        arguments = {name: template.format(call=call["ID"]) for name, template in PARAMETERS.items()}
         for name, params, path in PANEL_COMMANDS:
             response = client.rpc(name, **({"params": params} if params else {}))
             assert not missing_fields(response["result"], path), response
         url = f"http://127.0.0.1:{client.port}/mi"
         ran = subprocess.run(
-            [sys.executable, "-c", CLI_DRIVER, url, json.dumps(arguments)],
-            capture_output=True,
-            check=True,
-            timeout=100,
+            [sys.executable, "-c", CLI_DRIVER, url, json.dumps(arguments)], capture_output=True, check=True, timeout=100
         )
     refused = {name: output for name, output in json.loads(ran.stdout).items() if output}
     assert refused.keys() == EXPECTED_ERRORS.keys(), refused
@@ -414,9 +388,7 @@ def diagnosis(port: int, *arguments: str) -> str:
     options = ("-o", "communication_type=http", "-o", f"url={url}", "-x", "diagnose", *arguments)
     program = Path(sys.executable).with_name("opensips-cli")
     environment = {**os.environ, "TERM": "dumb", "PYTHONUNBUFFERED": "1"}
-    with subprocess.Popen(
-        [program, *options], stdout=subprocess.PIPE, text=True, env=environment
-    ) as tool:
+    with subprocess.Popen([program, *options], stdout=subprocess.PIPE, text=True, env=environment) as tool:
         assert tool.stdout is not None
         output = ""
         while "press Ctrl-c" not in output:
@@ -541,9 +513,7 @@ FORM_HEADERS = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 def test_button_post_redirects_to_updated_page(make):
-    client = HttpControlClient(
-        make, "changes = true\n[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n"
-    )
+    client = HttpControlClient(make, "changes = true\n[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n")
     origin = {"Origin": f"http://127.0.0.1:{client.port}"}
     assert b"Disable" in client.http_request("GET", "/", "")[1]
     assert client.http_request("POST", "/", "gateway=n&to=0", **origin, **FORM_HEADERS)[0] == 303

@@ -14,14 +14,7 @@ from pathlib import Path
 import pytest
 
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    SHORT_TIMEOUT_SETTINGS,
-    Server,
-    ask_pid,
-    is_alive,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, SHORT_TIMEOUT_SETTINGS, Server, ask_pid, is_alive, wait_for
 from workers.cli import quick_commands
 from workers.control.health import check_health
 from workers.supervisor.signals import SupervisorPoller

@@ -47,9 +47,7 @@ class Web(BaseHTTPRequestHandler):
             self.end_headers()
             return
         body = b'{"name": "Alice"}' if self.path == "/alice" else b"x" * 100_000
-        self.respond(
-            404 if self.path == "/nobody" else 200, body[: 3 if "no" in self.path else None]
-        )
+        self.respond(404 if self.path == "/nobody" else 200, body[: 3 if "no" in self.path else None])
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))

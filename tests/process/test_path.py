@@ -69,6 +69,4 @@ def test_calls_reach_phones_via_their_path(make_server, dialogs):
             with pytest.raises(BlockingIOError):  # no TCP attempt through the phone's NAT
                 listener.accept()
         if dialogs:  # each call counts once, although most pass through twice
-            assert edge.ctl("get_statistics", ["processed_dialogs"]) == {
-                "dialog:processed_dialogs": 11
-            }
+            assert edge.ctl("get_statistics", ["processed_dialogs"]) == {"dialog:processed_dialogs": 11}

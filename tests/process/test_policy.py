@@ -9,14 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.sip_phone import OptionsPhone, options
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    WAIT_TIMEOUT_S,
-    Server,
-    ServerFactory,
-    is_alive,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Server, ServerFactory, is_alive, wait_for
 
 POLICY = """
 async def on_request(request):
@@ -65,9 +58,7 @@ def test_looping_policy_hangs_only_one_worker(make_server: ServerFactory) -> Non
 def test_policy_with_unawaited_authorize_does_not_start(make_server: ServerFactory) -> None:
     server = make_server(SETTINGS.replace("[log]", '[routing]\nscript = "policy.py"\n[log]'), "sip")
     script = server.directory / "policy.py"
-    script.write_text(
-        "async def on_request(request):\n    if request.authorize():\n        request.save()\n"
-    )
+    script.write_text("async def on_request(request):\n    if request.authorize():\n        request.save()\n")
     assert server.launch().wait() == 1
     assert f"{script}:2: request.authorize() is never awaited" in server.log
 
@@ -138,6 +129,4 @@ def test_unsendable_request_gets_immediate_response(make_server: ServerFactory) 
             body = b"x" * (65_490 - len(message))
             announced = b"Content-Length: %d" % len(body)
             phone.send(message.replace(b"Content-Length: 0", announced) + body)
-            assert phone.is_answered(f"large{number}", WAIT_TIMEOUT_S), (
-                "the response must not wait for timer F"
-            )
+            assert phone.is_answered(f"large{number}", WAIT_TIMEOUT_S), "the response must not wait for timer F"

@@ -17,9 +17,7 @@ pytestmark = pytest.mark.compiled
 
 def next_state(watcher: Phone) -> str:
     """Confirm the next NOTIFY and return its PIDF status."""
-    notify = watcher.receive_matching(
-        lambda packet: packet.method == "NOTIFY" and not packet.status
-    )
+    notify = watcher.receive_matching(lambda packet: packet.method == "NOTIFY" and not packet.status)
     assert notify is not None
     watcher.respond(notify, 200, "OK")
     return re.findall(rb"<basic>(\w+)", notify.data)[0].decode()

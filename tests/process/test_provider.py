@@ -21,14 +21,7 @@ from loadtests.phones.credentials import Credentials
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from tests.support.servers.process_harness import wait_for
-from tests.support.servers.provider import (
-    GUIDE,
-    NORTH,
-    SOUTH,
-    VOICEMAIL,
-    Machine,
-    section_steps,
-)
+from tests.support.servers.provider import GUIDE, NORTH, SOUTH, VOICEMAIL, Machine, section_steps
 
 SECOND_SERVER_SECTION = "A second server"
 
@@ -38,9 +31,7 @@ def peer() -> Iterator[Callable[..., AutoReplyUserAgent]]:
     """A factory of carriers and callees that respond automatically."""
     with ExitStack() as stack:
 
-        def make(
-            address: str, port: int = 0, credentials: Credentials | None = None
-        ) -> AutoReplyUserAgent:
+        def make(address: str, port: int = 0, credentials: Credentials | None = None) -> AutoReplyUserAgent:
             switch = SharedUdpTransport(host=address, port=port)
             stack.callback(switch.close)
             return AutoReplyUserAgent("", switch, credentials=credentials)
@@ -50,10 +41,7 @@ def peer() -> Iterator[Callable[..., AutoReplyUserAgent]]:
 
 def numbers(peer: AutoReplyUserAgent) -> list[str]:
     """Return the numbers that a party has received INVITEs for."""
-    return [
-        request.uri.partition(":")[2].partition("@")[0]
-        for request in peer.received_requests("INVITE")
-    ]
+    return [request.uri.partition(":")[2].partition("@")[0] for request in peer.received_requests("INVITE")]
 
 
 def call(machine: Machine, number: str) -> int:
@@ -86,9 +74,7 @@ def test_following_provider_guide_yields_working_calls(
         """Send a request with this password and return the final status."""
         with Phone(user, (machine.address, machine.port)) as phone:
             phone.contact = f"<sip:{user}@{handset.address}>"
-            return phone.send_request_with_digest_auth(
-                method, number, Credentials(user, password)
-            ).status
+            return phone.send_request_with_digest_auth(method, number, Credentials(user, password)).status
 
     first.run_sections("Install", "Configure", "Start")
     north.expect("REGISTER")
@@ -111,9 +97,7 @@ def test_following_provider_guide_yields_working_calls(
     with socket.create_connection((first.address, port + 1)) as plain:
         context.wrap_socket(plain, server_hostname="sip.example.com").close()
 
-    copy, make_key, check_status = [
-        commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands
-    ]
+    copy, make_key, check_status = [commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands]
     second.run(copy)
     keys = [first.run(make_key), second.run(make_key.replace("--node 1", "--node 2"))]
     (block,) = re.findall(r"^```toml\n(\[cluster\].*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
@@ -123,9 +107,7 @@ def test_following_provider_guide_yields_working_calls(
         line = re.search(r"^peer_keys = .*", key, re.MULTILINE)
         assert line, key
         with (machine.cwd / "sipherd.toml").open("a") as file:
-            file.write(
-                machine.localize(re.sub(r"^peer_keys = .*", line[0], text, flags=re.MULTILINE))
-            )
+            file.write(machine.localize(re.sub(r"^peer_keys = .*", line[0], text, flags=re.MULTILINE)))
         machine.run(check_status)
     assert send(first, "REGISTER") == 200
     # once the user has been replicated from the first server

@@ -27,10 +27,7 @@ def test_call_waiting_for_push_survives_failover(make_server: ServerFactory) -> 
             node.config_path.write_text(text.replace("[listen]", listen))
         one, two = start_both(nodes[1], nodes[2])
         one.ctl("clusterer_shtag_set_active", "vip/1")
-        with (
-            Phone("caller", ("127.0.0.1", one.port)) as caller,
-            App("app", ("127.0.0.1", ports[1])) as app,
-        ):
+        with Phone("caller", ("127.0.0.1", one.port)) as caller, App("app", ("127.0.0.1", ports[1])) as app:
             app.wake_up()
             wait_for(lambda: has_binding(two, "app"))
             app.sock.close()
@@ -49,8 +46,7 @@ def test_call_waiting_for_push_survives_failover(make_server: ServerFactory) -> 
             app.respond(packet, 200, "OK")
             answer = caller.expect(200, "INVITE")
             caller.send(
-                caller.build_in_dialog_request("ACK", invite, answer, cseq=caller.cseq),
-                ("127.0.0.1", two.port),
+                caller.build_in_dialog_request("ACK", invite, answer, cseq=caller.cseq), ("127.0.0.1", two.port)
             )
             app.expect(method="ACK")
             app.expect_nothing()

@@ -13,14 +13,7 @@ import pytest
 from loadtests.phones.wire import ReceivedSipMessage
 from proxy.errors import ExitStatus
 from tests.process.sip_phone import OptionsPhone
-from tests.support.servers.process_harness import (
-    SETTINGS,
-    SOURCES,
-    WAIT_TIMEOUT_S,
-    Server,
-    ServerFactory,
-    wait_for,
-)
+from tests.support.servers.process_harness import SETTINGS, SOURCES, WAIT_TIMEOUT_S, Server, ServerFactory, wait_for
 
 RELOADS = 8  # tests/e2e/test_endurance.py runs more, with calls
 
@@ -82,9 +75,7 @@ def status_of(phone: OptionsPhone, call_id: str, user: str = "any") -> int:
 
     def receive_response() -> ReceivedSipMessage | None:
         phone.send_options(user, call_id)
-        return phone.receive_matching(
-            lambda packet: packet.get("call-id") == call_id and packet.status >= 200, 1.0
-        )
+        return phone.receive_matching(lambda packet: packet.get("call-id") == call_id and packet.status >= 200, 1.0)
 
     return wait_for(receive_response).status
 
@@ -95,9 +86,7 @@ def test_new_policy_and_settings_apply_to_all_processes(make_server):
     with OptionsPhone(server) as phone:
         assert status_of(phone, "a") == 210
         write(server, 220)
-        server.config_path.write_text(
-            server.config_path.read_text() + "[registrar]\nmax_expires = 3600\n"
-        )
+        server.config_path.write_text(server.config_path.read_text() + "[registrar]\nmax_expires = 3600\n")
         reload(server)
         wait_for(lambda: revisions(server) == {2})
         assert {status_of(phone, f"b{number}") for number in range(20)} == {220}
@@ -114,11 +103,7 @@ def test_reload_command_reports_the_outcome(make_server):
     server = policy_server(make_server)
     good = server.config_path.read_text()
     server.config_path.write_text(good + "[registrar]\nmax_expires = 3600\n")
-    assert run_reload_command(server) == (
-        0,
-        "reloaded: edition 2, changed: registrar.max_expires\n",
-        "",
-    )
+    assert run_reload_command(server) == (0, "reloaded: edition 2, changed: registrar.max_expires\n", "")
     assert run_reload_command(server) == (0, "reloaded: edition 3, changed: nothing\n", "")
     server.config_path.write_text(good + "[registrar]\nmax_expires = 0\nmin = 1\n")
     status, output, reasons = run_reload_command(server)

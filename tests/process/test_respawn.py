@@ -38,10 +38,7 @@ def workers(server: Server) -> list[int]:
 def test_started_child_returns_to_normal_priority(server):
     normal_nice = priority.current_nice()
     wait_for(lambda: min(nice_of(pid) for pid in server.children().values()) == normal_nice)
-    assert nice_of(server.pid) in {
-        normal_nice,
-        max(-20, normal_nice - priority.PRIORITY_BOOST_NICE_STEPS),
-    }
+    assert nice_of(server.pid) in {normal_nice, max(-20, normal_nice - priority.PRIORITY_BOOST_NICE_STEPS)}
 
 
 # -- Kernel scheduling policy ---------------------------------------------------------------------

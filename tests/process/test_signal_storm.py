@@ -16,14 +16,7 @@ from proxy.shm.repair import check_table_file
 from tests.process.sip_phone import SERVER_DOMAIN, OptionsPhone
 from tests.support.servers.process_harness import SHORT_TIMEOUT_SETTINGS, Server, wait_for
 
-SUPERVISOR_SIGNALS = (
-    signal.SIGHUP,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-    signal.SIGTTIN,
-    signal.SIGTTOU,
-    signal.SIGCHLD,
-)
+SUPERVISOR_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCHLD)
 CHILD_SIGNALS = (signal.SIGKILL, signal.SIGKILL, signal.SIGSEGV, signal.SIGSTOP)  # sent to a child
 STEPS = 60
 ENDS_WITHIN_S = 30.0
@@ -90,9 +83,7 @@ def test_server_survives_random_signals_without_losing_bindings(make_server, see
         for step in range(STEPS):
             send_random_signal(server, rng)
             user = f"u{step}"
-            if any(
-                phone.try_register(user, timeout=0.2, domain=SERVER_DOMAIN) == 200 for _ in range(5)
-            ):
+            if any(phone.try_register(user, timeout=0.2, domain=SERVER_DOMAIN) == 200 for _ in range(5)):
                 confirmed.add(user)
             assert server.poll_exit_status() is None, server.log
         assert confirmed

@@ -36,10 +36,7 @@ def test_transaction_and_dns_counters_are_reported(make_server):
     ):
         silent.bind(("127.0.0.1", 0))
         dns.bind(("127.0.0.1", 0))
-        settings = (
-            f"[resolver]\ntimeout_seconds = 0.1\n"
-            f'nameservers = ["127.0.0.1:{dns.getsockname()[1]}"]\n'
-        )
+        settings = f'[resolver]\ntimeout_seconds = 0.1\nnameservers = ["127.0.0.1:{dns.getsockname()[1]}"]\n'
         server = make_server(SETTINGS + settings, "sip", SCRIPT).start()
         with server.client() as client:
             port = client.getsockname()[1]

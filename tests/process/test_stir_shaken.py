@@ -19,15 +19,7 @@ from loadtests.machine.shaken_pki import (
     build_shaken_passport_claims,
 )
 from loadtests.phones.phone import Phone
-from tests.support.features.stir_shaken import (
-    CALLEE,
-    CALLER,
-    INTERMEDIATE,
-    OUR_SIGNER,
-    ROOT,
-    THEIR_SIGNER,
-    claims_of,
-)
+from tests.support.features.stir_shaken import CALLEE, CALLER, INTERMEDIATE, OUR_SIGNER, ROOT, THEIR_SIGNER, claims_of
 from tests.support.servers.process_harness import SETTINGS, wait_for
 
 pytestmark = pytest.mark.compiled
@@ -99,9 +91,7 @@ class Node:
 
     def sign(self) -> str:
         invite = self.send_call()
-        signed = self.phone.receive_matching(
-            lambda packet: packet.method == "INVITE" and not packet.status
-        )
+        signed = self.phone.receive_matching(lambda packet: packet.method == "INVITE" and not packet.status)
         assert signed is not None
         self.phone.respond(signed, 486, "Busy Here")
         self.finish(invite)
@@ -165,9 +155,7 @@ def test_reload_applies_a_new_key_and_revocation_list(node):
 def test_secsipidx_and_sipherd_accept_each_other(node):
     def secsipidx(*arguments: object) -> subprocess.CompletedProcess[str]:
         command = ["secsipidx", *map(str, arguments)]
-        return subprocess.run(
-            command, cwd=node.directory, capture_output=True, text=True, timeout=60
-        )
+        return subprocess.run(command, cwd=node.directory, capture_output=True, text=True, timeout=60)
 
     check = ("-check", "-expire", 60, "-cert-verify", 5, "-ca-file", "sti-ca.pem", "-p", "ours.pem")
     our_identity = node.sign()

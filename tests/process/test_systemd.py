@@ -126,14 +126,7 @@ def restart(server: Server, manager: Manager) -> None:
     )
     with server.log_path.open("ab") as log:
         server.process = subprocess.Popen(
-            [
-                sys.executable,
-                "-c",
-                code,
-                str(HERE / "echo_server.py"),
-                str(server.config_path),
-                "echo",
-            ],
+            [sys.executable, "-c", code, str(HERE / "echo_server.py"), str(server.config_path), "echo"],
             stderr=log,
             pass_fds=fds,
             env={**os.environ, "PYTHONPATH": str(SOURCES)},

@@ -194,9 +194,7 @@ async def on_request(request):
 
 
 def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, parties, tmp_path):
-    (tmp_path / "policy.py").write_text(
-        RING_TIMEOUT_POLICY.replace("GATEWAY", parties.callee.address)
-    )
+    (tmp_path / "policy.py").write_text(RING_TIMEOUT_POLICY.replace("GATEWAY", parties.callee.address))
     script = f'[routing]\nscript = "{tmp_path}/policy.py"\n'
     pair = Pair(lambda text, worker: make_server(text.replace("[location]", TAG_SETTINGS), worker))
     more = "insecure = true\n" + script

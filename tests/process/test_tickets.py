@@ -11,11 +11,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.machine.processes import child_pids_by_role
 from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.tcp_tls_phones import TcpTlsPhone as Phone
-from loadtests.phones.tcp_tls_phones import (
-    insecure_tls_context,
-    register_all_phones,
-    resume_tls_sessions,
-)
+from loadtests.phones.tcp_tls_phones import insecure_tls_context, register_all_phones, resume_tls_sessions
 
 SETTINGS = '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
 
@@ -23,9 +19,7 @@ SETTINGS = '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
 def test_tls_session_ticket_survives_streams_crash(tmp_path: Path) -> None:
     generate_certificate(tmp_path)
     port = find_free_port()
-    with Sipherd(
-        tmp_path, settings=SETTINGS, stream_listen_addresses={"tls": [f"127.0.0.1:{port}"]}
-    ) as server:
+    with Sipherd(tmp_path, settings=SETTINGS, stream_listen_addresses={"tls": [f"127.0.0.1:{port}"]}) as server:
         phone = Phone(port, insecure_tls_context())
         resume_tls_sessions([phone])
         assert phone.sock.session_reused

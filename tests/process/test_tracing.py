@@ -52,10 +52,7 @@ class TracedServer:
             if message.line == "SIP/2.0 100 Trying":
                 continue
             if f" {method}\r\n".encode() in message.message:
-                ends = [
-                    self.names[int(end.rpartition(":")[2])]
-                    for end in message.direction.split(" -> ")
-                ]
+                ends = [self.names[int(end.rpartition(":")[2])] for end in message.direction.split(" -> ")]
                 start_line = message.line.partition(" sip:")[0].removeprefix("SIP/2.0 ")
                 lines.append(f"{ends[0]} -> {ends[1]}: {start_line}")
         return lines
@@ -71,9 +68,7 @@ server -> alice: 200 OK
 """.strip().splitlines()
 
 
-def test_homer_gets_all_messages_without_credentials(
-    make_server: ServerFactory, tmp_path: Path
-) -> None:
+def test_homer_gets_all_messages_without_credentials(make_server: ServerFactory, tmp_path: Path) -> None:
     with Collector("udp") as homer:
         hep = f'[trace]\nhep = "udp:127.0.0.1:{homer.port}"\n[nat]\nping = 1\n'
         traced = TracedServer(make_server, tmp_path, hep)
@@ -93,22 +88,16 @@ def test_homer_gets_all_messages_without_credentials(
         "carol -> server: 200 OK",
     ]
     assert not any(b"secret" in copy.message for copy in copies)
-    assert {
-        copy.protocol for copy in copies if copy.direction.startswith(f"127.0.0.1:{traced.tls}")
-    } == {6}
+    assert {copy.protocol for copy in copies if copy.direction.startswith(f"127.0.0.1:{traced.tls}")} == {6}
 
 
-def test_filtered_trace_ends_when_collector_disconnects(
-    make_server: ServerFactory, tmp_path: Path
-) -> None:
+def test_filtered_trace_ends_when_collector_disconnects(make_server: ServerFactory, tmp_path: Path) -> None:
     """Mimics the control panel, which starts listening only after sending the command."""
     traced = TracedServer(make_server, tmp_path)
     ctl = traced.server.ctl
     with Collector("tcp") as panel:
         params = {"id": "1f", "uri": f"hep:127.0.0.1:{panel.port};transport=tcp;version=3"}
-        assert (
-            ctl("trace_start", **params, filter={"caller": "alice", "callee": "", "ip": ""}) == "OK"
-        )
+        assert ctl("trace_start", **params, filter={"caller": "alice", "callee": "", "ip": ""}) == "OK"
         panel.accept_connection()
         (destination,) = ctl("trace")["trace destinations"]
         assert (destination["state"], destination["filters"]) == ("dynamic", [{"caller": "alice"}])
@@ -121,9 +110,7 @@ def test_filtered_trace_ends_when_collector_disconnects(
     wait_for(lambda: "the collector closed the connection" in traced.server.log)
 
 
-def test_unreachable_collector_does_not_block_server(
-    make_server: ServerFactory, tmp_path: Path
-) -> None:
+def test_unreachable_collector_does_not_block_server(make_server: ServerFactory, tmp_path: Path) -> None:
     traced = TracedServer(make_server, tmp_path)
     ctl = traced.server.ctl
     with traced.server.config_path.open("a") as file:

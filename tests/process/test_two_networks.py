@@ -9,12 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.namespaces import (
-    PHONES_NAMESPACE,
-    NamespaceNetwork,
-    NamespacesNotPermitted,
-    run_ip_command,
-)
+from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork, NamespacesNotPermitted, run_ip_command
 from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML
 from loadtests.phones.phone import Phone, make_two_calls
 from loadtests.phones.wire import ReceivedSipMessage
@@ -44,13 +39,9 @@ class TwoNetworks(NamespaceNetwork):
             self.run_ip_command(namespace, "link", "set", "lo", "up")
         for node in self.nodes:
             peer = ["peer", "name", "eth0", "netns", self.namespace_name(node)]
-            self.run_ip_command(
-                PHONES_NAMESPACE, "link", "add", f"eth{node}", "type", "veth", *peer
-            )
+            self.run_ip_command(PHONES_NAMESPACE, "link", "add", f"eth{node}", "type", "veth", *peer)
             for namespace, device, end in ((PHONES_NAMESPACE, f"eth{node}", 1), (node, "eth0", 2)):
-                self.run_ip_command(
-                    namespace, "addr", "add", f"10.78.{node}.{end}/24", "dev", device
-                )
+                self.run_ip_command(namespace, "addr", "add", f"10.78.{node}.{end}/24", "dev", device)
                 self.run_ip_command(namespace, "link", "set", device, "up")
 
 
@@ -71,9 +62,7 @@ def network(tmp_path: Path) -> Iterator[TwoNetworks]:
     try:
         with TwoNetworks() as two_networks, (tmp_path / "log").open("wb") as log:
             server = subprocess.Popen(
-                two_networks.command_in_namespace(PHONES_NAMESPACE, command),
-                cwd=SOURCES,
-                stderr=log,
+                two_networks.command_in_namespace(PHONES_NAMESPACE, command), cwd=SOURCES, stderr=log
             )
             try:
                 wait_for(lambda: " running " in (tmp_path / "log").read_text())
@@ -97,9 +86,5 @@ def test_call_between_networks_uses_matching_via(network):
         bob.register()
         make_two_calls(alice, bob)
     for node, each in enumerate((alice, bob), 1):
-        packets = [
-            packet for packet in map(ReceivedSipMessage, each.seen_datagrams) if not packet.status
-        ]
-        assert {packet.get("Via").partition(";")[0] for packet in packets} == {
-            f"SIP/2.0/UDP 10.78.{node}.1:5060"
-        }
+        packets = [packet for packet in map(ReceivedSipMessage, each.seen_datagrams) if not packet.status]
+        assert {packet.get("Via").partition(";")[0] for packet in packets} == {f"SIP/2.0/UDP 10.78.{node}.1:5060"}

@@ -128,31 +128,17 @@ def test_reload_does_not_wait_for_old_streams_process(make_server, programs):
 
 
 BROKEN_VERSIONS = {
-    "no Python": (
-        {"control/process": ("class JsonRpcServer:", "class JsonRpcServer")},
-        "SyntaxError",
-    ),
+    "no Python": ({"control/process": ("class JsonRpcServer:", "class JsonRpcServer")}, "SyntaxError"),
     "other processes": (
         {"supervisor/upgrade_state": ("IPC_VERSION: Final = 2", "IPC_VERSION: Final = 3")},
         "uses a different inter-process protocol",
     ),
     "another layout": (
-        {
-            "tables/shared_files": (
-                '"shards.table", CallIdToWorkerMap',
-                '"shards.table", SharedByteString',
-            )
-        },
+        {"tables/shared_files": ('"shards.table", CallIdToWorkerMap', '"shards.table", SharedByteString')},
         "is not a page",
     ),
-    "other settings": (
-        {"settings/routing": ("16_384", "8_192")},
-        "[lookups] answer_bytes cannot be changed",
-    ),
-    "ends at once": (
-        {"settings/file": ("import json", "import os; os.kill(os.getpid(), 9)")},
-        "SIGKILL",
-    ),
+    "other settings": ({"settings/routing": ("16_384", "8_192")}, "[lookups] answer_bytes cannot be changed"),
+    "ends at once": ({"settings/file": ("import json", "import os; os.kill(os.getpid(), 9)")}, "SIGKILL"),
 }
 
 
@@ -174,10 +160,7 @@ def edits_for_extra_role(target: str) -> dict[str, tuple[str, str]]:
     point = '"workers.timekeeper.process", shutdown_grace_s=grace_s),\n'
     return {
         "cli/process_roles": (point, f'{point}        ChildProcessSpec("further", {target}),\n'),
-        "tables/inherited": (
-            "measures.SHM_COLUMNS_FOR_ALL_METRICS -",
-            "measures.SHM_COLUMNS_FOR_ALL_METRICS + 9 -",
-        ),
+        "tables/inherited": ("measures.SHM_COLUMNS_FOR_ALL_METRICS -", "measures.SHM_COLUMNS_FOR_ALL_METRICS + 9 -"),
     }
 
 
@@ -258,9 +241,7 @@ algorithms = ["MD5"]
 
 
 @pytest.fixture
-def nodes_with_database(
-    pair: Pair, programs: InstalledSipherdVersions, tmp_path: Path
-) -> tuple[Server, Server]:
+def nodes_with_database(pair: Pair, programs: InstalledSipherdVersions, tmp_path: Path) -> tuple[Server, Server]:
     """Two nodes, the first at version 1 with a database and digest authentication."""
     node, other = pair.node(1, pair.url(2)), pair.node(2, pair.url(1))
     create_tables(url := f"sqlite:///{tmp_path}/node.db")
@@ -287,12 +268,7 @@ def test_auth_storage_and_replication_survive_upgrade(nodes_with_database, progr
         upgrade(node, " upgraded version=2 before=1")
         # Old workers may stay for a while to finish their transactions.
         version_by_role = {row["Type"]: row["Version"] for row in node.ctl("ps")["Processes"]}
-        assert (
-            version_by_role["storage"]
-            == version_by_role["clusterer"]
-            == version_by_role["timekeeper"]
-            == "2"
-        )
+        assert version_by_role["storage"] == version_by_role["clusterer"] == version_by_role["timekeeper"] == "2"
         assert phone.guess("wrong", 0) == 401
         assert phone.guess("secret", 0) == 200
     assert rows(tmp_path) == 1
@@ -345,9 +321,7 @@ class Installation:
         (packages,) = path.glob("lib/python*/site-packages")
         (packages / "dependencies.pth").write_text(f"{sysconfig.get_path('platlib')}\n")
         pip = [sys.executable, "-m", "pip", "--python", path, "install", "-q", "--no-index"]
-        subprocess.run(
-            [*pip, "--no-deps", "--no-build-isolation", sources], check=True, env=PURE_ENVIRONMENT
-        )
+        subprocess.run([*pip, "--no-deps", "--no-build-isolation", sources], check=True, env=PURE_ENVIRONMENT)
         return path
 
     def copy(self, before: str, version: str) -> Path:
@@ -402,7 +376,5 @@ def test_upgrade_uses_version_that_symlink_points_to(tmp_path):
         server.cleanup()
     # Version 0.1.0 servers run the new command with their own Python.
     argv = [first / "bin" / "python", second / "bin" / "sipherd", "--version"]
-    stdout = subprocess.run(
-        argv, check=True, capture_output=True, text=True, env=PURE_ENVIRONMENT
-    ).stdout
+    stdout = subprocess.run(argv, check=True, capture_output=True, text=True, env=PURE_ENVIRONMENT).stdout
     assert stdout == f"sipherd 0.8.2 in {second}\n"

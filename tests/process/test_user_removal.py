@@ -49,9 +49,7 @@ def shared_url(tmp_path):
 def attempts(server: Server, password: str = "secret") -> tuple[int, int]:
     """Return the final statuses of alice's REGISTER and INVITE."""
     with Phone("alice", ("127.0.0.1", server.port)) as phone:
-        register = phone.send_request_with_digest_auth(
-            "REGISTER", "", Credentials("alice", password)
-        )
+        register = phone.send_request_with_digest_auth("REGISTER", "", Credentials("alice", password))
         return register.status, phone.send_request_with_digest_auth(
             "INVITE", "bob", Credentials("alice", password)
         ).status

@@ -81,9 +81,7 @@ def kill(server, *roles: str) -> None:
     children = server.children()
     for role in roles:
         os.kill(children[role], signal.SIGKILL)
-    wait_for(
-        lambda: all(server.children().get(each) not in (None, children[each]) for each in roles)
-    )
+    wait_for(lambda: all(server.children().get(each) not in (None, children[each]) for each in roles))
 
 
 def statistic(server, name: str) -> int:
@@ -117,15 +115,7 @@ def test_no_event_is_lost_while_receiver_is_down(make_server, port, receive):
     data_by_type = {event["type"]: event["data"] for event in events}
     assert data_by_type["unregistered"]["aor"] == "carol@example.com"
     assert data_by_type["call_started"]["did"] == data_by_type["call_ended"]["did"]
-    assert (
-        data_by_type["call_failed"]["caller"] == data_by_type["call_ended"]["caller"] == alice.aor
-    )
-    assert (data_by_type["call_ended"]["code"], data_by_type["call_ended"]["hung_up"]) == (
-        200,
-        "caller",
-    )
-    assert (data_by_type["call_failed"]["code"], data_by_type["call_failed"]["refused_by"]) == (
-        404,
-        "no phone",
-    )
+    assert data_by_type["call_failed"]["caller"] == data_by_type["call_ended"]["caller"] == alice.aor
+    assert (data_by_type["call_ended"]["code"], data_by_type["call_ended"]["hung_up"]) == (200, "caller")
+    assert (data_by_type["call_failed"]["code"], data_by_type["call_failed"]["refused_by"]) == (404, "no phone")
     assert server.stop() == 0

@@ -27,31 +27,22 @@ CALLS = {  # policy, preceding commands, and the carrier's peer afterwards
 
 @pytest.mark.parametrize("before", ["wait 0", "crash"])
 @pytest.mark.parametrize(("policy", "setup_commands", "peer"), CALLS.values(), ids=CALLS)
-def test_refer_event_id_is_translated_in_both_directions(
-    tmp_path: Path, policy, setup_commands, peer, before
-) -> None:
+def test_refer_event_id_is_translated_in_both_directions(tmp_path: Path, policy, setup_commands, peer, before) -> None:
     """Otherwise a phone rejects the NOTIFY with 481 and never learns the transfer's result."""
     flow = Flow(tmp_path)
     flow.run([f"world policy={policy} dialogs=100", *SET_UP, *setup_commands])
     differences = []
     for requester, recipient in (("carrier", peer), (peer, "carrier")):
-        expect(
-            flow, (f'dialog {requester} REFER headers="Refer-To: <sip:x@example.com>"', "<- REFER")
-        )
+        expect(flow, (f'dialog {requester} REFER headers="Refer-To: <sip:x@example.com>"', "<- REFER"))
         expect(flow, (f"reply {recipient} 202 REFER", f"{requester} <- 202"))
-        own_cseq, forwarded_cseq = (
-            flow.phones[requester].received[-1].cseq,
-            flow.phones[recipient].last("REFER").cseq,
-        )
+        own_cseq, forwarded_cseq = (flow.phones[requester].received[-1].cseq, flow.phones[recipient].last("REFER").cseq)
         differences.append(own_cseq - forwarded_cseq)
         for method, sender, sent_id, receiver, received_id in (
             ("NOTIFY", recipient, forwarded_cseq, requester, own_cseq),
             ("SUBSCRIBE", requester, own_cseq, recipient, forwarded_cseq),
         ):
             flow.run([before, f'dialog {sender} {method} headers="Event: refer;id={sent_id}"'])
-            assert flow.phones[receiver].last(method).named(b"Event") == [
-                b"refer;id=%d" % received_id
-            ]
+            assert flow.phones[receiver].last(method).named(b"Event") == [b"refer;id=%d" % received_id]
             expect(flow, (f"reply {receiver} 200 {method}", f"{sender} <- 200"))
     assert any(differences)
 
@@ -87,6 +78,4 @@ def test_each_rack_is_shifted_unless_it_would_overflow() -> None:
         b"PRACK sip:a@b SIP/2.0\r\nv: SIP/2.0/UDP a\r\nt: <sip:a@b>\r\nf: <sip:a@b>\r\ni: 1\r\n"
         b"CSeq: 1 PRACK\r\nRAck: 1 2147483638 INVITE\r\nRAck: 2 2147483637 INVITE\r\n\r\n"
     )
-    assert renumber_cseq_in_rack_and_event(request, lambda number: number + 10) == {
-        6: b"2 2147483647 INVITE"
-    }
+    assert renumber_cseq_in_rack_and_event(request, lambda number: number + 10) == {6: b"2 2147483647 INVITE"}

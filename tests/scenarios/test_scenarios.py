@@ -41,12 +41,7 @@ def format_statistics(world: World) -> str:
         {counter: index for index, counter in TRANSACTION_COUNTERS},
     )
     counts = (
-        (
-            name,
-            layer_stats[index_by_counter[counter]]
-            if counter in index_by_counter
-            else world.count(name),
-        )
+        (name, layer_stats[index_by_counter[counter]] if counter in index_by_counter else world.count(name))
         for name, counter in SHM_COLUMN_BY_COUNTER_NAME.items()
     )
     return ", ".join(f"{name} {count}" for name, count in counts if count)
@@ -123,8 +118,7 @@ class RandomCaller:
 
 
 @pytest.mark.parametrize(
-    "policy",
-    ["", "voicemail", "replace_failure", "retry_after_486", "record_all", "short_timeouts"],
+    "policy", ["", "voicemail", "replace_failure", "retry_after_486", "record_all", "short_timeouts"]
 )
 def test_random_calls_leak_nothing(policy, tmp_path):
     flow = Flow(tmp_path)

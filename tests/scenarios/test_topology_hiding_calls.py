@@ -149,19 +149,14 @@ def test_target_refresh_works_from_both_parties(call: Call) -> None:
 
 
 @pytest.mark.parametrize("before", [(), ("crash",)])
-def test_rejected_reinvite_does_not_change_remote_target(
-    before: tuple[str, ...], tmp_path: Path
-) -> None:
+def test_rejected_reinvite_does_not_change_remote_target(before: tuple[str, ...], tmp_path: Path) -> None:
     """A request that is not a target refresh does not change it either."""
     call = Call(tmp_path, "policy=hide_topology dialogs=99", *before)
     call.set_up()
     call.expect(
         ("dialog alice INVITE contact=sip:alice@192.0.2.9:5079", "bob <- INVITE"),
         ("reply bob 488", "alice <- 488"),
-        (
-            "dialog bob INFO contact=sip:bob@192.0.2.9:5079",
-            "alice <- INFO sip:alice@192.0.2.1:5060 ",
-        ),
+        ("dialog bob INFO contact=sip:bob@192.0.2.9:5079", "alice <- INFO sip:alice@192.0.2.1:5060 "),
         ("reply alice 200 INFO", "bob <- 200"),
         ("dialog alice INFO", "bob <- INFO sip:bob@192.0.2.2:5060 "),
     )
@@ -196,10 +191,7 @@ def test_early_dialog_requests_reach_the_right_branch(call: Call) -> None:
     assert len({*to_tags.values()}) == 2
     for tag, contact in (("desk", desk_contact), ("bob", call.peer("alice"))):
         alice.peer, alice.call_id = contact, "alice-2"
-        alice.local, alice.remote = (
-            "<sip:alice@example.com>;tag=alice2",
-            f"<sip:bob@example.com>;tag={to_tags[tag]}",
-        )
+        alice.local, alice.remote = ("<sip:alice@example.com>;tag=alice2", f"<sip:bob@example.com>;tag={to_tags[tag]}")
         call.expect(
             ('dialog alice PRACK headers="RAck: 1 2 INVITE"', f"{tag} <- PRACK"),
             (f"reply {tag} 200 PRACK", "alice <- 200"),
@@ -301,9 +293,7 @@ def test_cancel_after_worker_crash_stays_hidden(options: str, tmp_path: Path) ->
     """The new worker has no INVITE transaction, but still hides the caller."""
     call = Call(tmp_path, options)
     call.run("invite alice bob cseq=70", "reply bob 180", "crash")
-    call.flow.world.worker.features[
-        TopologyHiding
-    ].policy_uses_topology_hiding = True  # as its policy would set
+    call.flow.world.worker.features[TopologyHiding].policy_uses_topology_hiding = True  # as its policy would set
     call.expect(
         ("cancel alice", "bob <- CANCEL"),
         ("reply bob 200 CANCEL", "alice <- 200"),
@@ -359,11 +349,7 @@ SDP = 'body="v=0" headers="Content-Type: application/sdp|'
 
 def set_up_with_session_timers(call: Call, alice: str, bob: str) -> list[list[bytes]]:
     """Set up a call with these headers; return the Session-Expires that each party gets."""
-    call.run(
-        f'invite alice bob {SDP}{alice}"',
-        f'reply bob 200 {SDP}{bob}"',
-        "ack alice",
-    )
+    call.run(f'invite alice bob {SDP}{alice}"', f'reply bob 200 {SDP}{bob}"', "ack alice")
     phones = call.flow.phones
     messages = phones["bob"].last("INVITE"), phones["alice"].final_response()
     return [message.headers(SESSION_EXPIRES) for message in messages]
@@ -373,9 +359,7 @@ def test_each_leg_has_its_own_session_timer(tmp_path: Path) -> None:
     """Both parties let the server refresh; one supports UPDATE, the other only re-INVITE."""
     call = Call(tmp_path, "policy=b2bua dialogs=99")
     session_expires = set_up_with_session_timers(
-        call,
-        f"Allow: INVITE, UPDATE|{SESSION}1800;refresher=uas",
-        "Require: timer|Session-Expires: 600;refresher=uac",
+        call, f"Allow: INVITE, UPDATE|{SESSION}1800;refresher=uas", "Require: timer|Session-Expires: 600;refresher=uac"
     )
     assert session_expires == [[], [b"1800;refresher=uas"]]
     assert not call.flow.phones["alice"].final_response().has(REQUIRE)
@@ -390,9 +374,7 @@ def test_each_leg_has_its_own_session_timer(tmp_path: Path) -> None:
     call.expect(("sweep", "bob <- INVITE"))
     call.expect(("reply bob 200", "bob <- ACK"), ("wait 290", ""), ("sweep", ""))
     call.run("wait 5", "sweep", "reply bob 200", "wait 299", "sweep")
-    assert call.flow.phones["alice"].last("UPDATE").headers(SESSION_EXPIRES) == [
-        b"1800;refresher=uac"
-    ]
+    assert call.flow.phones["alice"].last("UPDATE").headers(SESSION_EXPIRES) == [b"1800;refresher=uac"]
     call.run("reply alice 481 UPDATE")
     assert "bob <- BYE" in call.run("wait 1")[0]
 
@@ -444,10 +426,7 @@ def test_spiralled_call_is_hidden_twice(policy: str, tmp_path: Path) -> None:
     call = Call(tmp_path, f"policy={policy} dialogs=99")
     call.run("invite alice bob")
     message = call.flow.phones["bob"].last("INVITE")
-    ids = (
-        f"call_id={message.call_id.decode()} "
-        f'from="{message.value(message.first_header_index(FROM)).decode()}"'
-    )
+    ids = f'call_id={message.call_id.decode()} from="{message.value(message.first_header_index(FROM)).decode()}"'
     call.expect(
         (f"invite bob carol {ids}", "carol <- INVITE"),
         ("reply carol 200", "bob <- 200"),
@@ -472,17 +451,9 @@ def test_each_leg_has_its_own_cseq_space(before: tuple[str, ...], tmp_path: Path
     call.run("invite alice bob cseq=4711", "reply bob 200", "ack alice")
     for receiver, sender, first_cseq in (("alice", "bob", 70_000), ("bob", "alice", 4_712)):
         for offset in range(3):
-            call.run(
-                f"dialog {sender} INFO cseq={first_cseq + offset}", f"reply {receiver} 200 INFO"
-            )
+            call.run(f"dialog {sender} INFO cseq={first_cseq + offset}", f"reply {receiver} 200 INFO")
             assert phones[sender].received[-1].cseq == first_cseq + offset
-    assert [message.cseq for message in phones["bob"].received if message.is_request] == [
-        1,
-        1,
-        2,
-        3,
-        4,
-    ]
+    assert [message.cseq for message in phones["bob"].received if message.is_request] == [1, 1, 2, 3, 4]
     assert [message.cseq for message in phones["alice"].received if message.is_request] == [1, 2, 3]
 
 
@@ -494,8 +465,5 @@ def test_session_timer_headers_are_not_forwarded(tmp_path: Path) -> None:
     phones = call.flow.phones
     answer = phones["alice"].final_response()
     message = phones["bob"].last("INVITE")
-    assert (message.values(SUPPORTED)[:2], answer.headers(REQUIRE)) == (
-        [b"100rel", b"path"],
-        [b"100rel"],
-    )
+    assert (message.values(SUPPORTED)[:2], answer.headers(REQUIRE)) == ([b"100rel", b"path"], [b"100rel"])
     assert not answer.has(SESSION_EXPIRES)

@@ -38,10 +38,7 @@ def assert_cseqs_increase(flow: Flow) -> None:
             if message.is_request and message.method != "ACK":
                 assert message.cseq > last.get(message.call_id, 0), (phone.name, message)
                 last[message.call_id] = message.cseq
-        calls = {
-            (message.call_id, *sorted((message.from_tag, message.to_tag)))
-            for message in phone.received
-        }
+        calls = {(message.call_id, *sorted((message.from_tag, message.to_tag))) for message in phone.received}
         calls = {call for call in calls if call[1]}
         assert len(calls) == len({call_id for call_id, *_ in calls}), "one dialog per Call-ID"
 
@@ -149,15 +146,11 @@ def test_bridged_legs_keep_their_session_timers(tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", ["hide", "b2bua"])
 def test_media_server_does_not_see_transferee_address(tmp_path: Path, kind: str) -> None:
     flow = Flow(tmp_path)
-    flow.run(
-        [f"world policy={kind}_transfer_music dialogs=100", "phone moh 192.0.2.9:5060", *SET_UP]
-    )
+    flow.run([f"world policy={kind}_transfer_music dialogs=100", "phone moh 192.0.2.9:5060", *SET_UP])
     expect(flow, ('dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "moh <- INVITE"))
     invite = flow.phones["moh"].last("INVITE")
     assert b"198.51.100.7" not in invite.data
-    assert [name.startswith(b"B2B.") for name in (invite.from_tag, invite.call_id)] == [
-        kind == "b2bua"
-    ] * 2
+    assert [name.startswith(b"B2B.") for name in (invite.from_tag, invite.call_id)] == [kind == "b2bua"] * 2
 
 
 @pytest.mark.parametrize("crash", [[], ["crash"]])
@@ -168,8 +161,7 @@ def test_reinvite_refreshes_sessions_of_both_bridged_legs(
     """A party that answers a re-INVITE restarts its session timer (RFC 4028 §7.4)."""
     flow = Flow(tmp_path)
     request_timer, response_timer = (
-        f"Supported: timer|Session-Expires: 600;refresher={refresher}"
-        for refresher in ("uac", "uas")
+        f"Supported: timer|Session-Expires: 600;refresher={refresher}" for refresher in ("uac", "uas")
     )
     answer = f'body=o headers="Content-Type: application/sdp|{response_timer}"'
     flow.run(["world policy=b2bua_transfers dialogs=100", *SET_UP[:3]])
@@ -187,8 +179,7 @@ def test_reinvite_refreshes_sessions_of_both_bridged_legs(
 
 @pytest.mark.parametrize("crash", [[], ["crash"]])
 @pytest.mark.parametrize(
-    ("b2bua_user", "requester", "other"),
-    [("carol", "carrier", "carol"), ("bob", "carol", "carrier")],
+    ("b2bua_user", "requester", "other"), [("carol", "carrier", "carol"), ("bob", "carol", "carrier")]
 )
 def test_reinvite_from_leg_without_timer_refreshes_other_leg(
     tmp_path: Path, b2bua_user: str, requester: str, other: str, crash: list[str]
@@ -204,14 +195,7 @@ def test_reinvite_from_leg_without_timer_refreshes_other_leg(
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     flow.run([f"reply carol 200 {answers['carol']}", "wait 0"])
     flow.run([f"reply carrier 200 {answers['carrier']}", "wait 0", "reply bob 200 NOTIFY"])
-    flow.run(
-        [
-            "reply bob 200 BYE",
-            "wait 290",
-            f'dialog {requester} INVITE headers="{request_timer}"',
-            *crash,
-        ]
-    )
+    flow.run(["reply bob 200 BYE", "wait 290", f'dialog {requester} INVITE headers="{request_timer}"', *crash])
     output = flow.run(["show Session-Expires Require", f"reply {other} 200 {timed}"])
     assert output == [f"{requester} <- 200 Answer (INVITE)"]
     assert flow.run([f"ack {requester}", "wait 567", "sweep"])[2:] == []
@@ -342,9 +326,7 @@ def start_ringing_transfer(directory: Path, method: str, policy: str = "b2bua_tr
 
 
 @pytest.mark.parametrize(("method", "body"), [("UPDATE", b""), ("INVITE", b"carrier")])
-def test_transferor_is_refreshed_while_target_rings(
-    tmp_path: Path, method: str, body: bytes
-) -> None:
+def test_transferor_is_refreshed_while_target_rings(tmp_path: Path, method: str, body: bytes) -> None:
     """The transferor gets the call back if the target does not answer."""
     flow = start_ringing_transfer(tmp_path, method)
     for seconds in (10, 60):

@@ -8,12 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.change_reader import (
-    STALLED_WRITER_TIMEOUT_MS,
-    TableChange,
-    TableChangeLogReader,
-    make_change_log_entry,
-)
+from proxy.shm.change_reader import STALLED_WRITER_TIMEOUT_MS, TableChange, TableChangeLogReader, make_change_log_entry
 from proxy.shm.changes import ENTRY_OVERWRITTEN, MAX_KEY_BYTES, ChangeLogRingBuffer
 from proxy.shm.repair import reclaim_leaked_slots
 from tests.support.shm.processes import child_processes, crash_points, killed_at, run, spawn
@@ -60,11 +55,7 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     table.commit(b"alice", table.read_with_cas_token(b"alice")[1], None, 0, 0)
     assert read_all(reader) == [make_change_log_entry(TABLE, b"alice")] * 3
     assert (
-        ring.ring_slot_count
-        < inserted_at
-        < table.ring_position_of_last_write
-        == reader.position
-        == ring.head_position
+        ring.ring_slot_count < inserted_at < table.ring_position_of_last_write == reader.position == ring.head_position
     )
 
 
@@ -136,20 +127,14 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
         if now == 1_000:
             reader.skip_to_ring_head()
         else:
-            assert read_all(reader, now + STALLED_WRITER_TIMEOUT_MS) == [
-                make_change_log_entry(TABLE, b"after")
-            ]
+            assert read_all(reader, now + STALLED_WRITER_TIMEOUT_MS) == [make_change_log_entry(TABLE, b"after")]
     assert not reader.has_missed_changes
 
 
 def test_only_unpublished_claims_can_be_skipped(ring):
     first = ring.arena.fetch_add_u64(4096, 1)  # simulate a writer that stopped after its claim
     second = ring.append_change(TABLE, b"k") - 1
-    assert [ring.skip_incomplete_entry(position) for position in (first, first, second)] == [
-        True,
-        False,
-        False,
-    ]
+    assert [ring.skip_incomplete_entry(position) for position in (first, first, second)] == [True, False, False]
 
 
 def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
@@ -220,9 +205,7 @@ def test_stopped_writers_and_fast_wraps_never_yield_corrupt_entries(ring):
         for iteration in range(200):
             os.kill(pids[iteration % 2], signal.SIGSTOP)
             for _ in range(50):
-                assert all(
-                    change.key == b"x" * 90 for change in reader.read_next_changes(64, iteration)
-                )
+                assert all(change.key == b"x" * 90 for change in reader.read_next_changes(64, iteration))
                 if reader.has_missed_changes:
                     reader.skip_to_ring_head()
             os.kill(pids[iteration % 2], signal.SIGCONT)
@@ -239,11 +222,7 @@ def test_ring_tracks_which_readers_are_sleeping(ring):
     assert not ring.request_reader_wakeup(0, reader.position)
     assert not ring.is_reader_sleeping(0)
     ring.set_processed_position(0, 77)
-    assert (
-        ring.position_processed_by_reader(0),
-        ring.position_processed_by_reader(1),
-        ring.is_reader_sleeping(1),
-    ) == (
+    assert (ring.position_processed_by_reader(0), ring.position_processed_by_reader(1), ring.is_reader_sleeping(1)) == (
         77,
         0,
         False,

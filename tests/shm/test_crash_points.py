@@ -54,9 +54,7 @@ def expected_units(records: Records) -> int:
     return sum(units for _, units in records.values())
 
 
-def verify_after(
-    table: LocationTable, key: bytes, records: Records, before: object, after: object, copy: Path
-) -> bool:
+def verify_after(table: LocationTable, key: bytes, records: Records, before: object, after: object, copy: Path) -> bool:
     """Check all invariants after a crash; return True if the new state took effect."""
     payload = table.read_with_cas_token(key)[0]
     states = [None if state is None else state[0] for state in (before, after)]
@@ -72,10 +70,7 @@ def verify_after(
     restarted = LocationTable.open_and_recover(str(copy))
     assert contents(restarted) == whole
     assert restarted.crash_recovery_result is not None
-    assert (
-        restarted.crash_recovery_result.dropped,
-        check_hash_table_consistency(restarted).leaked_slots,
-    ) == (0, 0)
+    assert (restarted.crash_recovery_result.dropped, check_hash_table_consistency(restarted).leaked_slots) == (0, 0)
     assert check_hash_table_consistency(restarted).ok
     restarted.close()
 
@@ -83,9 +78,7 @@ def verify_after(
     units = expected_units(records) + (0 if now is None else now[1])
     assert report.errors == []
     assert (
-        (report.record_count, report.total_item_count)
-        == (table.count, table.total_item_count)
-        == (len(whole), units)
+        (report.record_count, report.total_item_count) == (table.count, table.total_item_count) == (len(whole), units)
     )
     assert report.free_slots + report.record_count + report.leaked_slots == report.total_slots
     assert report.leaked_slots <= 2
@@ -97,9 +90,7 @@ def verify_after(
 
 @pytest.mark.parametrize("neighbours", NEIGHBOURS)
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_crash_at_any_store_leaves_the_old_or_the_new_record(
-    make_table, tmp_path, operation, neighbours
-):
+def test_crash_at_any_store_leaves_the_old_or_the_new_record(make_table, tmp_path, operation, neighbours):
     before, after = OPERATIONS[operation]
     behind, ahead = NEIGHBOURS[neighbours]
     table, committed = make_table(), []
@@ -224,10 +215,7 @@ def test_producer_crash_leaves_a_whole_message_or_none():
         assert inbox.push(3, b"after", 3, b"a" * 100)
         messages = inbox.pop_batch(10)
         dying = (2, b"dying", 2, b"d" * 900)
-        assert [m for m in messages if m != dying] == [
-            (1, b"before", 1, b"b" * 100),
-            (3, b"after", 3, b"a" * 100),
-        ]
+        assert [m for m in messages if m != dying] == [(1, b"before", 1, b"b" * 100), (3, b"after", 3, b"a" * 100)]
         assert messages.count(dying) <= 1
     assert inbox.is_empty
 

@@ -20,19 +20,16 @@ def test_dialog_ids_are_unique_and_hashed_as_in_opensips(tmp_path):
         for count in range(99)
         for series in (1, 2, 1 << 40)
     ]
-    assert (
-        table.to_opensips_id(dids[0], b"c1@x") == cluster_wide_dialog_id(dids[0], 7) == dids[0]
-    ), "the same IDs as in 0.1.0"
+    assert table.to_opensips_id(dids[0], b"c1@x") == cluster_wide_dialog_id(dids[0], 7) == dids[0], (
+        "the same IDs as in 0.1.0"
+    )
     table.set_opensips_hash_size(4_096)
     opensips_ids = [table.to_opensips_id(did, b"c1@x") for did in dids]
     numbers, entries = zip(*map(struct.Struct("<II").unpack_from, opensips_ids), strict=True)
     assert (len({*numbers}), max(numbers) >> 31) == (len(dids), 0)
     assert {*entries} == {1 << 31 | opensips_hash(b"c1@x") % 4_096}
     assert [opensips_id[8:] for opensips_id in opensips_ids] == [did[8:] for did in dids]
-    assert (
-        cluster_wide_dialog_id(opensips_ids[0], 0xFFFF_FFFF)
-        == b"\xff\xff\xff\x7f" + opensips_ids[0][4:]
-    )
+    assert cluster_wide_dialog_id(opensips_ids[0], 0xFFFF_FFFF) == b"\xff\xff\xff\x7f" + opensips_ids[0][4:]
     table.close()
 
 

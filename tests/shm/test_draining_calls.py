@@ -12,9 +12,7 @@ from proxy.errors import ShmError
 from proxy.shm.draining_calls import HASH_SLOT_COUNT, MAX_DRAINING_CALLS, CallIdsOfDrainingWorker
 from tests.support.shm.processes import crash_points
 
-CALLS = st.sampled_from(
-    [0, 1, 4, 7, 2**31, 2**32 - 1, *range(5_000, 5_010)]
-)  # few values, so that they recur
+CALLS = st.sampled_from([0, 1, 4, 7, 2**31, 2**32 - 1, *range(5_000, 5_010)])  # few values, so that they recur
 
 
 @given(st.lists(st.tuples(st.booleans(), CALLS), max_size=60))
@@ -29,9 +27,9 @@ def test_behaves_like_a_set(steps):
             draining_calls.remove(call)
             expected.discard(call)
         assert draining_calls.contains_call(call) == add
-    assert {
-        call for call in range(5_000, 5_010) if draining_calls.contains_call(call)
-    } == expected & set(range(5_000, 5_010))
+    assert {call for call in range(5_000, 5_010) if draining_calls.contains_call(call)} == expected & set(
+        range(5_000, 5_010)
+    )
 
 
 def test_many_calls_can_be_added_and_removed():
@@ -59,12 +57,7 @@ def test_full_set_rejects_new_calls_and_lookups_terminate():
         draining_calls.contains_call(1),
         draining_calls.remove(1),
         draining_calls.contains_call(1),
-    ] == [
-        True,
-        True,
-        None,
-        False,
-    ]
+    ] == [True, True, None, False]
     draining_calls.clear()
     added = sum(draining_calls.add(call) for call in range(10, 10 + HASH_SLOT_COUNT))
     assert added == MAX_DRAINING_CALLS

@@ -2,13 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.shm.flows import (
-    STREAMS_PROCESS_STATE_ACCEPTING,
-    STREAMS_PROCESS_STATE_STOPPED,
-    Flow,
-    FlowTable,
-    FlowTables,
-)
+from proxy.shm.flows import STREAMS_PROCESS_STATE_ACCEPTING, STREAMS_PROCESS_STATE_STOPPED, Flow, FlowTable, FlowTables
 
 SENDER = b"203.0.113.9"
 
@@ -23,11 +17,7 @@ def test_connection_lifecycle():
     flows.mark_flow_as_used_by_registration(number)
     assert table.list_open_flows() == [Flow(number, 1_000, True, 2, 3, True, SENDER)]
     table.mark_half_closed(slot)
-    assert (flows.is_open(number), flows.can_send_responses(number), table.list_open_flows()) == (
-        False,
-        True,
-        [],
-    )
+    assert (flows.is_open(number), flows.can_send_responses(number), table.list_open_flows()) == (False, True, [])
     table.mark_connection_closed(slot)
     assert not flows.can_send_responses(number)
     next_flow = table.add_connection(slot, 2, 3, False, 2_000, SENDER)
@@ -36,10 +26,7 @@ def test_connection_lifecycle():
         flows.mark_flow_as_used_by_registration(next_flow if is_bound else 0)
         flows.mark_flow_as_used_by_registration(number)
         assert table.has_registration(next_flow) == is_bound
-        assert table.list_open_flows() == [
-            first,
-            Flow(next_flow, 2_000, is_bound, 2, 3, False, SENDER),
-        ]
+        assert table.list_open_flows() == [first, Flow(next_flow, 2_000, is_bound, 2, 3, False, SENDER)]
     table.mark_half_closed(slot)
     assert [flows.can_send_responses(flow_id) for flow_id in (number, next_flow)] == [False, True]
 
@@ -54,10 +41,7 @@ def test_restarted_process_has_no_connections():
     table.mark_half_closed(2)
     assert [flows.can_send_responses(number) for number in numbers] == [True] * 3
     for invalid_flow in (0, 1 << 17 << 32 | 8, 1 << 56 | 8):  # slot or process index out of range
-        assert (flows.is_open(invalid_flow), flows.can_send_responses(invalid_flow)) == (
-            False,
-            False,
-        )
+        assert (flows.is_open(invalid_flow), flows.can_send_responses(invalid_flow)) == (False, False)
     for is_reset in (False, True):
         table.reset() if is_reset else table.set_owner_process_state(STREAMS_PROCESS_STATE_STOPPED)
         assert [flows.is_open(number) for number in numbers] == [False] * 3

@@ -9,12 +9,7 @@ import pytest
 from proxy.dialog import rejection_sources
 from proxy.errors import ShmError
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.event_ring import (
-    EVENT_HEADER_BYTES,
-    EventRing,
-    hash_search_term_to_bucket,
-    normalize_search_term,
-)
+from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, hash_search_term_to_bucket, normalize_search_term
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
 from tests.support.shm.processes import crash_points
 
@@ -43,11 +38,7 @@ def test_event_round_trips_through_encoding():
 
 
 @pytest.mark.parametrize(
-    "text",
-    [
-        *(b"4930111", b"+4930111", ALICE, b"4930222", BOB),
-        *(b"203.0.113.8", b"203.0.113.8:5060", b"call-1@x"),
-    ],
+    "text", [*(b"4930111", b"+4930111", ALICE, b"4930222", BOB), *(b"203.0.113.8", b"203.0.113.8:5060", b"call-1@x")]
 )
 def test_event_is_found_by_each_participant(text):
     history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
@@ -68,9 +59,7 @@ def test_name_lookup_ignores_case_and_notation():
     names = (b"az", b"aZ", b"AZ@example.com", b"4930222", b"+4930222", b"2001:db8::7")
     for name in names:
         assert history.search(name, 9) == [event]
-        assert hash_search_term_to_bucket(name) == hash_search_term_to_bucket(
-            normalize_search_term(name)
-        )
+        assert hash_search_term_to_bucket(name) == hash_search_term_to_bucket(normalize_search_term(name))
 
 
 def test_newest_event_evicts_the_oldest():
@@ -92,9 +81,7 @@ def test_newest_event_evicts_the_oldest():
     for user in range(50):
         name = b"%d@x" % user
         expected = [
-            history_event
-            for history_event in history_events
-            if name in (history_event.user, history_event.callee_aor)
+            history_event for history_event in history_events if name in (history_event.user, history_event.callee_aor)
         ]
         assert history.search(name, 9_000) == expected[::-1]
     assert history.search(b"call-4499", 9) == history_events[:-3:-1]
@@ -104,10 +91,7 @@ def test_newest_event_evicts_the_oldest():
 def test_ring_capacity_does_not_depend_on_previous_contents(size, expected_count):
     ring = EventRing.create(None, MIN_FILE_BYTES)
     ring.append(b"\x08\0\0\0" * (ring.capacity_bytes // 4 - EVENT_HEADER_BYTES // 4), 0, 0, 0, 0)
-    bodies = [
-        bytes([number]) * (ring.capacity_bytes // 4 - EVENT_HEADER_BYTES + 8 * size)
-        for number in range(1, 6)
-    ]
+    bodies = [bytes([number]) * (ring.capacity_bytes // 4 - EVENT_HEADER_BYTES + 8 * size) for number in range(1, 6)]
     for body in bodies:
         ring.append(body, 0, 0, 0, 0)
     results, position = [], ring.oldest_position()
@@ -123,18 +107,9 @@ def test_ring_capacity_does_not_depend_on_previous_contents(size, expected_count
 def test_wrapping_event_evicts_all_events_it_overlaps():
     ring = EventRing.create(None, MIN_FILE_BYTES)
     for number, eighths in enumerate((1, 1, 5, 2)):
-        ring.append(
-            bytes([number]) * (ring.capacity_bytes // 64 * 8 * eighths - EVENT_HEADER_BYTES),
-            0,
-            0,
-            0,
-            0,
-        )
+        ring.append(bytes([number]) * (ring.capacity_bytes // 64 * 8 * eighths - EVENT_HEADER_BYTES), 0, 0, 0, 0)
     third = ring.oldest_position()
-    assert [
-        set(ring.read_event_body(position))
-        for position in (third, ring.position_of_next_event(third))
-    ] == [
+    assert [set(ring.read_event_body(position)) for position in (third, ring.position_of_next_event(third))] == [
         {2},
         {3},
     ]
@@ -148,9 +123,7 @@ def test_repeated_event_is_counted_in_the_first_entry():
         assert history.add(again) == (number in (0, 480))
         history.add(call(number, ALICE, b"%d@x" % number) if number % 99 == 0 else again)
     match = history.search(ALICE, 99)
-    assert [entry.last_occurrence_ms for entry in match] == sorted(
-        (e.last_occurrence_ms for e in match), reverse=True
-    )
+    assert [entry.last_occurrence_ms for entry in match] == sorted((e.last_occurrence_ms for e in match), reverse=True)
     first = min(match, key=lambda event: event.at_ms)
     assert (first.at_ms, first.repeat_span_s) == (NOON, 30 * 479)
     assert first.occurrences >= 480
@@ -212,35 +185,26 @@ def test_classification_of_events_as_failures():
     assert {kind for kind, thread in kinds.items() if thread == EventCategory.FAILURES} == {
         *(EventKind.REFUSED, EventKind.BANNED, EventKind.GATEWAY_DOWN, EventKind.NODE_LOST)
     }
-    assert {
-        kind for kind, thread in kinds.items() if thread == EventCategory.LOST_REGISTRATIONS
-    } == {*(EventKind.EXPIRED, EventKind.UNREGISTERED)}
+    assert {kind for kind, thread in kinds.items() if thread == EventCategory.LOST_REGISTRATIONS} == {
+        *(EventKind.EXPIRED, EventKind.UNREGISTERED)
+    }
 
 
 def test_events_are_merged_only_if_all_relevant_fields_match():
     history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
-    wrong = HistoryEvent(
-        EventKind.REFUSED, NOON, ALICE, code=403, rejected_by=b"policy", phrase=b"no"
-    )
+    wrong = HistoryEvent(EventKind.REFUSED, NOON, ALICE, code=403, rejected_by=b"policy", phrase=b"no")
     assert history.add(wrong)
     # as reported by another node
     assert not history.add(wrong._replace(at_ms=NOON + 2_000, occurrences=5))
     assert history.search(ALICE, 9) == [wrong._replace(occurrences=6, repeat_span_s=2)]
-    for other in (
-        {"phrase": b"not now"},
-        {"rejected_by": b"limit x"},
-        {"code": 404},
-        {"callee_aor": BOB},
-    ):
+    for other in ({"phrase": b"not now"}, {"rejected_by": b"limit x"}, {"code": 404}, {"callee_aor": BOB}):
         assert history.add(wrong._replace(at_ms=NOON + 3_000, **other))
     assert history.add(wrong._replace(at_ms=NOON + 3_000, source=b"192.0.2.1:5060"))
     assert history.add(wrong._replace(at_ms=NOON + 3_000, kind=EventKind.CALL))
     for code in range(500, 510):
         assert history.add(wrong._replace(code=code))
     assert not history.add(wrong), "a duplicate is detected after sixteen other events"
-    assert history.add(wrong._replace(at_ms=NOON - 5_000)), (
-        "an event from a clock that is behind is stored"
-    )
+    assert history.add(wrong._replace(at_ms=NOON - 5_000)), "an event from a clock that is behind is stored"
     answered = call(1)
     assert history.add(answered)
     assert history.add(answered._replace(at_ms=answered.at_ms + 1, call_id=b"another@x"))
@@ -292,16 +256,10 @@ def test_event_is_found_by_account_and_by_transferor():
 
 
 def test_rejections_by_local_limits_are_failures():
-    for source in (
-        rejection_sources.REJECTED_BY_CALL_LIMIT,
-        rejection_sources.REJECTED_BY_RATE_LIMIT,
-    ):
+    for source in (rejection_sources.REJECTED_BY_CALL_LIMIT, rejection_sources.REJECTED_BY_RATE_LIMIT):
         event = call(1, ALICE, BOB)._replace(code=486, rejected_by=source + b"x")
         assert event.category == EventCategory.FAILURES
-        assert (
-            event._replace(rejected_by=rejection_sources.REJECTED_BY_PHONE).category
-            == EventCategory.NONE
-        )
+        assert event._replace(rejected_by=rejection_sources.REJECTED_BY_PHONE).category == EventCategory.NONE
 
 
 def test_duplicate_event_is_not_added():
@@ -320,9 +278,7 @@ def test_bindings_expiring_in_the_same_second_are_separate_events():
     other_port = desk._replace(source=b"192.0.2.1:5062", phrase=b"app")
     assert [history.add(binding) for binding in (desk, other_host, other_port)] == [True] * 3
     for binding in (desk, other_host, other_port):
-        assert not history.add(binding._replace(node=2)), (
-            "the same event from another node is a duplicate"
-        )
+        assert not history.add(binding._replace(node=2)), "the same event from another node is a duplicate"
     assert [*history.events()] == [desk, other_host, other_port]
     assert history.search(b"192.0.2.2", 9) == [other_host]
 
@@ -361,9 +317,7 @@ def test_history_survives_a_writer_crash_at_any_store(tmp_path):
     CallAndRegistrationHistory.create(path, MIN_FILE_BYTES).close()
     earlier_events: list[HistoryEvent] = []
     for number, kill in enumerate(crash_points(5)):
-        kill(
-            lambda number=number: CallAndRegistrationHistory.open_exclusive(path).add(call(number))
-        )
+        kill(lambda number=number: CallAndRegistrationHistory.open_exclusive(path).add(call(number)))
         history = CallAndRegistrationHistory.open_exclusive(path)
         history_events = history.search(ALICE, 999)[::-1]
         assert history_events[: len(earlier_events)] == earlier_events
@@ -394,9 +348,7 @@ def test_repeated_failure_has_the_newest_call_id_and_earlier_calls_stay_findable
     merged = merged._replace(call_id=b"call-3@x", occurrences=3, repeat_span_s=2)
     assert history.search(ALICE, 9) == [*history.events()] == [merged]
     assert [*history.newest_events_in_category(EventCategory.FAILURES)] == [merged]
-    assert [history_event.call_id for history_event in history.search(b"call-1@x", 9)] == [
-        b"call-1@x"
-    ]
+    assert [history_event.call_id for history_event in history.search(b"call-1@x", 9)] == [b"call-1@x"]
 
 
 def test_flood_of_failed_calls_stores_few_events():

@@ -38,12 +38,7 @@ def test_the_ring_wraps_at_every_offset():
     source = random.Random(1)
     queue: list[Message] = []
     for number in range(20_000):
-        message = (
-            number & 0xFFFF,
-            bytes(source.choice((16, 28))),
-            number,
-            bytes(source.randrange(700)),
-        )
+        message = (number & 0xFFFF, bytes(source.choice((16, 28))), number, bytes(source.randrange(700)))
         if inbox.push(*message):
             queue.append(message)
         else:
@@ -63,9 +58,7 @@ def test_full_ring_rejects_messages_and_keeps_its_contents():
     assert not inbox.push(1, b"a", 0, b"x" * 100)
     assert [message[2] for message in inbox.pop_batch(1000)] == list(range(count))
     for size, outcome in ((4096 - 23, False), (4096 - 24, True)):
-        assert inbox.push(1, b"", 0, bytes(size)) == outcome, (
-            "a message larger than the ring is rejected"
-        )
+        assert inbox.push(1, b"", 0, bytes(size)) == outcome, "a message larger than the ring is rejected"
 
 
 def test_push_waits_for_a_preempted_producer(monkeypatch):

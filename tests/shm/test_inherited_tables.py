@@ -35,59 +35,30 @@ from proxy.shm.worker_table import WorkerTable
 TIMING = RateLimitIntervals(10_000, 10_000, 200, False, 3_600_000)
 KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
     "answers": (lambda path: QueryCacheTable.create(path, 64), QueryCacheTable.from_shared_memory),
-    "changes": (
-        lambda path: ChangeLogRingBuffer.create(path, 64),
-        ChangeLogRingBuffer.from_shared_memory,
-    ),
+    "changes": (lambda path: ChangeLogRingBuffer.create(path, 64), ChangeLogRingBuffer.from_shared_memory),
     "cluster": (
         lambda path: SharedClusterState.create(path, 1, ("vip",)),
         lambda arena: SharedClusterState.from_shared_memory(arena, 1, ("vip",)),
     ),
-    "destinations": (
-        lambda path: DestinationHealthTable.create(path, 64),
-        DestinationHealthTable.from_shared_memory,
-    ),
+    "destinations": (lambda path: DestinationHealthTable.create(path, 64), DestinationHealthTable.from_shared_memory),
     "dialogs": (lambda path: DialogTable.create(path, 64), DialogTable.from_shared_memory),
     "gateways": (lambda path: GatewayTable.create(path, 8), GatewayTable.from_shared_memory),
-    "inbox": (
-        lambda path: InterProcessQueue.create(path, 4_096),
-        InterProcessQueue.from_shared_memory,
-    ),
+    "inbox": (lambda path: InterProcessQueue.create(path, 4_096), InterProcessQueue.from_shared_memory),
     "kept": (CallIdsOfDrainingWorker.create, CallIdsOfDrainingWorker.from_shared_memory),
     "location": (lambda path: LocationTable.create(path, 64), LocationTable.from_shared_memory),
-    "nonces": (
-        lambda path: NonceTable.create(path, 100, 300_000, 1),
-        NonceTable.from_shared_memory,
-    ),
+    "nonces": (lambda path: NonceTable.create(path, 100, 300_000, 1), NonceTable.from_shared_memory),
     "page": (SharedByteString.create, SharedByteString.from_shared_memory),
-    "pipes": (
-        lambda path: RateLimitTable.create(path, 16, TIMING, seed=7),
-        RateLimitTable.from_shared_memory,
-    ),
+    "pipes": (lambda path: RateLimitTable.create(path, 16, TIMING, seed=7), RateLimitTable.from_shared_memory),
     "places": (WorkerTable.create, WorkerTable.from_shared_memory),
-    "profiles": (
-        lambda path: DialogProfileTable.create(path, 16, 16),
-        DialogProfileTable.from_shared_memory,
-    ),
-    "rows": (
-        lambda path: SharedDatabaseTableCache.create(path, 2, 4_096),
-        SharedDatabaseTableCache.from_shared_memory,
-    ),
-    "shards": (
-        lambda path: CallIdToWorkerMap.create(path, 3),
-        CallIdToWorkerMap.from_shared_memory,
-    ),
+    "profiles": (lambda path: DialogProfileTable.create(path, 16, 16), DialogProfileTable.from_shared_memory),
+    "rows": (lambda path: SharedDatabaseTableCache.create(path, 2, 4_096), SharedDatabaseTableCache.from_shared_memory),
+    "shards": (lambda path: CallIdToWorkerMap.create(path, 3), CallIdToWorkerMap.from_shared_memory),
     "slots": (lambda path: ProcessTable.create(path, 4, 3), ProcessTable.from_shared_memory),
     "sources": (
-        lambda path: FloodSourceTable.create(
-            path, 64, sampling_interval_ms=2_000, max_datagrams_per_interval=9
-        ),
+        lambda path: FloodSourceTable.create(path, 64, sampling_interval_ms=2_000, max_datagrams_per_interval=9),
         FloodSourceTable.from_shared_memory,
     ),
-    "words": (
-        lambda path: NamedSharedIntegers.create(path, 8),
-        NamedSharedIntegers.from_shared_memory,
-    ),
+    "words": (lambda path: NamedSharedIntegers.create(path, 8), NamedSharedIntegers.from_shared_memory),
 }
 
 

@@ -30,10 +30,7 @@ from proxy.shm.rate_limit_table import PIPE_TABLE_FULL, REQUEST_ADMITTED, RateLi
 from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
 TIMING = RateLimitIntervals(
-    counting_interval_ms=1_000,
-    window_size_ms=1_000,
-    time_slot_length_ms=100,
-    is_limit_per_interval_not_second=True,
+    counting_interval_ms=1_000, window_size_ms=1_000, time_slot_length_ms=100, is_limit_per_interval_not_second=True
 )
 NOW = 1_000_000
 
@@ -43,10 +40,7 @@ def make(capacity: int = 4) -> RateLimitTable:
 
 
 def count_admitted(pipes: RateLimitTable, name: bytes, limit: int, algorithm: int, now: int) -> int:
-    return sum(
-        pipes.check_request(name, limit, algorithm, now) == REQUEST_ADMITTED
-        for _ in range(limit + 5)
-    )
+    return sum(pipes.check_request(name, limit, algorithm, now) == REQUEST_ADMITTED for _ in range(limit + 5))
 
 
 def assert_consistent(pipes: RateLimitTable) -> bool:
@@ -58,8 +52,7 @@ def assert_consistent(pipes: RateLimitTable) -> bool:
 
 
 @pytest.mark.parametrize(
-    "algorithm",
-    [ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_CPU_FEEDBACK],
+    "algorithm", [ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_CPU_FEEDBACK]
 )
 @pytest.mark.parametrize("used", [0, 4])
 def test_crash_in_a_check_costs_at_most_one_count(algorithm, used):
@@ -87,9 +80,7 @@ def test_crash_while_replacing_a_pipe_leaves_a_consistent_table():
         later = NOW + 9_000
         kill(pipes.check_request, b"new", 5, ALGORITHM_SLOT_BASED_TAILDROP, later)
         fresh = [b"a", b"b", b"c", b"d", b"new"]
-        verdicts = [
-            pipes.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, later) for name in fresh
-        ]
+        verdicts = [pipes.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, later) for name in fresh]
         assert verdicts.count(REQUEST_ADMITTED) == 4
         assert verdicts.count(PIPE_TABLE_FULL) == 1
         assert assert_consistent(pipes)
@@ -105,18 +96,10 @@ def test_crash_during_pipe_expiry_and_again_during_repair():
                 pipes.check_request(b"p%d" % number, 5, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
             killed_at(first, pipes.remove_idle_pipes, NOW + 4_000_000)
             survived = not killed_at(
-                second,
-                pipes.check_request,
-                b"new",
-                5,
-                ALGORITHM_SLOT_BASED_TAILDROP,
-                NOW + 4_000_000,
+                second, pipes.check_request, b"new", 5, ALGORITHM_SLOT_BASED_TAILDROP, NOW + 4_000_000
             )
             pipes.remove_idle_pipes(NOW + 8_000_000)
-            assert (
-                pipes.check_request(b"last", 5, ALGORITHM_SLOT_BASED_TAILDROP, NOW + 8_000_000)
-                == REQUEST_ADMITTED
-            )
+            assert pipes.check_request(b"last", 5, ALGORITHM_SLOT_BASED_TAILDROP, NOW + 8_000_000) == REQUEST_ADMITTED
             assert assert_consistent(pipes)
             assert pipes.limiter_count == 1
 
@@ -126,12 +109,8 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
         pipes = make()
         pipes.find_or_create_limiter(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
         reports: list[Callable[[], object]] = [
-            lambda pipes=pipes: rate_limit_admin.store_peer_request_count(
-                pipes, b"p", 2, 1, 3, NOW
-            ),
-            lambda pipes=pipes: rate_limit_admin.store_peer_request_count(
-                pipes, b"p", 2, 2, 7, NOW
-            ),
+            lambda pipes=pipes: rate_limit_admin.store_peer_request_count(pipes, b"p", 2, 1, 3, NOW),
+            lambda pipes=pipes: rate_limit_admin.store_peer_request_count(pipes, b"p", 2, 2, 7, NOW),
         ]
         reports[0]()
         kill(reports[1])
@@ -145,9 +124,7 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
 def test_crash_in_flood_detection_bans_no_other_source():
     flooder, other = parse_source_key("192.0.2.1"), parse_source_key("192.0.2.2")
     for kill in crash_points(5):
-        sources = FloodSourceTable.create(
-            None, 16, sampling_interval_ms=1_000, max_datagrams_per_interval=3, seed=7
-        )
+        sources = FloodSourceTable.create(None, 16, sampling_interval_ms=1_000, max_datagrams_per_interval=3, seed=7)
 
         def flood(sources: FloodSourceTable = sources) -> None:
             for _ in range(4):
@@ -170,18 +147,14 @@ LIMIT = 100
 WINDOW_MS = 300
 SLOT_MS = 20
 RUN_MS = 4 * WINDOW_MS
-FAST_TIMING = RateLimitIntervals(
-    WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval_not_second=True
-)
+FAST_TIMING = RateLimitIntervals(WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval_not_second=True)
 
 
 START_MS = 1_000 * WINDOW_MS
 STEP_MS = 5
 
 
-def offer(
-    pipes: RateLimitTable, algorithm: int, load: int, file: Path, commands: int, result_fd: int
-) -> None:
+def offer(pipes: RateLimitTable, algorithm: int, load: int, file: Path, commands: int, result_fd: int) -> None:
     """Offer one worker's share of `load` times the limit evenly; log the admission times."""
     with file.open("wb", buffering=0) as log:
         sent = 0
@@ -190,19 +163,14 @@ def offer(
             due = now * LIMIT * load // (WORKERS * WINDOW_MS)
             while sent < due:
                 sent += 1
-                if (
-                    pipes.check_request(b"trunk", LIMIT, algorithm, START_MS + now)
-                    == REQUEST_ADMITTED
-                ):
+                if pipes.check_request(b"trunk", LIMIT, algorithm, START_MS + now) == REQUEST_ADMITTED:
                     log.write(struct.pack("=Q", now))
             os.write(result_fd, file.name.encode())
 
 
 @pytest.mark.parametrize("load", [1, 2, 10])
 @pytest.mark.parametrize(
-    "algorithm",
-    [ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP],
-    ids=["TAILDROP", "RED", "SBT"],
+    "algorithm", [ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP], ids=["TAILDROP", "RED", "SBT"]
 )
 def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
     """Four workers run for half of the time; then one is killed and the others continue.
@@ -213,11 +181,7 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
     files = [tmp_path / str(number) for number in range(WORKERS)]
     commands, result_pipe = [os.pipe() for _ in files], os.pipe()
     workers = [
-        spawn(
-            lambda file=file, commands=read: offer(
-                pipes, algorithm, load, file, commands, result_pipe[1]
-            )
-        )
+        spawn(lambda file=file, commands=read: offer(pipes, algorithm, load, file, commands, result_pipe[1]))
         for file, (read, _) in zip(files, commands, strict=True)
     ]
     running = set(range(WORKERS))
@@ -234,11 +198,7 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
     assert [wait(pid) for pid in workers[1:]] == [0, 0, 0]
     for descriptor in (*result_pipe, *(each for pair in commands for each in pair)):
         os.close(descriptor)
-    admitted = [
-        admitted_at
-        for file in files
-        for (admitted_at,) in struct.iter_unpack("=Q", file.read_bytes())
-    ]
+    admitted = [admitted_at for file in files for (admitted_at,) in struct.iter_unpack("=Q", file.read_bytes())]
     step = SLOT_MS if algorithm == ALGORITHM_SLOT_BASED_TAILDROP else WINDOW_MS
     counts = Counter(admitted_at // step for admitted_at in admitted)
     steps = WINDOW_MS // step
@@ -257,10 +217,7 @@ def test_flooding_source_is_reported_once_across_all_workers():
     sent = [START_MS] * 5_000
     assert (
         sum_in_parallel(
-            WORKERS,
-            lambda _: sum(
-                sources.count_datagram(source, at) == VERDICT_SOURCE_OVER_LIMIT for at in sent
-            ),
+            WORKERS, lambda _: sum(sources.count_datagram(source, at) == VERDICT_SOURCE_OVER_LIMIT for at in sent)
         )
         == 1
     )

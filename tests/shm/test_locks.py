@@ -13,11 +13,7 @@ from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.inbox import NORMAL_LOCK_TIMEOUT_NS, STUCK_LOCK_TIMEOUT_NS, InterProcessQueue
 from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.repair import (
-    check_hash_table_consistency,
-    reclaim_leaked_slots,
-    recover_abandoned_locks,
-)
+from proxy.shm.repair import check_hash_table_consistency, reclaim_leaked_slots, recover_abandoned_locks
 from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
 
 LOCK_OFFSET = 4096
@@ -83,10 +79,7 @@ def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
 
 def test_locks_of_dead_processes_are_recovered_and_counted(table):
     assert recover_abandoned_locks(table) == 0
-    lock_actions = (
-        (lambda: table.lock_stripe(3)),
-        (lambda: table.slabs.acquire_free_list_lock(0, 1)),
-    )
+    lock_actions = ((lambda: table.lock_stripe(3)), (lambda: table.slabs.acquire_free_list_lock(0, 1)))
     for number, hold in enumerate(lock_actions, 1):
         assert run(hold) == 0
         reclaim_leaked_slots(table, 1)
@@ -95,10 +88,7 @@ def test_locks_of_dead_processes_are_recovered_and_counted(table):
     assert table.commit(key, 0, b"v", 1, 1)
     assert run(lock_actions[1]) == 0
     assert table.commit(key, table.cas_token_of_last_written_record, None, 0, 0)
-    assert (
-        table.lock_recovery_count,
-        check_hash_table_consistency(table).leaked_slots,
-    ) == (3, 0)
+    assert (table.lock_recovery_count, check_hash_table_consistency(table).leaked_slots) == (3, 0)
 
 
 def test_first_and_last_lock_are_repaired_while_others_are_held(table):
@@ -120,32 +110,21 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
     finally:
         end(pid)
     report = check_hash_table_consistency(table)
-    assert (report.free_slots + report.record_count, table.lock_recovery_count) == (
-        report.total_slots,
-        6,
-    )
+    assert (report.free_slots + report.record_count, table.lock_recovery_count) == (report.total_slots, 6)
 
 
 @pytest.mark.parametrize(
     ("create", "use"),
     [
         (lambda path: LocationTable.create(path, 64), lambda it: it.commit(b"a", 0, b"b", 1, 1)),
-        (
-            lambda path: NonceTable.create(path, 1, 1, 0),
-            lambda it: it.check_and_record_nonce_count(7, 1, 1, 1, 1) == 0,
-        ),
-        (
-            lambda path: SharedDatabaseTableCache.create(path, 1, 99),
-            lambda it: it.publish_rows(0, []) is None,
-        ),
+        (lambda path: NonceTable.create(path, 1, 1, 0), lambda it: it.check_and_record_nonce_count(7, 1, 1, 1, 1) == 0),
+        (lambda path: SharedDatabaseTableCache.create(path, 1, 99), lambda it: it.publish_rows(0, []) is None),
     ],
     ids=["location", "nonces", "rows"],
 )
 def test_locks_held_at_power_failure_are_free_after_attach(tmp_path, create, use):
     table = create(str(tmp_path / "table"))
-    locks = range(
-        LOCK_OFFSET, getattr(table, "buckets_offset", LOCK_OFFSET + 1), layout.CACHE_LINE_BYTES
-    )
+    locks = range(LOCK_OFFSET, getattr(table, "buckets_offset", LOCK_OFFSET + 1), layout.CACHE_LINE_BYTES)
     for at in locks:
         table.arena.lock(at)
     left = shutil.copy(tmp_path / "table", tmp_path / "left")
@@ -164,15 +143,11 @@ def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
             key = b"k%d" % number
             assert table.commit(key, table.read_with_cas_token(key)[1], b"w", 1, 1)
             assert table.commit(b"n%d" % number, 0, b"v", 1, 1)
-            assert table.commit(
-                b"n%d" % number, table.read_with_cas_token(b"n%d" % number)[1], None, 1, 1
-            )
+            assert table.commit(b"n%d" % number, table.read_with_cas_token(b"n%d" % number)[1], None, 1, 1)
         assert reclaim_leaked_slots(table, 1_000_000) == 0
     finally:
         end(pid)
-    leaked = check_hash_table_consistency(
-        table
-    ).leaked_slots  # slots of the busy list could not be given back
+    leaked = check_hash_table_consistency(table).leaked_slots  # slots of the busy list could not be given back
     assert 0 < leaked < 40
     assert reclaim_leaked_slots(table, 1_000_000) == leaked
     assert check_hash_table_consistency(table).leaked_slots == 0
@@ -194,20 +169,10 @@ def test_atomic_word_operations(arena):
     assert arena.fetch_add_u64(LOCK_OFFSET, 3) == 5
     arena.add_u64(LOCK_OFFSET, -1)
     arena.add_unshared_u64(LOCK_OFFSET, 2)
-    assert [arena.compare_swap_u64(LOCK_OFFSET, *pair) for pair in ((8, 1), (9, 1 << 40))] == [
-        False,
-        True,
-    ]
+    assert [arena.compare_swap_u64(LOCK_OFFSET, *pair) for pair in ((8, 1), (9, 1 << 40))] == [False, True]
     assert arena.u64(LOCK_OFFSET) == 1 << 40
-    assert [arena.compare_swap_u32(LOCK_OFFSET, *pair) for pair in ((7, 1), (0, 4))] == [
-        False,
-        True,
-    ]
-    assert (arena.u32(LOCK_OFFSET), arena.u16(LOCK_OFFSET), arena.u32(LOCK_OFFSET + 4)) == (
-        4,
-        4,
-        1 << 8,
-    )
+    assert [arena.compare_swap_u32(LOCK_OFFSET, *pair) for pair in ((7, 1), (0, 4))] == [False, True]
+    assert (arena.u32(LOCK_OFFSET), arena.u16(LOCK_OFFSET), arena.u32(LOCK_OFFSET + 4)) == (4, 4, 1 << 8)
 
 
 def test_sum_fresh_adds_only_counts_of_the_given_epochs(arena):
@@ -223,13 +188,8 @@ def test_arena_file_is_private_and_preallocated(tmp_path):
     arena = Arena.create(str(path), 1 << 20)
     status = path.stat()
     assert (status.st_mode & 0o777, status.st_size) == (0o600, 1 << 20)
-    assert status.st_blocks * 512 >= 1 << 20, (
-        "without preallocation, a full disk would crash the writer"
-    )
-    for open_file, reason in (
-        (Arena.open_exclusive, "in use by another"),
-        (Arena.open_private, "in use by another"),
-    ):
+    assert status.st_blocks * 512 >= 1 << 20, "without preallocation, a full disk would crash the writer"
+    for open_file, reason in ((Arena.open_exclusive, "in use by another"), (Arena.open_private, "in use by another")):
         with pytest.raises(ShmUnavailable, match=reason):
             open_file(str(path))
     with pytest.raises(ShmError, match="exists already"):

@@ -33,27 +33,17 @@ def test_retransmission_is_accepted_for_a_limited_time():
     table = new_table()
     assert table.check_and_record_nonce_count(7, NOW_MS, 1, 11, NOW) == NONCE_ACCEPTED
     assert RETRANSMISSION_WINDOW_S == 32, "a phone retransmits for 64*T1"
-    assert (
-        table.check_and_record_nonce_count(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_WINDOW_S)
-        == NONCE_ACCEPTED
-    )
-    assert (
-        table.check_and_record_nonce_count(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_WINDOW_S + 1)
-        == NONCE_REPLAYED
-    )
+    assert table.check_and_record_nonce_count(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_WINDOW_S) == NONCE_ACCEPTED
+    assert table.check_and_record_nonce_count(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_WINDOW_S + 1) == NONCE_REPLAYED
     for _ in range(2):
-        assert (
-            table.check_and_record_nonce_count(7, NOW_MS, 2, 12, NOW + RETRANSMISSION_WINDOW_S + 1)
-            == NONCE_ACCEPTED
-        )
+        assert table.check_and_record_nonce_count(7, NOW_MS, 2, 12, NOW + RETRANSMISSION_WINDOW_S + 1) == NONCE_ACCEPTED
 
 
 def test_every_slot_of_a_set_detects_replays():
     table = new_table(1)
     for twin, verdict in ((1, NONCE_ACCEPTED), (2, NONCE_REPLAYED)):
         results = [
-            table.check_and_record_nonce_count(number + 1, NOW_MS, 1, twin, NOW)
-            for number in range(SLOTS_PER_BUCKET)
+            table.check_and_record_nonce_count(number + 1, NOW_MS, 1, twin, NOW) for number in range(SLOTS_PER_BUCKET)
         ]
         assert results == [verdict] * SLOTS_PER_BUCKET
 
@@ -87,43 +77,21 @@ def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     assert (table.capacity, table.occupied_slot_count) == (SLOTS_PER_BUCKET, 0)
     assert new_table(SLOTS_PER_BUCKET + 1).capacity == 2 * SLOTS_PER_BUCKET
     for number in (9, 8, 1, 7, 0, 6, 2, 5, 3, 4):
-        assert (
-            table.check_and_record_nonce_count(number + 1, NOW_MS + number, 1, 1, NOW)
-            == NONCE_ACCEPTED
-        )
-    assert table.check_and_record_nonce_count(98, NOW_MS, 1, 1, NOW) == NONCE_TOO_OLD, (
-        "no stored nonce is older"
-    )
+        assert table.check_and_record_nonce_count(number + 1, NOW_MS + number, 1, 1, NOW) == NONCE_ACCEPTED
+    assert table.check_and_record_nonce_count(98, NOW_MS, 1, 1, NOW) == NONCE_TOO_OLD, "no stored nonce is older"
     assert (table.occupied_slot_count, table.evicted_nonce_count) == (SLOTS_PER_BUCKET, 0)
-    assert (
-        table.check_and_record_nonce_count(99, NOW_MS + 50, 1, 1, NOW)
-        == NONCE_ACCEPTED_WITH_EVICTION
-    )
+    assert table.check_and_record_nonce_count(99, NOW_MS + 50, 1, 1, NOW) == NONCE_ACCEPTED_WITH_EVICTION
     assert table.evicted_nonce_count == 1
-    assert (
-        table.check_and_record_nonce_count(1, NOW_MS, 1, 2, NOW) == NONCE_TOO_OLD
-    )  # it could be a replay
+    assert table.check_and_record_nonce_count(1, NOW_MS, 1, 2, NOW) == NONCE_TOO_OLD  # it could be a replay
     assert table.check_and_record_nonce_count(1, NOW_MS, 2, 2, NOW) == NONCE_TOO_OLD
-    assert (
-        table.check_and_record_nonce_count(2, NOW_MS + 1, 1, 2, NOW) == NONCE_REPLAYED
-    )  # still known
-    assert (
-        table.check_and_record_nonce_count(98, NOW_MS, 1, 2, NOW) == NONCE_TOO_OLD
-    )  # as old as the evicted nonce
+    assert table.check_and_record_nonce_count(2, NOW_MS + 1, 1, 2, NOW) == NONCE_REPLAYED  # still known
+    assert table.check_and_record_nonce_count(98, NOW_MS, 1, 2, NOW) == NONCE_TOO_OLD  # as old as the evicted nonce
     table = new_table(2 * SLOTS_PER_BUCKET)
     for number in range(1, 2 * SLOTS_PER_BUCKET + 6):
         table.check_and_record_nonce_count(number, NOW_MS + number, 1, 1, NOW)
-    assert (table.occupied_slot_count, table.evicted_nonce_count) == (2 * SLOTS_PER_BUCKET, 5), (
-        "totals over all sets"
-    )
-    assert (
-        table.check_and_record_nonce_count(1, NOW_MS + 99, 1, 1, NOW)
-        == NONCE_ACCEPTED_WITH_EVICTION
-    )
-    assert (
-        table.check_and_record_nonce_count(3, NOW_MS + 99, 1, 1, NOW)
-        == NONCE_ACCEPTED_WITH_EVICTION
-    )
+    assert (table.occupied_slot_count, table.evicted_nonce_count) == (2 * SLOTS_PER_BUCKET, 5), "totals over all sets"
+    assert table.check_and_record_nonce_count(1, NOW_MS + 99, 1, 1, NOW) == NONCE_ACCEPTED_WITH_EVICTION
+    assert table.check_and_record_nonce_count(3, NOW_MS + 99, 1, 1, NOW) == NONCE_ACCEPTED_WITH_EVICTION
     assert table.get_used_nonce_counts(1) is not None, "eviction is by age, not by number"
 
 
@@ -161,8 +129,7 @@ def test_clock_set_back_blocks_a_full_set_for_at_most_twelve_seconds(used, back_
         table.check_and_record_nonce_count(number + 100, NOW_MS - used + number, 1, 1, NOW)
     for twin, expected in ((1, verdict), (2, verdict or NONCE_REPLAYED)):
         assert {
-            table.check_and_record_nonce_count(index + 1, now * 1000, 1, twin, now)
-            for index in range(SLOTS_PER_BUCKET)
+            table.check_and_record_nonce_count(index + 1, now * 1000, 1, twin, now) for index in range(SLOTS_PER_BUCKET)
         } == {expected}
     assert (other.check_and_record_nonce_count(77, NOW_MS - 999, 1, 1, NOW) == NONCE_TOO_OLD) == (
         verdict == NONCE_TOO_OLD
@@ -179,17 +146,12 @@ def test_used_nonces_survive_a_restart(tmp_path):
     assert again.check_and_record_nonce_count(7, NOW_MS, 3, 2, NOW) == NONCE_REPLAYED
     uses = again.get_used_nonce_counts(7)
     assert uses is not None
-    assert (uses.serial, uses.issued_ms, uses.highest_nonce_count, uses.used_nc_bitmap) == (
-        7,
-        NOW_MS,
-        3,
-        0,
-    )
-    assert [
-        again.get_used_nonce_counts(8),
-        again.get_used_nonce_counts(8),
-        again.get_used_nonce_counts(7),
-    ] == [None, None, uses]
+    assert (uses.serial, uses.issued_ms, uses.highest_nonce_count, uses.used_nc_bitmap) == (7, NOW_MS, 3, 0)
+    assert [again.get_used_nonce_counts(8), again.get_used_nonce_counts(8), again.get_used_nonce_counts(7)] == [
+        None,
+        None,
+        uses,
+    ]
     again.close()
     Path(path).write_bytes(Path(path).read_bytes()[:-512])
     with pytest.raises(ShmError, match="bytes instead"):
@@ -232,21 +194,13 @@ def test_crash_never_allows_a_replay(case, crowded):
             )
         died = kill(table.check_and_record_nonce_count, 7, NOW_MS + 900, last, 77, NOW)
         for nc in before:
-            assert (
-                table.check_and_record_nonce_count(7, NOW_MS + 900, nc, 1000 + nc, NOW)
-                != NONCE_ACCEPTED
-            )
+            assert table.check_and_record_nonce_count(7, NOW_MS + 900, nc, 1000 + nc, NOW) != NONCE_ACCEPTED
         if crowded:  # an evicted nonce is not accepted again
             for nc in (1, 2, 3):
-                assert table.check_and_record_nonce_count(100, NOW_MS, nc, 2, NOW) in (
-                    NONCE_REPLAYED,
-                    NONCE_TOO_OLD,
-                )
+                assert table.check_and_record_nonce_count(100, NOW_MS, nc, 2, NOW) in (NONCE_REPLAYED, NONCE_TOO_OLD)
         once_more = table.check_and_record_nonce_count(7, NOW_MS + 900, last, 78, NOW)
         again = table.check_and_record_nonce_count(7, NOW_MS + 900, last, 79, NOW)
         assert once_more in (
-            (NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION, NONCE_REPLAYED)
-            if died
-            else (NONCE_REPLAYED,)
+            (NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION, NONCE_REPLAYED) if died else (NONCE_REPLAYED,)
         )
         assert again == NONCE_REPLAYED

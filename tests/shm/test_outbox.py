@@ -24,10 +24,7 @@ def test_events_stay_queued_in_order_until_accepted():
     outbox = EventOutbox.create(None, MIN_FILE_BYTES)
     assert [add(outbox, number) for number in (55, 68, 55, 9)] == [True, True, False, True]
     assert hash_search_term_to_bucket(b"%032x" % 55) == hash_search_term_to_bucket(b"%032x" % 68)
-    assert [(event.sequence_number, int(event.id, 16)) for event in outbox.pending_events(2)] == [
-        (1, 55),
-        (2, 68),
-    ]
+    assert [(event.sequence_number, int(event.id, 16)) for event in outbox.pending_events(2)] == [(1, 55), (2, 68)]
     outbox.last_delivered_sequence = 2
     assert numbers(outbox) == [3]
     outbox.last_delivered_sequence = 3
@@ -53,11 +50,7 @@ def test_unread_events_are_limited_by_the_file_size(tmp_path):
     assert os.stat(path).st_size == MIN_FILE_BYTES
     larger = EventOutbox.create(None, 2 * MIN_FILE_BYTES)
     larger.copy_events_from(writer)
-    assert (larger.newest_sequence_number, larger.last_delivered_sequence, numbers(larger)) == (
-        9_000,
-        51,
-        remaining,
-    )
+    assert (larger.newest_sequence_number, larger.last_delivered_sequence, numbers(larger)) == (9_000, 51, remaining)
 
 
 @pytest.mark.parametrize(("accepted", "is_found_again"), [(2, False), (3, False), (3, True)])
@@ -87,8 +80,6 @@ def test_outbox_survives_a_crash_at_any_store(tmp_path):
         outbox = EventOutbox.open_exclusive(path)
         pending_ids = [int(event.id, 16) for event in outbox.pending_events(999)]
         assert add(outbox, stores) == (stores not in pending_ids)
-        assert [int(event.id, 16) for event in outbox.pending_events(999)] == list(
-            range(1, stores + 1)
-        )
+        assert [int(event.id, 16) for event in outbox.pending_events(999)] == list(range(1, stores + 1))
         assert numbers(outbox) == list(range(1, stores + 1))
         outbox.close()

@@ -9,11 +9,7 @@ from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_CLUSTERS_PER_NODE, MAX_SHARING_TAGS
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.gateway_table import (
-    CALLS_ATTEMPTED_COUNTER,
-    REGISTRATION_ACCOUNT_HASH_FIELD,
-    GatewayTable,
-)
+from proxy.shm.gateway_table import CALLS_ATTEMPTED_COUNTER, REGISTRATION_ACCOUNT_HASH_FIELD, GatewayTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.process_table import ProcessRow, ProcessTable
@@ -37,9 +33,7 @@ def test_row_claim_heartbeat_and_release():
     slots.release_row(2)
     slots.claim_row(2, 4243, "a role whose name is much too long", 200, "1.2" * 11)
     version = "1.2" * 10 + "1."
-    assert slots.read_row(2) == ProcessRow(
-        2, 4243, "a role whose name is muc", 200, 200, 2, version
-    )
+    assert slots.read_row(2) == ProcessRow(2, 4243, "a role whose name is muc", 200, 200, 2, version)
     assert slots.counter_total(0) == 5, "the next process continues the counter"
 
 
@@ -48,9 +42,7 @@ def test_first_and_last_row_work_and_truncation_may_split_a_character():
     for row in range(2):
         slots.claim_row(row, 7 + row, "worker", 100, "1.0", "/" + "ü" * 20 + "x")
     assert slots.pids() == {0: 7, 1: 8}
-    assert [row.program_directory for row in slots.occupied_rows()] == [
-        "\ufffd" + "ü" * 19 + "x"
-    ] * 2
+    assert [row.program_directory for row in slots.occupied_rows()] == ["\ufffd" + "ü" * 19 + "x"] * 2
     for value in (-5, 3 << 30, 1 << 40):
         slots.counters(1).set(0, value)
         assert (slots.counters(1).get(0), slots.counter_total(0)) == (value, value)
@@ -77,14 +69,8 @@ def test_reused_worker_slot_has_no_state_of_the_previous_worker():
     assert workers.listener_mask_of_draining_worker(3) == 1 << 63 | 1
     assert [version := workers.increment_command_number() for _ in range(300)] == [*range(1, 301)]
     workers.init_slot(3, 2, WorkerCommand.INITIALIZE)
-    assert (workers.generation(3), workers.get_supervisor_command(3)) == (
-        2,
-        WorkerCommand.INITIALIZE,
-    )
-    assert (workers.lifecycle_phase(3), workers.last_acknowledged_command_number(3)) == (
-        WorkerPhase.BEGINNING,
-        version,
-    )
+    assert (workers.generation(3), workers.get_supervisor_command(3)) == (2, WorkerCommand.INITIALIZE)
+    assert (workers.lifecycle_phase(3), workers.last_acknowledged_command_number(3)) == (WorkerPhase.BEGINNING, version)
     assert (workers.active_calls(3), workers.listener_mask_of_draining_worker(3)) == (0, 0)
 
 
@@ -106,10 +92,7 @@ def test_serving_and_draining_workers_are_listed():
     assert (len(workers.active_slots()), workers.draining_slots()) == (3, [])
     workers.arena.put_u32(layout.HEADER_BYTES, 0xFFFF_FFFF)  # the version
     workers.init_slot(MAX_WORKER_SLOTS - 1, 1, WorkerCommand.DRAIN)
-    assert (workers.increment_command_number(), workers.draining_slots()) == (
-        0,
-        [MAX_WORKER_SLOTS - 1],
-    )
+    assert (workers.increment_command_number(), workers.draining_slots()) == (0, [MAX_WORKER_SLOTS - 1])
     for index in (-1, MAX_WORKER_SLOTS):
         with pytest.raises(ShmError, match="no worker slot"):
             workers.set_command(index, WorkerCommand.SERVE)
@@ -215,10 +198,7 @@ def test_crash_while_reassigning_a_gateway_row_leaves_no_stale_state():
             table.write_u64(0, REGISTRATION_ACCOUNT_HASH_FIELD, 7),
         )
         kill(table.find_or_allocate_row, b"new", 9)
-        assert [table.find_or_allocate_row(b"new", 9), table.find_or_allocate_row(b"new", 9)] == [
-            0,
-            0,
-        ]
+        assert [table.find_or_allocate_row(b"new", 9), table.find_or_allocate_row(b"new", 9)] == [0, 0]
         assert (
             table.gateway_name(0),
             table.failures_by_code(0),
@@ -283,21 +263,12 @@ def tag_state(page: SharedClusterState, tag: bytes) -> tuple[object, ...]:
         page.is_this_node_responsible_for_record(tag, 3),
         page.is_this_node_responsible_for_record(tag, 1),
     )
-    return (
-        page.has_sharing_tag(tag),
-        page.version_of_sharing_tag(tag),
-        responsibilities,
-        page.expiry_cutoffs(tag),
-    )
+    return (page.has_sharing_tag(tag), page.version_of_sharing_tag(tag), responsibilities, page.expiry_cutoffs(tag))
 
 
 def test_sharing_tag_is_active_or_backup_per_epoch():
     """A record with no tag or an unconfigured tag is handled by the node that created it."""
-    page, changes, states = (
-        SharedClusterState.create(None, 3, ("vip", "trunks"), grace_s=125),
-        set(),
-        [],
-    )
+    page, changes, states = (SharedClusterState.create(None, 3, ("vip", "trunks"), grace_s=125), set(), [])
     for epoch, active in ((0, False), (HIGHEST, True), (7, False)):
         if epoch:
             page.set_sharing_tag_state(b"vip", epoch, active)
@@ -346,15 +317,9 @@ def test_number_of_tags_and_clusters_is_limited():
         page.set_sharing_tag_state(tag.encode(), number + 1, is_active=number % 2 == 0)
     for number in clusters:
         page.set_node_in_sync_with_cluster(number, number % 2 == 0)
-    assert [page.version_of_sharing_tag(tag.encode()) for tag in tags] == list(
-        range(1, MAX_SHARING_TAGS + 1)
-    )
-    assert [page.is_sharing_tag_active_here(tag.encode()) for tag in tags] == [True, False] * (
-        MAX_SHARING_TAGS // 2
-    )
-    assert [page.is_synced(number) for number in clusters] == [False, True] * (
-        MAX_CLUSTERS_PER_NODE // 2
-    )
+    assert [page.version_of_sharing_tag(tag.encode()) for tag in tags] == list(range(1, MAX_SHARING_TAGS + 1))
+    assert [page.is_sharing_tag_active_here(tag.encode()) for tag in tags] == [True, False] * (MAX_SHARING_TAGS // 2)
+    assert [page.is_synced(number) for number in clusters] == [False, True] * (MAX_CLUSTERS_PER_NODE // 2)
     with pytest.raises(ShmError, match="at most"):
         SharedClusterState.create(None, 1, [*tags, "more"])
     with pytest.raises(ShmError, match="at most"):
@@ -367,11 +332,5 @@ def test_crash_in_set_tag_leaves_the_old_or_the_new_state():
     for kill in crash_points(1):
         page.set_sharing_tag_state(b"vip", 5, is_active=True)
         kill(page.set_sharing_tag_state, b"vip", 6, False)
-        assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) in {
-            (5, True),
-            (6, False),
-        }
-    assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) == (
-        6,
-        False,
-    )
+        assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) in {(5, True), (6, False)}
+    assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) == (6, False)

@@ -67,12 +67,7 @@ def test_join_and_leave_change_the_size():
     for may_be_in in (False, True):
         assert not table.add_dialog_within_limit(KEY, did(5), 7, 5, NOW, may_be_in)
     assert table.add_dialog_within_limit(KEY, did(4), 7, 5, NOW, True), "it is already a member"
-    assert [
-        table.dialog_counts_by_key_prefix(prefix, NOW) for prefix in (b"caller\0", b"alice")
-    ] == [
-        [(KEY, 5, 0)],
-        [],
-    ]
+    assert [table.dialog_counts_by_key_prefix(prefix, NOW) for prefix in (b"caller\0", b"alice")] == [[(KEY, 5, 0)], []]
     assert table.member_count(KEY, NOW) == 5
     assert table.member_count(b"caller\0bob", NOW) == 0
     assert sorted(table.list_members(KEY)) == [did(number) for number in range(5)]
@@ -90,11 +85,7 @@ def test_corrupt_count_does_not_underflow():
     table = DialogProfileTable.create(None, 10, 10)
     for number in range(2):
         assert table.add_dialog_within_limit(KEY, did(number), 7, 2, NOW)
-    counts = range(
-        table.profile_entries_offset + DIALOG_COUNT_OFFSET,
-        table.member_slots_offset,
-        PROFILE_ENTRY_BYTES,
-    )
+    counts = range(table.profile_entries_offset + DIALOG_COUNT_OFFSET, table.member_slots_offset, PROFILE_ENTRY_BYTES)
     (at,) = [at for at in counts if table.arena.u32(at)]
     table.arena.put_u32(at, 0)
     for number in range(2):
@@ -129,9 +120,7 @@ def test_rejected_first_member_creates_no_group():
 def test_peer_is_counted_once_after_another_peer_count_expires(silent):
     table = DialogProfileTable.create(None, 10, 10)
     for node in (2, 3):
-        assert table.store_peer_dialog_count(
-            KEY, node, 1, 4, NOW + (10 if node == silent else 30), NOW
-        )
+        assert table.store_peer_dialog_count(KEY, node, 1, 4, NOW + (10 if node == silent else 30), NOW)
     assert table.store_peer_dialog_count(KEY, 5 - silent, 1, 6, NOW + 40, NOW + 20)
     assert table.member_count(KEY, NOW + 20) == 6
 
@@ -143,36 +132,26 @@ def test_counts_of_other_nodes():
         for count in (99, node):  # the last count wins
             assert table.store_peer_dialog_count(KEY, node, 5, count, NOW + 10, NOW)
     assert table.member_count(KEY, NOW) == 1 + sum(range(2, 9))
-    assert not table.store_peer_dialog_count(KEY, 9, 1, 1, NOW + 10, NOW), (
-        "counts of at most seven peers are stored"
-    )
+    assert not table.store_peer_dialog_count(KEY, 9, 1, 1, NOW + 10, NOW), "counts of at most seven peers are stored"
     assert table.store_peer_dialog_count(KEY, 2, 6, 0, NOW + 10, NOW)
     assert not table.store_peer_dialog_count(KEY, 2, 5, 100, NOW + 10, NOW), (
         "a count from before the peer's restart is ignored"
     )
-    assert table.store_peer_dialog_count(KEY, 9, 1, 2, NOW + 10, NOW), (
-        "reuses the slot of a peer whose count is 0"
-    )
+    assert table.store_peer_dialog_count(KEY, 9, 1, 2, NOW + 10, NOW), "reuses the slot of a peer whose count is 0"
     table.remove_dialog_from_profile(KEY, did(1), NOW)
     assert table.member_count(KEY, NOW) == 2 + sum(range(3, 9))
-    assert table.store_peer_dialog_count(KEY, 10, 1, 1, NOW + 11, NOW + 10), (
-        "the other peers' counts have expired"
-    )
+    assert table.store_peer_dialog_count(KEY, 10, 1, 1, NOW + 11, NOW + 10), "the other peers' counts have expired"
     table.free_empty_entries(0, table.profile_entry_capacity, NOW + 11)
     assert groups(table) == []
 
 
 def test_full_table_rejects_additions_and_keeps_its_contents():
     table = DialogProfileTable.create(None, 10, 10)
-    members = until_full(
-        lambda number: table.add_dialog_within_limit(b"all\0", did(number), 0, 0, NOW)
-    )
+    members = until_full(lambda number: table.add_dialog_within_limit(b"all\0", did(number), 0, 0, NOW))
     assert table.member_count(b"all\0", NOW) == members == len(table.list_members(b"all\0"))
     for number in range(members):
         table.remove_dialog_from_profile(b"all\0", did(number), NOW)
-    values = until_full(
-        lambda number: table.store_peer_dialog_count(b"v\0%d" % number, 2, 1, 1, NOW + 10, NOW)
-    )
+    values = until_full(lambda number: table.store_peer_dialog_count(b"v\0%d" % number, 2, 1, 1, NOW + 10, NOW))
     assert len(groups(table)) == values
 
 
@@ -186,19 +165,13 @@ def test_colliding_keys_are_distinct_and_keys_have_1_to_128_bytes():
     taken_over = DialogProfileTable.from_shared_memory(table.arena)
     assert sorted(groups(taken_over)) == [(key, 1, 0) for key in keys]
     assert taken_over.add_dialog_within_limit(keys[0], did(2), 0, 0, NOW)
-    assert [table.remove_dialog_from_profile(key, did(2), NOW) for key in keys[::-1]] == [
-        False,
-        False,
-        True,
-    ]
+    assert [table.remove_dialog_from_profile(key, did(2), NOW) for key in keys[::-1]] == [False, False, True]
     for key, member in ((b"x" * 129, did(1)), (b"", did(1)), (KEY, b"short")):
         with pytest.raises(ShmError, match="bytes"):
             table.add_dialog_within_limit(key, member, 0, 0, NOW)
 
 
-def names_by_slot(
-    names: Iterable[bytes], hash_of: Callable[[bytes], int], slot_count: int
-) -> list[bytes]:
+def names_by_slot(names: Iterable[bytes], hash_of: Callable[[bytes], int], slot_count: int) -> list[bytes]:
     """Return a name for each slot but the last, and one that probes from the first to the last."""
     names_per_slot = [[] for _ in range(slot_count)]
     for name in names:
@@ -208,27 +181,15 @@ def names_by_slot(
 
 def test_every_group_slot_is_usable_and_swept():
     table = DialogProfileTable.create(None, 10, 512)
-    keys = names_by_slot(
-        (b"p\0%d" % number for number in range(4_000)), table.hash_profile_key, 256
-    )
+    keys = names_by_slot((b"p\0%d" % number for number in range(4_000)), table.hash_profile_key, 256)
     for key in keys:
         assert table.add_dialog_within_limit(key, did(1), 0, 0, NOW)
         assert table.store_peer_dialog_count(key, 2, 1, 2, NOW + 1, NOW)
     assert run_sweep(table).count(keys[-1]) == 1
     for key in keys[0], keys[-1]:
-        assert (
-            table.has_profile_entry(key),
-            table.member_count(key, NOW),
-            table.list_members(key),
-        ) == (
-            1,
-            3,
-            [did(1)],
-        )
+        assert (table.has_profile_entry(key), table.member_count(key, NOW), table.list_members(key)) == (1, 3, [did(1)])
     assert all(table.remove_dialog_from_profile(key, did(1), NOW) for key in keys)
-    swept = [
-        (table.free_empty_entries(at, 100, NOW + 1), len(groups(table))) for at in (0, 100, 200)
-    ]
+    swept = [(table.free_empty_entries(at, 100, NOW + 1), len(groups(table))) for at in (0, 100, 200)]
     assert swept == [(100, 156), (200, 56), (0, 0)]
 
 
@@ -240,14 +201,10 @@ def test_every_member_slot_is_usable():
     assert [*chain(*iter_batches(table.scan_members, 1))] == [
         (slot, KEY, each, hash32, now) for slot, each in enumerate(dids)
     ]
-    assert not any(map(table.reclaim_slot_leaked_by_crash, range(128))), (
-        "slots of live members are not freed"
-    )
+    assert not any(map(table.reclaim_slot_leaked_by_crash, range(128))), "slots of live members are not freed"
     assert table.remove_dialog_from_profile(KEY, dids[0], now)
     assert table.add_dialog_within_limit(b"other", dids[0], 0, 0, now)  # in the same slot
-    assert [table.remove_dialog_from_profile(KEY, each, now) for each in dids] == [False] + [
-        True
-    ] * 127
+    assert [table.remove_dialog_from_profile(KEY, each, now) for each in dids] == [False] + [True] * 127
 
 
 def test_group_is_removed_when_its_last_peer_count_drops_to_zero():
@@ -269,14 +226,8 @@ OPERATIONS: dict[str, tuple[int, Callable[[DialogProfileTable], object]]] = {
     "one of two leaves": (2, lambda table: table.remove_dialog_from_profile(KEY, did(0), NOW)),
     "the last leaves": (1, lambda table: table.remove_dialog_from_profile(KEY, did(0), NOW)),
     "a peer speaks": (1, lambda table: table.store_peer_dialog_count(KEY, 3, 1, 4, NOW + 5, NOW)),
-    "a peer speaks first": (
-        0,
-        lambda table: table.store_peer_dialog_count(KEY, 3, 1, 4, NOW + 5, NOW),
-    ),
-    "a peer count drops to zero": (
-        0,
-        lambda table: table.store_peer_dialog_count(KEY, 2, 1, 0, NOW + 5, NOW),
-    ),
+    "a peer speaks first": (0, lambda table: table.store_peer_dialog_count(KEY, 3, 1, 4, NOW + 5, NOW)),
+    "a peer count drops to zero": (0, lambda table: table.store_peer_dialog_count(KEY, 2, 1, 0, NOW + 5, NOW)),
 }
 
 
@@ -310,9 +261,7 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
             assert table.remove_dialog_from_profile(KEY, member, NOW)
         table.free_empty_entries(0, table.profile_entry_capacity, NOW + 100)
         assert groups(table) == []
-        owners = range(
-            table.member_slots_offset, table.member_slots_offset + 32 * table.member_slot_count, 32
-        )
+        owners = range(table.member_slots_offset, table.member_slots_offset + 32 * table.member_slot_count, 32)
         assert not any(map(table.arena.u32, owners)), "a member slot leaked"
     assert sizes[0] == before
     assert sizes in (sorted(sizes), sorted(sizes, reverse=True)), "a change was undone"
@@ -333,20 +282,12 @@ def test_crash_during_crash_repair_is_repaired_too():
 @pytest.mark.parametrize("limit", [1, 3, 10])
 def test_limit_is_exact_under_a_race(limit):
     """Four concurrent processes offer ten times the limit, for each of 100 keys."""
-    table, keys = (
-        DialogProfileTable.create(None, 1_000, 4_000),
-        [b"trunk\0%d" % n for n in range(100)],
-    )
+    table, keys = (DialogProfileTable.create(None, 1_000, 4_000), [b"trunk\0%d" % n for n in range(100)])
 
     def contend(index: int) -> int:
         return sum(
             retry_on_lock_timeout(
-                table.add_dialog_within_limit,
-                key,
-                did(index << 32 | at << 16 | number),
-                1,
-                limit,
-                NOW,
+                table.add_dialog_within_limit, key, did(index << 32 | at << 16 | number), 1, limit, NOW
             )
             for at, key in enumerate(keys)
             for number in range(10 * limit // 4 + 1)
@@ -383,14 +324,10 @@ def test_only_changed_counts_are_reported():
     assert counts.changed_dialog_counts() == {b"p\0a": 1, b"p\0b": 0}
     assert counts.used_profile_entry_count == 2
     slot = table.hash_profile_key(b"p\0a") & 255
-    alike = next(
-        key for n in range(9_999) if table.hash_profile_key(key := b"%d" % n) & 255 == slot
-    )
+    alike = next(key for n in range(9_999) if table.hash_profile_key(key := b"%d" % n) & 255 == slot)
     table.remove_dialog_from_profile(b"p\0a", dialog_id(2), STARTED_AT)
     table.add_dialog_within_limit(alike, dialog_id(2), 1, 0, STARTED_AT)
-    assert counts.changed_dialog_counts() == {b"p\0a": 0, alike: 1}, (
-        "the same count, but for another group"
-    )
+    assert counts.changed_dialog_counts() == {b"p\0a": 0, alike: 1}, "the same count, but for another group"
 
 
 def test_changes_in_first_and_last_group_slot_are_reported():

@@ -25,14 +25,7 @@ LARGEST = len(layout.SLOT_SIZES) - 1  # the class of slots that take a whole pag
 
 @pytest.mark.parametrize(
     "kind",
-    [
-        QueryCacheTable,
-        DestinationHealthTable,
-        DialogTable,
-        FileBackedHashTable,
-        LocationTable,
-        SharedKeyValueStore,
-    ],
+    [QueryCacheTable, DestinationHealthTable, DialogTable, FileBackedHashTable, LocationTable, SharedKeyValueStore],
 )
 def test_every_kind_of_table_can_be_checked(tmp_path, kind):
     table = kind.create(str(tmp_path / "table"), 64)
@@ -61,12 +54,8 @@ def test_free_list_pointing_to_a_smaller_slot_is_reported_and_rebuilt(table):
     small, large = colliding_keys(table, 2)
     put(table, small, b"small")
     free = slot_of(table, small) + 128
-    table.arena.put_u32(
-        table.slabs.free_list_lock_offset(LARGEST, 1) + layout.LOCK_BYTES, free >> 5
-    )
-    assert check_hash_table_consistency(table).errors == [
-        f"a free list of 65536 leads to {free}, which is not free"
-    ]
+    table.arena.put_u32(table.slabs.free_list_lock_offset(LARGEST, 1) + layout.LOCK_BYTES, free >> 5)
+    assert check_hash_table_consistency(table).errors == [f"a free list of 65536 leads to {free}, which is not free"]
     assert check_table_file(shutil.copy(table.arena.path, table.arena.path + "2")).ok, (
         "a restart rebuilds the free lists"
     )
@@ -90,25 +79,17 @@ def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
 
 def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
     table.arena.lock_wait_ns = 0
-    table.arena.put_u32(
-        table.slabs.free_page_hint_offset, 1
-    )  # leave an unassigned page before the leaked slots
+    table.arena.put_u32(table.slabs.free_page_hint_offset, 1)  # leave an unassigned page before the leaked slots
     for hash32 in range(4):
         table.slabs.allocate_slot(65_000, hash32, 0)
     pid = spawn_stopped(lambda: table.lock_stripe(3))
     try:
         copy = shutil.copy(table.arena.path, table.arena.path + "2")
-        assert check_table_file(copy).leaked_slots == 4, (
-            "the check does not wait for a lock of a stopped server"
-        )
+        assert check_table_file(copy).leaked_slots == 4, "the check does not wait for a lock of a stopped server"
         reclaimed = [reclaim_leaked_slots(table, 1) for _ in range(9)]
     finally:
         end(pid)
-    assert (max(reclaimed), sum(reclaimed), check_hash_table_consistency(table).leaked_slots) == (
-        1,
-        3,
-        1,
-    )
+    assert (max(reclaimed), sum(reclaimed), check_hash_table_consistency(table).leaked_slots) == (1, 3, 1)
 
 
 @pytest.mark.parametrize("link", [None, 0xFFFF_FFF0], ids=["cycle", "beyond the file"])
@@ -159,16 +140,8 @@ def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
     finally:
         end(pid)
     used_pages = (table.used_bytes - slabs.pages_offset) // layout.PAGE_BYTES
-    descriptors = {
-        table.arena.u32(slabs.page_table_offset + 4 * page) for page in range(slabs.page_count)
-    }
-    assert (
-        {word >> 8 & 0xFF for word in descriptors if word},
-        table.lock_recovery_count,
-    ) == (
-        {1},
-        1,
-    )
+    descriptors = {table.arena.u32(slabs.page_table_offset + 4 * page) for page in range(slabs.page_count)}
+    assert ({word >> 8 & 0xFF for word in descriptors if word}, table.lock_recovery_count) == ({1}, 1)
     assert released == slabs.page_count - used_pages
     # simulate a concurrent search for a free page
     table.arena.put_u32(slabs.free_page_hint_offset, slabs.page_count)

@@ -42,11 +42,7 @@ def bucket_of(sources: FloodSourceTable, source: int) -> int:
     return (mixed >> 32) & (sources.bucket_count - 1)
 
 
-@given(
-    st.lists(
-        st.tuples(st.sampled_from(["192.0.2.1", "192.0.2.2", "2001:db8::1"]), st.integers(0, 300))
-    )
-)
+@given(st.lists(st.tuples(st.sampled_from(["192.0.2.1", "192.0.2.2", "2001:db8::1"]), st.integers(0, 300))))
 def test_source_exceeding_the_density_is_reported_once(steps):
     sources, counts, now = make(), Counter(), START
     for address, wait in steps:
@@ -54,30 +50,24 @@ def test_source_exceeding_the_density_is_reported_once(steps):
         source = parse_source_key(address)
         counts[source, now // 1_000] += 1
         over = counts[source, now // 1_000] == 6
-        assert sources.count_datagram(source, now) == (
-            VERDICT_SOURCE_OVER_LIMIT if over else VERDICT_SOURCE_ALLOWED
-        )
+        assert sources.count_datagram(source, now) == (VERDICT_SOURCE_OVER_LIMIT if over else VERDICT_SOURCE_ALLOWED)
 
 
 @pytest.mark.parametrize("unit", [1_000, 60_000])
 def test_ban_expires_and_resets_the_count(unit):
     """This holds even if the ban ends within the same time unit."""
-    sources = FloodSourceTable.create(
-        None, 64, sampling_interval_ms=unit, max_datagrams_per_interval=5
-    )
+    sources = FloodSourceTable.create(None, 64, sampling_interval_ms=unit, max_datagrams_per_interval=5)
     source = parse_source_key("192.0.2.1")
-    assert [sources.count_datagram(source, START) for _ in range(6)] == [
-        VERDICT_SOURCE_ALLOWED
-    ] * 5 + [VERDICT_SOURCE_OVER_LIMIT]
+    assert [sources.count_datagram(source, START) for _ in range(6)] == [VERDICT_SOURCE_ALLOWED] * 5 + [
+        VERDICT_SOURCE_OVER_LIMIT
+    ]
     assert sources.ban(source, START + 2_500)
     assert sources.list_bans(START) == [(source, 2_500)]
-    assert {sources.count_datagram(source, START + wait) for wait in range(0, 2_500, 7)} == {
-        VERDICT_SOURCE_BANNED
-    }
+    assert {sources.count_datagram(source, START + wait) for wait in range(0, 2_500, 7)} == {VERDICT_SOURCE_BANNED}
     assert sources.count_datagram(parse_source_key("192.0.2.2"), START) == VERDICT_SOURCE_ALLOWED
-    assert [sources.count_datagram(source, START + 2_500) for _ in range(6)] == [
-        VERDICT_SOURCE_ALLOWED
-    ] * 5 + [VERDICT_SOURCE_OVER_LIMIT]
+    assert [sources.count_datagram(source, START + 2_500) for _ in range(6)] == [VERDICT_SOURCE_ALLOWED] * 5 + [
+        VERDICT_SOURCE_OVER_LIMIT
+    ]
     assert sources.list_bans(START + 2_500) == []
 
 
@@ -89,9 +79,9 @@ def test_a_ban_can_be_lifted():
     assert not sources.lift_ban(source, START)
     sources.ban(source, START + 9_000)
     assert sources.lift_ban(source, START)
-    assert [sources.count_datagram(source, START) for _ in range(6)] == [
-        VERDICT_SOURCE_ALLOWED
-    ] * 5 + [VERDICT_SOURCE_OVER_LIMIT]
+    assert [sources.count_datagram(source, START) for _ in range(6)] == [VERDICT_SOURCE_ALLOWED] * 5 + [
+        VERDICT_SOURCE_OVER_LIMIT
+    ]
     assert not sources.ban(parse_source_key("192.0.2.99"), START + 1)  # never seen
     assert not sources.lift_ban(parse_source_key("192.0.2.99"), START)
 
@@ -107,9 +97,7 @@ def test_full_set_evicts_the_least_active_source():
     sources.ban(banned, START + 60_000)
     # A source from an earlier time unit is evicted first, at no loss; then always the least active.
     assert sources.count_datagram(others[0], START) == VERDICT_SOURCE_ALLOWED
-    assert [sources.count_datagram(source, START) for source in others[1:]] == [
-        VERDICT_FLAG_TABLE_ENTRY_EVICTED
-    ] * 7
+    assert [sources.count_datagram(source, START) for source in others[1:]] == [VERDICT_FLAG_TABLE_ENTRY_EVICTED] * 7
     assert sources.count_datagram(banned, START) == VERDICT_SOURCE_BANNED
     assert sources.count_datagram(busy, START) == VERDICT_SOURCE_ALLOWED
     assert sources.count_datagram(busy, START) == VERDICT_SOURCE_ALLOWED
@@ -124,9 +112,7 @@ def test_ban_that_expires_first_is_evicted():
         sources.ban(source, START + 10_000 - number)
     assert sources.count_datagram(fifth, START) == VERDICT_FLAG_TABLE_ENTRY_EVICTED
     assert {source for source, _ in sources.list_bans(START)} == set(four[:3])
-    assert (
-        sources.count_datagram(fifth, START) == VERDICT_SOURCE_ALLOWED
-    )  # it has not inherited the ban
+    assert sources.count_datagram(fifth, START) == VERDICT_SOURCE_ALLOWED  # it has not inherited the ban
     assert sources.count_datagram(sixth, START) == VERDICT_FLAG_TABLE_ENTRY_EVICTED
     assert sources.count_datagram(four[3], START) == VERDICT_FLAG_TABLE_ENTRY_EVICTED
 
@@ -156,18 +142,11 @@ def test_invalid_table_parameters_are_rejected():
 
 def test_inherited_table_keeps_its_counts():
     sources = FloodSourceTable.create(
-        None,
-        4_096,
-        sampling_interval_ms=1_000,
-        max_datagrams_per_interval=300,
-        seed=0x1234_5678_9ABC,
+        None, 4_096, sampling_interval_ms=1_000, max_datagrams_per_interval=300, seed=0x1234_5678_9ABC
     )
     source = parse_source_key("192.0.2.1")
     assert {sources.count_datagram(source, START) for _ in range(300)} == {VERDICT_SOURCE_ALLOWED}
-    assert (
-        FloodSourceTable.from_shared_memory(sources.arena).count_datagram(source, START)
-        == VERDICT_SOURCE_OVER_LIMIT
-    )
+    assert FloodSourceTable.from_shared_memory(sources.arena).count_datagram(source, START) == VERDICT_SOURCE_OVER_LIMIT
 
 
 @pytest.mark.parametrize("step", [1, 1 << 32], ids=["neighbours", "far apart"])

@@ -91,10 +91,7 @@ class TableModel(RuleBasedStateMachine):
         self.table.close(clean)
         self.table = LocationTable.open_and_recover(self.path)
         assert self.table.crash_recovery_result is not None
-        assert (
-            self.table.crash_recovery_result.records,
-            self.table.crash_recovery_result.dropped,
-        ) == (
+        assert (self.table.crash_recovery_result.records, self.table.crash_recovery_result.dropped) == (
             len(self.model),
             0,
         )
@@ -112,8 +109,5 @@ class TableModel(RuleBasedStateMachine):
 
 TestTableModel = TableModel.TestCase
 TestTableModel.settings = settings(
-    max_examples=25,
-    stateful_step_count=30,
-    deadline=None,
-    suppress_health_check=[HealthCheck.too_slow],
+    max_examples=25, stateful_step_count=30, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )

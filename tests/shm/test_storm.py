@@ -127,9 +127,7 @@ def test_optimistic_commits_lose_no_update(make_table):
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(4)]] == [0] * 4
     assert table.read_with_cas_token(b"counter")[0] == b"6000"
-    assert check_hash_table_consistency(table).leaked_slots == reclaim_leaked_slots(
-        table, 1_000_000
-    )
+    assert check_hash_table_consistency(table).leaked_slots == reclaim_leaked_slots(table, 1_000_000)
 
 
 def test_check_during_concurrent_writes_finds_no_error(make_table):

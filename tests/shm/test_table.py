@@ -38,9 +38,7 @@ def test_record_insert_update_and_delete(table):
         assert cas_token == (table.cas_token_of_last_written_record if payload else 0)
         cas_tokens.add(cas_token)
     assert len(cas_tokens) == 601
-    assert not table.commit(b"alice", max(cas_tokens), b"three", 1, 1), (
-        "the record has been deleted"
-    )
+    assert not table.commit(b"alice", max(cas_tokens), b"three", 1, 1), "the record has been deleted"
     assert table.commit(b"alice", 0, None, 0, 0), "deleting a missing record succeeds"
     assert table.count == 0
 
@@ -76,18 +74,11 @@ def test_full_table_keeps_its_records_and_accepts_updates(make_table):
     with pytest.raises(TableFull, match="holds its 10 records"):
         table.commit(b"eleventh", 0, b"x", 1, 1)
     put(table, b"3", b"changed")
-    assert [table.read_with_cas_token(b"%d" % number)[0] for number in (2, 3)] == [
-        b"x",
-        b"changed",
-    ]
+    assert [table.read_with_cas_token(b"%d" % number)[0] for number in (2, 3)] == [b"x", b"changed"]
     for kill in crash_points(1):  # a count left by a crashed process is not trusted
         kill(put, table, b"3", None)
         reclaim_leaked_slots(table, 1)
-        with (
-            nullcontext()
-            if table.read_with_cas_token(b"3")[0] is None
-            else pytest.raises(TableFull)
-        ):
+        with nullcontext() if table.read_with_cas_token(b"3")[0] is None else pytest.raises(TableFull):
             assert table.commit(b"eleventh", 0, b"x", 1, 1)
             put(table, b"eleventh", None)
         put(table, b"3", b"x")
@@ -134,9 +125,7 @@ def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
         for _ in range(20):  # two slots are used more often than the others
             cas_tokens.add(table.read_with_cas_token(b"0")[1])
             put(table, b"0", bytes(9_000))
-        cas_tokens |= (
-            fresh := {table.read_with_cas_token(b"%d" % number)[1] for number in range(stored)}
-        )
+        cas_tokens |= (fresh := {table.read_with_cas_token(b"%d" % number)[1] for number in range(stored)})
         assert len(fresh) == stored
         for number in range(stored):
             put(table, b"%d" % number, None)
@@ -156,11 +145,7 @@ def test_running_out_of_pages_keeps_existing_records(make_table):
         put(table, name, None)
         put(table, b"for " + name, bytes(size))
     report = check_hash_table_consistency(table)
-    assert (report.ok, report.leaked_slots, report.free_slots + report.record_count) == (
-        True,
-        0,
-        report.total_slots,
-    )
+    assert (report.ok, report.leaked_slots, report.free_slots + report.record_count) == (True, 0, report.total_slots)
 
 
 def test_a_small_table_has_room_for_records_of_every_size(make_table):
@@ -169,19 +154,14 @@ def test_a_small_table_has_room_for_records_of_every_size(make_table):
     for size in layout.SLOT_SIZES[:26]:
         for number in range(8):
             assert table.commit(b"%d" % number, 0, bytes(size - 60), 0, 1)
-            assert table.commit(
-                b"%d" % number, table.read_with_cas_token(b"%d" % number)[1], None, 0, 0
-            )
+            assert table.commit(b"%d" % number, table.read_with_cas_token(b"%d" % number)[1], None, 0, 0)
     assert check_hash_table_consistency(table).ok
 
 
 @pytest.mark.parametrize("limit", [1, 7, 9_000])
 def test_every_kind_of_scan_visits_each_record_once(make_table, limit):
     table = make_table(2_048)
-    assert [
-        *iter_batches(table.scan, 9_000),
-        *iter_batches(partial(table.scan_expired, 99), 9_000),
-    ] == [[], []]
+    assert [*iter_batches(table.scan, 9_000), *iter_batches(partial(table.scan_expired, 99), 9_000)] == [[], []]
     names, last = (b"k%d" % number for number in range(30_000)), table.bucket_mask
     keys = {table.hash_key(name) & last: name for name in names}  # one for each bucket
     for bucket, key in keys.items():
@@ -201,11 +181,7 @@ def test_scan_step_is_short_even_over_empty_buckets(make_table):
     for key in keys:
         put(table, key, b"v")
     first = [(keys[1], b"v"), (keys[0], b"v")]
-    assert (table.scan(0, 1), table.scan_bucket(0), table.records_in_lock_stripe(0)) == (
-        (first, 1),
-        first,
-        first,
-    )
+    assert (table.scan(0, 1), table.scan_bucket(0), table.records_in_lock_stripe(0)) == ((first, 1), first, first)
     for records, cursor in (table.scan(2, 1), table.scan_expired(100, 2, 1)):
         assert (records, 2 < cursor < 2_048) == ([], True)
 
@@ -218,9 +194,7 @@ def test_each_kind_of_commit_reports_its_change_ring_position(table):
         positions.append(table.ring_position_of_last_write)
     assert positions == sorted({*positions})
     table.write_integrity_timestamp_for_old_releases(1 << 40)
-    assert table.arena.u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, (
-        "the offset that earlier versions read"
-    )
+    assert table.arena.u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, "the offset that earlier versions read"
 
 
 def test_earliest_expiry_is_found_in_the_middle_of_a_chain(table):
@@ -228,9 +202,7 @@ def test_earliest_expiry_is_found_in_the_middle_of_a_chain(table):
         assert table.commit(key, 0, b"v", expires_at, 1)
     assert scan_for_earliest_record_expiry(table, 0, 999) == (7, 0)
     table.arena.put_u32(table.bucket_head_offset(9), 0xFFFFFFF0)
-    assert scan_for_earliest_record_expiry(table, 0, 999) == (0, 0), (
-        "a damaged chain is swept at once"
-    )
+    assert scan_for_earliest_record_expiry(table, 0, 999) == (0, 0), "a damaged chain is swept at once"
 
 
 def test_table_survives_close_and_attach(tmp_path):
@@ -247,15 +219,11 @@ def test_table_survives_close_and_attach(tmp_path):
         (BOOT, False, False),
     ):
         again = LocationTable.open_and_recover(path, boot_id=boot)
-        assert again.crash_recovery_result == layout.TableRecoveryResult(
-            500, 0, 0, was_clean=clean, same_boot=same
-        )
+        assert again.crash_recovery_result == layout.TableRecoveryResult(500, 0, 0, was_clean=clean, same_boot=same)
         assert (again.count, again.total_item_count) == (500, 1000)
         assert again.read_with_cas_token(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
-        header = layout.read_shared_file_header(
-            again.arena, again.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION
-        )
+        header = layout.read_shared_file_header(again.arena, again.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION)
         assert header[1:5] == (3, 5, boot, False)
         again.close()
     assert header.times_opened == 5, "counts how often the table was opened"
@@ -273,9 +241,7 @@ def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table,
         table.arena.zero(at + layout.LOCK_BYTES + 4, 12)
     locks = [
         *stripes,
-        table.slabs.free_list_lock_offset(
-            len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_SIZE_CLASS - 1
-        ),
+        table.slabs.free_list_lock_offset(len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_SIZE_CLASS - 1),
     ]
     for at in locks:
         table.arena.lock(at)
@@ -284,10 +250,7 @@ def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table,
         table.arena.unlock(at)
         assert not again.arena.lock(at)
         again.arena.unlock(at)
-    assert (again.crash_recovery_result[:3], again.count_aors_and_bindings()) == (
-        (9, 0, 0),
-        (9, 2_700),
-    )
+    assert (again.crash_recovery_result[:3], again.count_aors_and_bindings()) == ((9, 0, 0), (9, 2_700))
     assert check_hash_table_consistency(again).ok
     again.close()
 
@@ -306,11 +269,7 @@ def test_attach_reclaims_slots_left_unlinked_by_a_dead_writer(make_table):
         fill(again, b"x"),
         check_hash_table_consistency(again).ok,
         check_hash_table_consistency(again).leaked_slots,
-    ) == (
-        2,
-        True,
-        0,
-    )
+    ) == (2, True, 0)
 
 
 def test_invalid_file_is_rejected_with_a_clear_error(tmp_path):
@@ -357,29 +316,13 @@ def test_corrupt_header_is_rejected(tmp_path, offset, sentence):
 
 def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
     sizes, size = layout.compute_table_layout(64, 600)
-    invalid_sizes = (
-        *sizes[:3],
-        1,
-        *sizes[4:],
-    )  # a geometry that `compute_table_layout` never produces
+    invalid_sizes = (*sizes[:3], 1, *sizes[4:])  # a geometry that `compute_table_layout` never produces
     larger, _ = layout.compute_table_layout(64, 99_000)
     for name, kind, text, geometry, sentence in (
-        (
-            "size",
-            b"location",
-            layout.TABLE_LAYOUT_DESCRIPTION,
-            larger,
-            "has an inconsistent header",
-        ),
+        ("size", b"location", layout.TABLE_LAYOUT_DESCRIPTION, larger, "has an inconsistent header"),
         ("kind", b"dialog", layout.TABLE_LAYOUT_DESCRIPTION, sizes, "is not a location"),
         ("layout", b"location", "another", sizes, "another record layout"),
-        (
-            "geometry",
-            b"location",
-            layout.TABLE_LAYOUT_DESCRIPTION,
-            invalid_sizes,
-            "has an inconsistent header",
-        ),
+        ("geometry", b"location", layout.TABLE_LAYOUT_DESCRIPTION, invalid_sizes, "has an inconsistent header"),
     ):
         arena = Arena.create(str(tmp_path / name), size)
         layout.write_file_header(arena, kind, text, geometry)
@@ -402,21 +345,11 @@ def test_check_works_on_live_and_closed_tables(table):
     for number in range(30):
         put(table, b"k%d" % number, b"v", units=2)
     live = check_table_file(path)
-    assert (live.is_file_in_use, live.record_count, live.total_item_count, live.errors) == (
-        True,
-        30,
-        60,
-        [],
-    )
+    assert (live.is_file_in_use, live.record_count, live.total_item_count, live.errors) == (True, 30, 60, [])
     table.close()
     before = Path(path).read_bytes()
     idle = check_table_file(path)
-    assert (idle.is_file_in_use, idle.record_count, idle.leaked_slots, idle.ok) == (
-        False,
-        30,
-        0,
-        True,
-    )
+    assert (idle.is_file_in_use, idle.record_count, idle.leaked_slots, idle.ok) == (False, 30, 0, True)
     assert idle.free_slots + idle.record_count == idle.total_slots
     assert Path(path).read_bytes() == before
 
@@ -427,13 +360,9 @@ def test_check_reports_a_duplicate_key(table):
         put(table, key, b"payload")
     newer = table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(keys[0])))
     older = table.slabs.read_slot_pointer(newer + layout.SLOT_NEXT_LINK_OFFSET)
-    record = table.arena.copy(
-        older + layout.SLOT_CHECKSUM_OFFSET, layout.SLOT_SIZES[0] - layout.SLOT_CHECKSUM_OFFSET
-    )
+    record = table.arena.copy(older + layout.SLOT_CHECKSUM_OFFSET, layout.SLOT_SIZES[0] - layout.SLOT_CHECKSUM_OFFSET)
     table.arena.put(newer + layout.SLOT_CHECKSUM_OFFSET, record)
-    assert check_hash_table_consistency(table).errors == [
-        f"bucket 5: two records have the key {keys[0]!r}"
-    ]
+    assert check_hash_table_consistency(table).errors == [f"bucket 5: two records have the key {keys[0]!r}"]
 
 
 def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
@@ -442,9 +371,7 @@ def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     live = table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(key)))
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
-        table.arena.put_u32(
-            at + layout.SLOT_NEXT_LINK_OFFSET, at >> layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET
-        )
+        table.arena.put_u32(at + layout.SLOT_NEXT_LINK_OFFSET, at >> layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET)
     ends = {"bucket 5: its chain has a loop", f"the slot at {free} is free twice"}
     assert ends <= {*check_hash_table_consistency(table).errors}
 
@@ -454,19 +381,13 @@ def test_free_list_pointing_to_a_live_record_does_not_reuse_its_slot(table):
     put(table, keys[0], b"old")
     slot = table.arena.u32(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
-        table.slabs.free_list_lock_offset(0, 5 % layout.FREE_LISTS_PER_SIZE_CLASS)
-        + layout.LOCK_BYTES,
-        slot,
+        table.slabs.free_list_lock_offset(0, 5 % layout.FREE_LISTS_PER_SIZE_CLASS) + layout.LOCK_BYTES, slot
     )
     assert "which is not free" in check_hash_table_consistency(table).errors[0]
     put(table, keys[1], b"new")
     assert [table.read(key) for key in keys] == [b"old", b"new"]
     report = check_hash_table_consistency(table)
-    assert (report.ok, report.leaked_slots, report.total_slots) == (
-        True,
-        0,
-        layout.PAGE_BYTES // 128,
-    )
+    assert (report.ok, report.leaked_slots, report.total_slots) == (True, 0, layout.PAGE_BYTES // 128)
 
 
 def test_attach_clears_garbage_in_an_unassigned_page(table):
@@ -493,24 +414,18 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
         data[data.index(values[corrupted_key]) + 1] ^= 1
         values[corrupted_key] = None
     else:
-        struct.pack_into(
-            "<I", data, table.bucket_head_offset(table.hash_key(corrupted_key)), 0xFFFFFFF0
-        )
+        struct.pack_into("<I", data, table.bucket_head_offset(table.hash_key(corrupted_key)), 0xFFFFFFF0)
     table.close()
     path.write_bytes(data)
     assert "damaged" in check_table_file(str(path)).errors[0]
     again = LocationTable.open_and_recover(str(path))
-    assert again.crash_recovery_result == layout.TableRecoveryResult(
-        *loaded, was_clean=False, same_boot=True
-    )
+    assert again.crash_recovery_result == layout.TableRecoveryResult(*loaded, was_clean=False, same_boot=True)
     assert {key: again.read_with_cas_token(key)[0] for key in values} == values
     assert check_hash_table_consistency(again).ok
     again.close()
 
 
-@pytest.mark.parametrize(
-    "word", [layout.SLOT_STATE_OFFSET, layout.SLOT_HASH_OFFSET, layout.PAYLOAD_LENGTH_OFFSET]
-)
+@pytest.mark.parametrize("word", [layout.SLOT_STATE_OFFSET, layout.SLOT_HASH_OFFSET, layout.PAYLOAD_LENGTH_OFFSET])
 def test_every_damaged_record_is_counted(table, word):
     keys = [*colliding_keys(table, 3), b"alice"]
     for key in keys:
@@ -568,12 +483,7 @@ def test_check_tolerates_wrong_counts_after_a_crash(tmp_path):
 
 @pytest.mark.parametrize(("leads", "left"), [(32, b"old"), (0, None)])  # into a slot, or to itself
 @pytest.mark.parametrize(
-    "reads",
-    [
-        LocationTable.read,
-        LocationTable.expires_at,
-        lambda table, _: table.scan_expired(0, 2_000, 9)[0],
-    ],
+    "reads", [LocationTable.read, LocationTable.expires_at, lambda table, _: table.scan_expired(0, 2_000, 9)[0]]
 )
 def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
     """Readers of the change ring are told to resynchronize the whole stripe."""
@@ -583,8 +493,7 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
         put(table, key, b"old")
     last = table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
-        last + layout.SLOT_NEXT_LINK_OFFSET,
-        (last + leads) >> layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET,
+        last + layout.SLOT_NEXT_LINK_OFFSET, (last + leads) >> layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET
     )
     ring = ChangeLogRingBuffer.create()
     table.enable_change_log(ring, 5)
@@ -598,11 +507,7 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
 
 
 def test_gauges_and_report_count_users_and_contacts(table):
-    for key, units in (
-        (b"alice", 2),
-        (b"bob", 1),
-        (b"gone", layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR),
-    ):
+    for key, units in ((b"alice", 2), (b"bob", 1), (b"gone", layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR)):
         put(table, key, b"record", units)
     assert table.count_aors_and_bindings() == (2, 3)
     report = check_hash_table_consistency(table)._replace(leaked_slots=4)
@@ -621,9 +526,7 @@ def test_gauges_and_report_count_users_and_contacts(table):
 def test_calls_are_counted_in_every_stripe(tmp_path):
     table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
     for bucket in (0, 63):
-        assert table.commit(
-            *colliding_keys(table, 1, bucket), 0, b"calls", 0, 40_000 << 16 | 50_000
-        )
+        assert table.commit(*colliding_keys(table, 1, bucket), 0, b"calls", 0, 40_000 << 16 | 50_000)
     assert table.count_early_and_active() == (100_000, 80_000)
     table.close()
 

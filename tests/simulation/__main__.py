@@ -53,9 +53,7 @@ def search(seeds: range, jobs: int, keep_going: bool, lines: int) -> int:
         if time.monotonic() - reported_at > PROGRESS_S:
             reported_at = time.monotonic()
             rate = done / (reported_at - started_at)
-            print(
-                f"{done} of {len(seeds)} seeds, {rate:.1f} per second, {failed} failed", flush=True
-            )
+            print(f"{done} of {len(seeds)} seeds, {rate:.1f} per second, {failed} failed", flush=True)
     print_summary(done, failed, events, injected, time.monotonic() - started_at)
     return failed
 
@@ -80,9 +78,7 @@ def print_failure(outcome: Outcome, lines: int) -> None:
         print(f"  {line}")
 
 
-def print_summary(
-    done: int, failed: int, events: int, injected: Counter[str], seconds: float
-) -> None:
+def print_summary(done: int, failed: int, events: int, injected: Counter[str], seconds: float) -> None:
     """Print the totals of seeds, failures, events and injected faults."""
     print(f"\n{done} seeds, {failed} failed, {events} events, {seconds:.0f} s")
     for kind, count in sorted(injected.items()):

@@ -53,13 +53,9 @@ class Invariants:
         self.tags: dict[tuple[int, int, str], SharingTagState] = {}
         # highest epoch that a node has seen from a peer
         self.epochs: dict[tuple[int, int], int] = {}
-        self.reached_peers: dict[
-            int, set[int]
-        ] = {}  # peers that a node has reached since it started
+        self.reached_peers: dict[int, set[int]] = {}  # peers that a node has reached since it started
         self.exempt_carriers: set[bytes] = set()  # carriers exempt from I14
-        self.change_log: dict[
-            tuple[int, int], list[StateByPart]
-        ] = {}  # the state after each change of a node
+        self.change_log: dict[tuple[int, int], list[StateByPart]] = {}  # the state after each change of a node
 
     # -- events ------------------------------------------------------------------------------------
 
@@ -85,9 +81,7 @@ class Invariants:
             ranks = [states[part].rank for states in self.highest.values() if part in states]
             self.min_surviving_rank[part] = max(ranks, default=LOWEST_RANK)
 
-    def on_commit(
-        self, node: Node, table: int, key: bytes, old: bytes | None, new: bytes | None, cause: str
-    ) -> None:
+    def on_commit(self, node: Node, table: int, key: bytes, old: bytes | None, new: bytes | None, cause: str) -> None:
         """Check a changed record: no rollback, no invented state and no early expiry."""
         before = parts_of(table, key, old)
         after = parts_of(table, key, new)
@@ -104,20 +98,14 @@ class Invariants:
             if cause == "edge":
                 self._record_issued_state(part, state, node)
             elif state not in self.issued.get(part, {}).get(state.rank, ()):
-                raise Violation(
-                    f"I6 node {node.number} holds {state} of {part}, which no node wrote"
-                )
+                raise Violation(f"I6 node {node.number} holds {state} of {part}, which no node wrote")
             highest = seen.get(part)
             if highest is None or state.rank > highest.rank:
                 seen[part] = state
                 if state.rank > self.min_surviving_rank.get(part, LOWEST_RANK):
                     self.min_surviving_rank[part] = state.rank
-            elif state.rank < highest.rank and (
-                highest.removed or self._is_unexpired(node, part, highest)
-            ):
-                raise Violation(
-                    f"I2 node {node.number} went back from {highest} to {state}: {part}"
-                )
+            elif state.rank < highest.rank and (highest.removed or self._is_unexpired(node, part, highest)):
+                raise Violation(f"I2 node {node.number} went back from {highest} to {state}: {part}")
 
     def _record_issued_state(self, part: Part, state: State, node: Node) -> None:
         states = self.issued.setdefault(part, {}).setdefault(state.rank, [])
@@ -167,17 +155,14 @@ class Invariants:
         state = parts_of(table, key, node.store.read_record(table, key))
         self.change_log[node.number, node.incarnation].append(state)
 
-    def on_position_advanced(
-        self, node: Node, peer: int, epoch: int, before: int, after: int
-    ) -> None:
+    def on_position_advanced(self, node: Node, peer: int, epoch: int, before: int, after: int) -> None:
         """Check I7: a node has all of a peer's changes up to the position that it acknowledges."""
         seen = self.highest[node.number]
         for position in range(before, after):
             for part, state in self.change_log[peer, epoch][position].items():
                 if self._is_missing(node, seen, part, state):
                     raise Violation(
-                        f"I7 node {node.number} acknowledges {peer}.{epoch}@{position} "
-                        f"and lacks {state} of {part}"
+                        f"I7 node {node.number} acknowledges {peer}.{epoch}@{position} and lacks {state} of {part}"
                     )
 
     def _is_missing(self, node: Node, seen: dict[Part, State], part: Part, state: State) -> bool:
@@ -220,22 +205,15 @@ class Invariants:
     def check_node(self, node: Node) -> None:
         """Check I10 (one active node per tag epoch) and I11 (bounded backlog and window)."""
         cluster = node.cluster
-        self.reached_peers[node.number].update(
-            p for p, link in cluster.link_by_peer.items() if link.next_hop_node_id
-        )
+        self.reached_peers[node.number].update(p for p, link in cluster.link_by_peer.items() if link.next_hop_node_id)
         for name in ("vip", "vip2"):
             key = (node.number, node.incarnation, name)
             tag = cluster.sharing_tags.get(name)
             previous = self.tags.get(key)
             if tag is not previous:
-                self._check_tag_change(
-                    node, key, tag, previous.activation_epoch if previous is not None else 0
-                )
+                self._check_tag_change(node, key, tag, previous.activation_epoch if previous is not None else 0)
         backlog = cluster.replication.backlog_of_local_changes
-        if (
-            backlog.next_change_position - backlog.oldest_change_position
-            > cluster.settings.backlog_capacity
-        ):
+        if backlog.next_change_position - backlog.oldest_change_position > cluster.settings.backlog_capacity:
             raise Violation("I11 the backlog exceeds its capacity")
         for link in cluster.link_by_peer.values():
             if link.sender.frames_in_flight > cluster.settings.send_window_frames:
@@ -245,16 +223,12 @@ class Invariants:
         self, node: Node, key: tuple[int, int, str], tag: SharingTagState, previous_epoch: int
     ) -> None:
         if tag.activation_epoch < previous_epoch:
-            raise Violation(
-                f"I10 node {node.number} went back to epoch {tag.activation_epoch} of {key[2]}"
-            )
+            raise Violation(f"I10 node {node.number} went back to epoch {tag.activation_epoch} of {key[2]}")
         self.tags[key] = tag
         if tag.active_node == node.number:
             active_node = self.active_node_by_epoch.setdefault(tag.activation_epoch, node.number)
             if active_node != node.number:
-                raise Violation(
-                    f"I10 epoch {tag.activation_epoch} is active on {active_node} and {node.number}"
-                )
+                raise Violation(f"I10 epoch {tag.activation_epoch} is active on {active_node} and {node.number}")
 
     def on_call_routed(self, node: Node, name: bytes) -> None:
         """Check I14, unless a node that has not yet reached all its peers has routed a call."""

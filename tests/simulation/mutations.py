@@ -21,9 +21,7 @@ from tests.support.cluster.simulated_store import DESTINATIONS, DIALOGS, LOCATIO
 Patch = tuple[type, str, Callable[..., object]]
 
 
-def _write_bindings_without_tombstone(
-    self: Node, aor: bytes, others: list[Binding], fresh: Binding
-) -> None:
+def _write_bindings_without_tombstone(self: Node, aor: bytes, others: list[Binding], fresh: Binding) -> None:
     bindings = others if fresh.flags & TOMBSTONE_FLAG else [*others, fresh]
     self.store.commit(LOCATION, aor, encode_bindings(bindings) if bindings else None, "edge")
 
@@ -51,9 +49,7 @@ def _accept_any_tag_epoch(self: SharingTags, epoch: int, known: int) -> bool:
     return epoch != known
 
 
-def _merge_last_arrival_wins(
-    self: MemoryStore, table: int, key: bytes, body: bytes, cutoffs: object
-) -> bytes | None:
+def _merge_last_arrival_wins(self: MemoryStore, table: int, key: bytes, body: bytes, cutoffs: object) -> bytes | None:
     codec, local_body = self.record_codec_by_table_id[table], self.records.get((table, key))
     full_body = codec.rebuild_record_from_delta(body, local_body)
     codec.last_merge_mixed_local_and_peer = False

@@ -29,9 +29,7 @@ class SimulatedLink:
 class Network:
     """All links between the nodes. One random generator decides the fate of every frame."""
 
-    def __init__(
-        self, nodes: list[int], late_ms: int, rng: Random, call_at: Callable[..., None]
-    ) -> None:
+    def __init__(self, nodes: list[int], late_ms: int, rng: Random, call_at: Callable[..., None]) -> None:
         self.rng = rng
         self.late_ms = late_ms
         self.call_at = call_at
@@ -63,9 +61,7 @@ class Network:
         changed_byte = bytes([data[offset] ^ self.rng.randint(1, 255)])
         return data[:offset] + changed_byte + data[offset + 1 :]
 
-    def _schedule_delivery(
-        self, now: int, link: SimulatedLink, source: int, target: int, data: bytes
-    ) -> None:
+    def _schedule_delivery(self, now: int, link: SimulatedLink, source: int, target: int, data: bytes) -> None:
         if link.stall_count:
             if len(link.queued_frames) < MAX_QUEUED_FRAMES:
                 self.held += 1

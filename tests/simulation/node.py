@@ -12,13 +12,7 @@ from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.simulated_calls import next_record
-from tests.support.cluster.simulated_store import (
-    CODECS,
-    DESTINATIONS,
-    DIALOGS,
-    LOCATION,
-    MemoryStore,
-)
+from tests.support.cluster.simulated_store import CODECS, DESTINATIONS, DIALOGS, LOCATION, MemoryStore
 from tests.support.cluster.simulated_trunk import SimulatedQuotas
 
 CHANGE_RING_CAPACITY = 48  # small, so that bursts overrun it
@@ -41,9 +35,7 @@ class Node:
         self.inbox: list[bytes] = []
         self.wakes_at = -1
         self.store = MemoryStore(CHANGE_RING_CAPACITY)
-        self.worker_clock = (
-            HybridClock()
-        )  # the workers' clock, which learns of peers only through records
+        self.worker_clock = HybridClock()  # the workers' clock, which learns of peers only through records
         self.quotas = SimulatedQuotas()
         self.invites = 0
         self.cluster: Cluster
@@ -54,11 +46,7 @@ class Node:
 
     def boot(self, now: int, keeps_tables: bool) -> None:
         """Start the node, with its old tables or with empty ones."""
-        synced = (
-            keeps_tables
-            and self.incarnation > 0
-            and self.cluster.anti_entropy.has_completed_initial_sync
-        )
+        synced = keeps_tables and self.incarnation > 0 and self.cluster.anti_entropy.has_completed_initial_sync
         if not keeps_tables:
             self.store = MemoryStore(CHANGE_RING_CAPACITY)
             self.quotas = SimulatedQuotas()
@@ -71,9 +59,7 @@ class Node:
         self.inbox.clear()
         self.paused_until = 0
         clock = HybridClock(self.settings.max_clock_lead_ms)
-        self.cluster = Cluster(
-            self.settings, self.store, clock, self.incarnation, synced, self.quotas
-        )
+        self.cluster = Cluster(self.settings, self.store, clock, self.incarnation, synced, self.quotas)
 
     # -- local writes, as made by workers ----------------------------------------------------------
 
@@ -94,9 +80,7 @@ class Node:
         body = self.store.read_record(LOCATION, aor)
         return decode_bindings(body) if body is not None else []
 
-    def _bind(
-        self, aor: bytes, contact: bytes, cseq: int, expires: int, flags: int, now: int
-    ) -> int:
+    def _bind(self, aor: bytes, contact: bytes, cseq: int, expires: int, flags: int, now: int) -> int:
         stored = self._bindings(aor)
         floor = max((binding.replication_version for binding in stored), default=0)
         fresh = Binding(contact, b"" if flags else b"call-" + contact, 0 if flags else cseq)
@@ -105,9 +89,7 @@ class Node:
         fresh.expires_at = expires
         fresh.flags = flags
         others = [] if contact == WILDCARD_CONTACT else stored
-        self.write_bindings(
-            aor, [binding for binding in others if binding.contact != contact], fresh
-        )
+        self.write_bindings(aor, [binding for binding in others if binding.contact != contact], fresh)
         return fresh.replication_version
 
     def write_bindings(self, aor: bytes, others: list[Binding], fresh: Binding) -> None:
@@ -132,17 +114,11 @@ class Node:
         """Change or remove a gateway's state and return the new version."""
         body = self.store.read_record(DESTINATIONS, key)
         version = self._next_version(DESTINATIONS, body, now)
-        if (
-            body is not None
-            and merge.strip_version_header(body) is not None
-            and self.rng.random() < 0.3
-        ):
+        if body is not None and merge.strip_version_header(body) is not None and self.rng.random() < 0.3:
             self.write_destination(key, merge.encode_tombstone(version, self.number))
         else:
             payload = b"%d" % int(3 * self.rng.random())
-            self.write_destination(
-                key, merge.encode_non_tombstone_record(version, self.number, payload)
-            )
+            self.write_destination(key, merge.encode_non_tombstone_record(version, self.number, payload))
         return version
 
     def write_destination(self, key: bytes, body: bytes) -> None:
@@ -157,9 +133,7 @@ class Node:
         """Remove expired records and unneeded tombstones, as the timekeeper does."""
         replication = self.cluster.replication
         cutoffs = replication.compute_expiry_cutoffs(self.wall(now))
-        dialog_cutoffs = cutoffs._replace(
-            tombstone_cutoff_version=replication.fully_replicated_version()
-        )
+        dialog_cutoffs = cutoffs._replace(tombstone_cutoff_version=replication.fully_replicated_version())
         for (table, key), body in list(self.store.records.items()):
             remaining = CODECS[table].copy_without_expired_entries(
                 body, *(dialog_cutoffs if table == DIALOGS else cutoffs)

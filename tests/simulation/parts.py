@@ -7,10 +7,7 @@ from typing import NamedTuple
 
 from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE_FLAG
 from proxy.dialog.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, REPLICATION_VERSION_OFFSET
-from proxy.dialog.outcome_certainty import (
-    confidence_that_call_ended,
-    confidence_that_call_was_answered,
-)
+from proxy.dialog.outcome_certainty import confidence_that_call_ended, confidence_that_call_was_answered
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.replica_merge import cdr_write_status, is_dialog_tombstone
 from proxy.registrar.binding import Binding, decode_bindings
@@ -40,11 +37,7 @@ def parts_of(table: int, key: bytes, body: bytes | None) -> dict[Part, State]:
         return {}
     if table == LOCATION:
         return _binding_parts(key, decode_bindings(body))
-    return {
-        (table, key, b""): _dialog_state(body)
-        if table == DIALOGS
-        else _last_writer_wins_state(body)
-    }
+    return {(table, key, b""): _dialog_state(body) if table == DIALOGS else _last_writer_wins_state(body)}
 
 
 def _binding_parts(key: bytes, bindings: list[Binding]) -> dict[Part, State]:
@@ -60,13 +53,7 @@ def _binding_parts(key: bytes, bindings: list[Binding]) -> dict[Part, State]:
 def _binding_state(binding: Binding) -> State:
     removed = binding.flags & BINDING_TOMBSTONE_FLAG != 0
     rank = (binding.replication_version, binding.origin_node)
-    return State(
-        rank,
-        removed,
-        0 if removed else binding.expires_at,
-        binding.replication_version,
-        binding.origin_node,
-    )
+    return State(rank, removed, 0 if removed else binding.expires_at, binding.replication_version, binding.origin_node)
 
 
 def _dialog_state(body: bytes) -> State:

@@ -53,9 +53,7 @@ class Shape:
         if self.second_ms == FULL_SECOND_MS:
             return FULL_RUN_TIMERS
         times = {
-            name: self.ms(getattr(FULL_RUN_TIMERS, name))
-            for name in ClusterTimers.__slots__
-            if not name.endswith("_s")
+            name: self.ms(getattr(FULL_RUN_TIMERS, name)) for name in ClusterTimers.__slots__ if not name.endswith("_s")
         }
         # Remove tombstones as soon as every node has them, as in a nearly full table.
         return ClusterTimers(**times, min_tombstone_age_s=0, max_replicated_record_lifetime_s=0)

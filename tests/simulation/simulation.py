@@ -87,9 +87,7 @@ class Simulation:
         self.invariants = Invariants(self.nodes)
         self.workload = Workload(self, Random(f"work {seed}"))
         all_faults = (
-            fixed_scenario[1]
-            if fixed_scenario
-            else faults.generate_faults(Random(f"faults {seed}"), self.shape)
+            fixed_scenario[1] if fixed_scenario else faults.generate_faults(Random(f"faults {seed}"), self.shape)
         )
         self.faults = [fault for index, fault in enumerate(all_faults) if index not in without]
         self.fault_rng = Random(f"depth {seed}")
@@ -179,11 +177,7 @@ class Simulation:
             call(link, frame, now, wall)
             if receiver.applied_change_position > before:
                 invariants.on_position_advanced(
-                    node,
-                    link.peer_node_id,
-                    receiver.peer_start_epoch,
-                    before,
-                    receiver.applied_change_position,
+                    node, link.peer_node_id, receiver.peer_start_epoch, before, receiver.applied_change_position
                 )
 
         def call_party(link: PeerLink, frame: ClusterFrame, now: int, wall: int) -> None:
@@ -193,9 +187,7 @@ class Simulation:
             if node.cluster.outbox.counters["snapshots"] > snapshot_count and snapshot is not None:
                 invariants.on_snapshot_completed(node, snapshot.source_node, snapshot.request_id)
 
-        return {FrameKind.DATA: call_data, FrameKind.SNAPSHOT_END: call_party}.get(
-            FrameKind(kind), call
-        )
+        return {FrameKind.DATA: call_data, FrameKind.SNAPSHOT_END: call_party}.get(FrameKind(kind), call)
 
     def wake(self, node: Node, when: int) -> None:
         """Schedule a node to process its frames and timers no later than `when`."""
@@ -218,10 +210,7 @@ class Simulation:
         anti_entropy = node.cluster.anti_entropy
         old_snapshot = anti_entropy.outgoing_snapshot
         next_tick_at = node.cluster.tick(self.now, wall)
-        if (
-            anti_entropy.outgoing_snapshot is not old_snapshot
-            and anti_entropy.outgoing_snapshot is not None
-        ):
+        if anti_entropy.outgoing_snapshot is not old_snapshot and anti_entropy.outgoing_snapshot is not None:
             snapshot = anti_entropy.outgoing_snapshot
             self.invariants.on_snapshot_started(node, snapshot.peer, snapshot.request_id)
         for hop, _channel, data in node.cluster.drain_outbox():
@@ -368,10 +357,7 @@ class Simulation:
         nodes = list(self.nodes.values())
         for node in nodes:
             if not node.cluster.anti_entropy.is_synced():
-                return (
-                    f"node {node.number} is not synced: "
-                    f"{node.cluster.anti_entropy.describe_sync_state()}"
-                )
+                return f"node {node.number} is not synced: {node.cluster.anti_entropy.describe_sync_state()}"
         missing = [text for text in map(self.invariants.describe_missing_state, nodes) if text]
         if missing:
             return missing[0]
@@ -385,9 +371,7 @@ class Simulation:
     def _check_quotas(self) -> str:
         """Check that each gateway's quotas add up to its limit; return a message or ""."""
         for name, limit in LIMITS.items():
-            shares = {
-                number: node.quotas.quota_by_gateway[name] for number, node in self.nodes.items()
-            }
+            shares = {number: node.quotas.quota_by_gateway[name] for number, node in self.nodes.items()}
             if sum(shares.values()) != limit:
                 return f"I14 of {limit} channels on {name!r} the nodes have {shares}"
         return ""
@@ -397,30 +381,21 @@ class Simulation:
             states = {node.cluster.sharing_tags.get(name) for node in self.nodes.values()}
             if len(states) > 1:
                 return f"I10 the nodes disagree about {name}: {states}"
-            active = [
-                n.number for n in self.nodes.values() if n.cluster.sharing_tags.is_active(name)
-            ]
+            active = [n.number for n in self.nodes.values() if n.cluster.sharing_tags.is_active(name)]
             if len(active) > 1:
                 return f"I10 nodes {active} are active for {name}"
         return ""
 
     def _check_counts(self) -> str:
         names = sorted(
-            {
-                n
-                for node in self.nodes.values()
-                for n in node.cluster.profile_and_rate_limit_counts.local_counts
-            }
+            {n for node in self.nodes.values() for n in node.cluster.profile_and_rate_limit_counts.local_counts}
         )
         for kind, name in names:
             expected = sum(
-                n.cluster.profile_and_rate_limit_counts.local_counts.get((kind, name), 0)
-                for n in self.nodes.values()
+                n.cluster.profile_and_rate_limit_counts.local_counts.get((kind, name), 0) for n in self.nodes.values()
             )
             for node in self.nodes.values():
-                total = node.cluster.profile_and_rate_limit_counts.sum_over_all_nodes(
-                    kind, name, self.now
-                )
+                total = node.cluster.profile_and_rate_limit_counts.sum_over_all_nodes(kind, name, self.now)
                 if total != expected:
                     return f"I9 node {node.number} counts {total} of {name!r}, there are {expected}"
         return ""

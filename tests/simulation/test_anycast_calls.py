@@ -48,24 +48,18 @@ class Node:
         self.world.start_worker()
         assert self.world.worker.dialog_tracker is not None
         self.store = self.world.worker.dialog_tracker.store
-        self.store.rules = DialogTrackingSettings(
-            node_id=number, replicated=True, is_anycast_cluster=True
-        )
+        self.store.rules = DialogTrackingSettings(node_id=number, replicated=True, is_anycast_cluster=True)
         self.table = self.world.dialog_table
         self.table.reseed_dialog_id_generator(number)
         self.table.set_opensips_hash_size(4_096)
         self.replicated: dict[bytes, bytes] = {}
         self.codec = DialogCodec()
         for user, at in (("alice", ALICE), ("bob", BOB)):
-            assert (
-                self.world.deliver(ScriptedPhone(user, at).register(), at)[0].message.status == 200
-            )
+            assert self.world.deliver(ScriptedPhone(user, at).register(), at)[0].message.status == 200
 
     def changed_records(self) -> list[tuple[bytes, bytes]]:
         """Return the dialog records that have changed since the last call."""
-        changed = [
-            row for row in self.table.scan(0, 500)[0] if self.replicated.get(row[0]) != row[1]
-        ]
+        changed = [row for row in self.table.scan(0, 500)[0] if self.replicated.get(row[0]) != row[1]]
         self.replicated.update(changed)
         return changed
 
@@ -86,12 +80,7 @@ class AnycastCalls:
     """Simulates short calls in which each datagram goes to a random node."""
 
     def __init__(
-        self,
-        directory: Path,
-        seed: int,
-        lag_s: float,
-        retransmissions: int = 0,
-        rings_s: float = 0.0,
+        self, directory: Path, seed: int, lag_s: float, retransmissions: int = 0, rings_s: float = 0.0
     ) -> None:
         self.retransmissions = retransmissions  # retransmissions of each INVITE
         # if set, all responses follow Via to the node whose INVITE came first
@@ -143,9 +132,7 @@ class AnycastCalls:
                     answer = partial(self.send_to, node, phone, self.answers[phone.name][1])
                     self.call_later(self.rings_s, answer)
             if self.rings_s:
-                self.send_to(
-                    self.first_node_by_phone[phone.name], phone, self.answers[phone.name][0]
-                )
+                self.send_to(self.first_node_by_phone[phone.name], phone, self.answers[phone.name][0])
             else:
                 self.send(phone, *self.answers[phone.name])
         elif message.is_request and message.method == "BYE":
@@ -196,24 +183,19 @@ def test_invite_retransmitted_to_both_nodes_makes_one_dialog(tmp_path):
     calls.run()
     for node in calls.nodes:
         dialog_records = [decode_dialog_record(*row) for row in node.table.scan(0, 500)[0]]
-        assert [
-            (dialog_record.state, dialog_record.end_reason_text) for dialog_record in dialog_records
-        ] == [(DialogState.DELETED, "Downstream BYE")] * CALLS
+        assert [(dialog_record.state, dialog_record.end_reason_text) for dialog_record in dialog_records] == [
+            (DialogState.DELETED, "Downstream BYE")
+        ] * CALLS
 
 
 def test_call_keeps_ringing_if_only_one_node_gets_the_180(tmp_path):
     calls = AnycastCalls(tmp_path, 47, 0.3, retransmissions=2, rings_s=40.0)
     calls.run()
     callers = [phone for (_, at), phone in calls.phones.items() if at == ALICE]
-    statuses = [
-        {message.status for message in caller.received if not message.is_request}
-        for caller in callers
-    ]
+    statuses = [{message.status for message in caller.received if not message.is_request} for caller in callers]
     assert statuses == [{180, 200}] * CALLS
     for node in calls.nodes:
-        end_reasons = [
-            decode_dialog_record(*row).end_reason_text for row in node.table.scan(0, 500)[0]
-        ]
+        end_reasons = [decode_dialog_record(*row).end_reason_text for row in node.table.scan(0, 500)[0]]
         assert end_reasons == ["Downstream BYE"] * CALLS
 
 
@@ -227,9 +209,7 @@ async def with_voicemail(request: Request) -> None:
         await request.relay([target_for(b"sip:voicemail@192.0.2.9")])
 
 
-@pytest.mark.parametrize(
-    ("after_s", "statuses"), [(0.1, [180]), (0.1, [180, 200]), (9.0, [180, 486])]
-)
+@pytest.mark.parametrize(("after_s", "statuses"), [(0.1, [180]), (0.1, [180, 200]), (9.0, [180, 486])])
 def test_node_without_responses_does_not_route_to_voicemail(tmp_path, after_s, statuses):
     """Both nodes have forwarded the INVITE, and the phone responds only to the first."""
     one, two = (Node(tmp_path / str(number), number, with_voicemail) for number in (1, 2))
@@ -255,16 +235,11 @@ class TwoPhones:
 
     def __init__(self, directory: Path) -> None:
         self.one, self.two = (Node(directory / str(number), number) for number in (1, 2))
-        self.bob, self.desk = (
-            ScriptedPhone("callee", BOB, "bob"),
-            ScriptedPhone("desk", DESK, "bob"),
-        )
+        self.bob, self.desk = (ScriptedPhone("callee", BOB, "bob"), ScriptedPhone("desk", DESK, "bob"))
         invite = ScriptedPhone("call", ALICE, "alice").request("INVITE", "sip:bob@example.com")
         for node in (self.one, self.two):
             node.world.deliver(self.desk.register(), DESK)
-            invites = {
-                datagram.to: datagram.message for datagram in node.world.deliver(invite, ALICE)
-            }
+            invites = {datagram.to: datagram.message for datagram in node.world.deliver(invite, ALICE)}
         self.bob.received.append(invites[BOB])
         self.desk.received.append(invites[DESK])
 
@@ -285,8 +260,7 @@ def final_statuses(sent: list[Sent]) -> set[int]:
 
 
 @pytest.mark.parametrize(
-    ("rejection", "rings_first"),
-    [((486,), True), ((486,), False), ((180, 486), True), ((180, 486), False)],
+    ("rejection", "rings_first"), [((486,), True), ((486,), False), ((180, 486), True), ((180, 486), False)]
 )
 def test_branch_keeps_ringing_when_other_node_gets_rejection(tmp_path, rejection, rings_first):
     call = TwoPhones(tmp_path)

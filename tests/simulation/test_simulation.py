@@ -32,9 +32,7 @@ def test_invariants_hold_under_faults(first, outcomes):
     for seed in range(first, first + SEEDS_PER_TEST):
         outcome = run(seed)
         outcomes.append(outcome)
-        assert not outcome.failure, (
-            f"seed {seed}: {outcome.failure}; python -m tests.simulation --seeds {seed}"
-        )
+        assert not outcome.failure, f"seed {seed}: {outcome.failure}; python -m tests.simulation --seeds {seed}"
 
 
 def test_seeds_cover_every_fault_kind(outcomes):
@@ -68,12 +66,7 @@ def test_same_seed_gives_same_trace():
     command = [sys.executable, "-c", TRACE]
     traces = {
         subprocess.run(
-            command,
-            cwd=ROOT,
-            env={"PYTHONHASHSEED": hash_seed},
-            check=True,
-            capture_output=True,
-            text=True,
+            command, cwd=ROOT, env={"PYTHONHASHSEED": hash_seed}, check=True, capture_output=True, text=True
         ).stdout
         for hash_seed in ("1", "2")
     }

@@ -25,9 +25,7 @@ class Trace:
 
     def log_frame(self, now: int, source: int, target: int, data: bytes) -> None:
         """Record a delivered frame. Its header includes the body's checksum."""
-        self._checksum = crc32(
-            data[:FRAME_HEADER_BYTES], self._checksum ^ now << 8 ^ source << 4 ^ target
-        )
+        self._checksum = crc32(data[:FRAME_HEADER_BYTES], self._checksum ^ now << 8 ^ source << 4 ^ target)
         self._events.append((now, "", (source, target, data)))
 
     @property

@@ -35,9 +35,7 @@ class Workload:
         )
         self.end = 0
         self.call_rng = Random(rng.random())
-        self.node_bias = self.call_rng.choice(
-            (1, 1, 3)
-        )  # in some clusters one node gets more calls
+        self.node_bias = self.call_rng.choice((1, 1, 3))  # in some clusters one node gets more calls
 
     def start(self, end: int) -> None:
         """Generate load from now until `end`."""
@@ -50,9 +48,7 @@ class Workload:
         simulation, rng = self.simulation, self.call_rng
         if simulation.now >= self.end:
             return
-        simulation.call_at(
-            simulation.now + 1 + int(simulation.shape.ms(60) * rng.random()), self._dial
-        )
+        simulation.call_at(simulation.now + 1 + int(simulation.shape.ms(60) * rng.random()), self._dial)
         node = simulation.nodes[1 + int(len(simulation.nodes) * rng.random() ** self.node_bias)]
         name = rng.choice(list(LIMITS))
         if node.alive and simulation.now >= node.paused_until and node.quotas.call(name):
@@ -110,9 +106,7 @@ class Workload:
         lifetime_s = self.rng.choice(self.lifetimes_s) if contact != CONTACTS[-1] else 0
         cseq = self.cseqs[aor, contact] = self.cseqs.get((aor, contact), 0) + 1
         version = node.register(aor, contact, cseq, lifetime_s, self.simulation.now)
-        self.simulation.log_event(
-            "register {!r} {!r} at {}: {:x}", aor, contact, node.number, version
-        )
+        self.simulation.log_event("register {!r} {!r} at {}: {:x}", aor, contact, node.number, version)
         part = (LOCATION, aor, contact)
         self.simulation.invariants.on_registered(node, part, cseq, version)
 
@@ -120,9 +114,7 @@ class Workload:
         aor, contact = self._pick_biased(AORS), self._pick_biased(CONTACTS)
         cseq = self.cseqs[aor, contact] = self.cseqs.get((aor, contact), 0) + 1
         version = node.unregister(aor, contact, cseq, self.simulation.now)
-        self.simulation.log_event(
-            "unregister {!r} {!r} at {}: {:x}", aor, contact, node.number, version
-        )
+        self.simulation.log_event("unregister {!r} {!r} at {}: {:x}", aor, contact, node.number, version)
 
     def _unregister_all(self, node: Node) -> None:
         aor = self._pick_biased(AORS)
@@ -138,9 +130,7 @@ class Workload:
     def _set_count(self, node: Node) -> None:
         kind = self.rng.choice((COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT))
         count = self.rng.randint(0, 5)
-        node.cluster.profile_and_rate_limit_counts.set_local_count(
-            kind, self.rng.choice((b"trunk", b"alice")), count
-        )
+        node.cluster.profile_and_rate_limit_counts.set_local_count(kind, self.rng.choice((b"trunk", b"alice")), count)
 
     def _move_tag(self, node: Node) -> None:
         simulation = self.simulation

@@ -106,9 +106,7 @@ def templates(tmp_path_factory: pytest.TempPathFactory) -> Templates:
 
 
 @pytest.fixture
-def new_url(
-    kind: str, templates: Templates, request: pytest.FixtureRequest, tmp_path: Path
-) -> Iterator[MakeUrl]:
+def new_url(kind: str, templates: Templates, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MakeUrl]:
     """A factory of databases private to this test."""
     server: SqlServer | None = None if kind == "sqlite" else request.getfixturevalue(kind)
     names: list[str] = []
@@ -124,9 +122,7 @@ def new_url(
     # it vacuums each database every minute and syncs all after a kill
     if isinstance(server, PostgreSql):
         server.resume_or_restart()
-        server.execute_sql(
-            "".join(f"DROP DATABASE IF EXISTS {name} WITH (FORCE);" for name in names)
-        )
+        server.execute_sql("".join(f"DROP DATABASE IF EXISTS {name} WITH (FORCE);" for name in names))
 
 
 @pytest.fixture

@@ -165,19 +165,14 @@ def test_cached_users_authenticate_during_mariadb_outage(
         # The first query detects the outage, and after that cached users do not wait.
         assert wait_for(lambda: make_guesser(node, f"zoe{time.time_ns()}").guess("x", 0) == 503)
         assert cached_user.guess(PASSWORD, 0) == 200
-        waits, fetches = (
-            node.read_statistic("sipherd:auth_waits"),
-            node.read_statistic("sipherd:auth_fetches"),
-        )
+        waits, fetches = (node.read_statistic("sipherd:auth_waits"), node.read_statistic("sipherd:auth_fetches"))
 
         def goes_on_asking(fetches: int = fetches) -> bool:
             assert cached_user.guess(PASSWORD, 0) == 200
             return node.read_statistic("sipherd:auth_fetches") > fetches
 
         wait_for(goes_on_asking)  # once the cache entry has expired
-        assert node.read_statistic("sipherd:auth_waits") == waits, (
-            "cached users never wait for the database"
-        )
+        assert node.read_statistic("sipherd:auth_waits") == waits, "cached users never wait for the database"
         if number == signal.SIGSTOP:
             mariadb.signal(signal.SIGCONT)
         else:
@@ -210,9 +205,7 @@ def test_replay_is_rejected_after_restart_and_crash(
 
 
 @only_on("sqlite")
-def test_nonce_is_valid_on_server_with_same_secret(
-    url: str, make_node: MakeNode, make_guesser: GuesserFactory
-) -> None:
+def test_nonce_is_valid_on_server_with_same_secret(url: str, make_node: MakeNode, make_guesser: GuesserFactory) -> None:
     """Each server tracks nonce counts itself, so it detects only its own replays."""
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     nodes = [make_node(*auth_settings(url)) for _ in range(3)]
@@ -226,20 +219,12 @@ def test_nonce_is_valid_on_server_with_same_secret(
     sibling.credentials = copy(one.credentials)
     assert sibling.guess(PASSWORD, 0) == 200, "the sibling does not challenge again"
     assert one.send_credentials(first) == 401
-    assert "stale=true" in one.last_response.get("www-authenticate"), (
-        "a replay on the server where it was used"
-    )
-    assert one.send_credentials(sibling.last_authorization) == 200, (
-        "nc 2 was not used on that server"
-    )
+    assert "stale=true" in one.last_response.get("www-authenticate"), "a replay on the server where it was used"
+    assert one.send_credentials(sibling.last_authorization) == 200, "nc 2 was not used on that server"
     assert sibling.send_credentials(sibling.last_authorization) == 401
-    assert sibling.send_credentials(first) == 200, (
-        "a replay on another server is not detected, as docs/cluster.md says"
-    )
+    assert sibling.send_credentials(first) == 200, "a replay on another server is not detected, as docs/cluster.md says"
     assert sibling.send_credentials(first) == 401
-    assert unrelated.send_credentials(first) == 401, (
-        "a server with another secret rejects the nonce"
-    )
+    assert unrelated.send_credentials(first) == 401, "a server with another secret rejects the nonce"
     assert "stale" not in unrelated.last_response.get("www-authenticate")
     assert unrelated.guess(PASSWORD, 0) == 200
     assert unrelated.guess("wrong", 0) == 401
@@ -290,10 +275,7 @@ def test_policy_sees_new_rows_after_reload(
     alias = {"alias_username": "sales", "alias_domain": "example.net"}
     insert(engine, "dbaliases", **alias, username="alice", domain="example.net")
     assert trunking.ctl("address_reload") == trunking.ctl("domain_reload") == "OK"
-    assert [
-        destination["mask"]
-        for destination in trunking.ctl("subnet_dump")["Partitions"][0]["Destinations"]
-    ]
+    assert [destination["mask"] for destination in trunking.ctl("subnet_dump")["Partitions"][0]["Destinations"]]
 
     def all_workers_respond(expected: str) -> bool:
         """Return True if enough Call-IDs to reach both workers all get this response."""
@@ -309,9 +291,7 @@ def test_policy_sees_new_rows_after_reload(
     wait_for(lambda: all_workers_respond("SIP/2.0 403 True alice"))
 
 
-def test_failed_reload_reports_error_and_keeps_old_rows(
-    mariadb: MariaDb, make_node: MakeNode
-) -> None:
+def test_failed_reload_reports_error_and_keeps_old_rows(mariadb: MariaDb, make_node: MakeNode) -> None:
     url = mariadb.url("lists")
     create_tables(url)
     mariadb.execute_sql("INSERT INTO domain (domain) VALUES ('example.net')", "lists")
@@ -327,9 +307,7 @@ def test_failed_reload_reports_error_and_keeps_old_rows(
 
 
 @only_on("postgresql")
-def test_password_guesser_is_banned(
-    url: str, make_node: MakeNode, make_guesser: GuesserFactory
-) -> None:
+def test_password_guesser_is_banned(url: str, make_node: MakeNode, make_guesser: GuesserFactory) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     storage, auth = auth_settings(url)
     node = make_node(storage, f"{auth}[flood]\nwrong_passwords = 20\n").start()

@@ -31,9 +31,7 @@ def test_superseding_cdr_replaces_the_row(engine: Engine, rows: Rows, tmp_path: 
         with cdr_file.open("ab") as file:
             file.writelines(orjson.dumps(each) + b"\n" for each in cdrs)
         with engine.begin() as connection:
-            assert CdrTableWriter(context, [])._copy_cdr_batch_to_tables(
-                CdrFileReader(cdr_file), connection
-            )
+            assert CdrTableWriter(context, [])._copy_cdr_batch_to_tables(CdrFileReader(cdr_file), connection)
         return (
             [row["duration"] for row in rows("SELECT duration FROM acc ORDER BY id")],
             [row["sip_code"] for row in rows("SELECT sip_code FROM missed_calls ORDER BY id")],

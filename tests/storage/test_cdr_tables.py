@@ -59,9 +59,7 @@ def test_ended_calls_are_in_the_tables(
     call = Call(caller, callee, 1)
     call.hang_up(caller)
     make_missed_call(caller, callee)
-    wait_for(
-        lambda: len(rows("SELECT id FROM acc")) + len(rows("SELECT id FROM missed_calls")) == 2
-    )
+    wait_for(lambda: len(rows("SELECT id FROM acc")) + len(rows("SELECT id FROM missed_calls")) == 2)
     (up,) = rows("SELECT * FROM acc")
     assert (up["method"], up["sip_code"], up["sip_reason"]) == ("INVITE", "200", "OK")
     assert (up["callid"], up["from_tag"], up["to_tag"]) == (call.call_id, "c1", "tbob")
@@ -123,9 +121,7 @@ def test_read_position_follows_rotated_and_truncated_files(tmp_path: Path) -> No
     new.write_text('{"did": "half"}\n')
     cdrs, position = CdrFileReader(file).read_next_cdr_batch(position)
     assert ([cdr["did"] for cdr in cdrs], position) == (["half"], CdrFilePosition("half", 16))
-    assert CdrFileReader(file).read_next_cdr_batch(CdrFilePosition("gone", 99))[
-        1
-    ] == CdrFilePosition("a", 35)
+    assert CdrFileReader(file).read_next_cdr_batch(CdrFilePosition("gone", 99))[1] == CdrFilePosition("a", 35)
 
 
 def test_reader_continues_in_a_file_that_was_compressed_meanwhile(tmp_path: Path) -> None:

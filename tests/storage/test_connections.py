@@ -90,9 +90,7 @@ def test_heartbeat_is_updated_for_each_statement(address, log):
     """Otherwise the supervisor would mistake many slow statements for a hang."""
     signs: list[None] = []
     database = Database(address, cast(Log, log), heartbeat=lambda: signs.append(None))
-    database.run_in_transaction(
-        lambda connection: [connection.execute(SELECT_ONE) for _ in range(3)]
-    )
+    database.run_in_transaction(lambda connection: [connection.execute(SELECT_ONE) for _ in range(3)])
     assert len(signs) >= 4
     database.close()
 
@@ -118,9 +116,7 @@ def test_unknown_error_marks_database_unavailable(make_database, proxy, log, cod
     assert [event for _, event, _ in log.events] == ["database is down"]
 
 
-def test_register_gets_503_after_unknown_commit_error(
-    address, mariadb, proxy, make_node, make_phone
-):
+def test_register_gets_503_after_unknown_commit_error(address, mariadb, proxy, make_node, make_phone):
     mode = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
     phone = make_phone(make_node(f'urls = ["{address}"]\n{mode}').start())
     wait_for(lambda: phone.try_register("first") == 200)
@@ -147,8 +143,7 @@ def test_slow_policy_query_is_not_retried_or_treated_as_outage(make_database, pr
 
 LIMITS = {  # lock wait, idle in transaction, statement time and row limits
     "mysql": (
-        "SELECT @@innodb_lock_wait_timeout, @@idle_transaction_timeout, @@max_statement_time,"
-        " @@sql_select_limit",
+        "SELECT @@innodb_lock_wait_timeout, @@idle_transaction_timeout, @@max_statement_time, @@sql_select_limit",
         (1, 5, 2.5, 7),
     ),
     "postgresql": (
@@ -230,9 +225,7 @@ def pgbouncer(postgresql: PostgreSql, tmp_path: Path) -> Iterator[str]:
         f"auth_type = plain\nauth_file = {tmp_path}/users\n"
         "pool_mode = transaction\ndefault_pool_size = 2\n"
     )
-    process = subprocess.Popen(
-        ["pgbouncer", "-q", str(tmp_path / "pgbouncer.ini")], cwd="/", **postgresql.os_account
-    )
+    process = subprocess.Popen(["pgbouncer", "-q", str(tmp_path / "pgbouncer.ini")], cwd="/", **postgresql.os_account)
     yield url.set(port=port).render_as_string(hide_password=False)
     process.kill()
     process.wait()

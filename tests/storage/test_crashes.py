@@ -27,9 +27,7 @@ def usernames(url: str) -> set[str]:
         return set(connection.execute(text("SELECT username FROM location")).scalars())
 
 
-def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
-    sql_server, make_node, make_phone
-):
+def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(sql_server, make_node, make_phone):
     url = sql_server.url("kills")
     create_tables(url)
     node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}\nwait_seconds = 1.0').start()
@@ -53,12 +51,7 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
             sql_server.start()
         assert confirmed <= usernames(url)
         again = make_phone(node)
-        wait_for(
-            lambda kill_number=kill_number, again=again: (
-                again.try_register(f"after{kill_number}") == 200
-            ),
-            20,
-        )
+        wait_for(lambda kill_number=kill_number, again=again: again.try_register(f"after{kill_number}") == 200, 20)
     assert len(confirmed) > KILL_COUNT * 3
 
 
@@ -147,15 +140,11 @@ def test_failover_and_fail_back(mariadb, tmp_path, make_node, make_phone):
     assert usernames(second) == {"alice", "bob"}
 
 
-def test_parallel_mode_writes_both_databases_and_catches_up(
-    mariadb, tmp_path, make_node, make_phone
-):
+def test_parallel_mode_writes_both_databases_and_catches_up(mariadb, tmp_path, make_node, make_phone):
     first, second = mariadb.url("left"), f"sqlite:///{tmp_path}/right.db"
     create_tables(first)
     create_tables(second)
-    node = make_node(
-        f'urls = ["{first}", "{second}"]\n{WRITE_THROUGH}\npolicy = "parallel"'
-    ).start()
+    node = make_node(f'urls = ["{first}", "{second}"]\n{WRITE_THROUGH}\npolicy = "parallel"').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     assert usernames(first) == usernames(second) == {"alice"}
@@ -189,8 +178,7 @@ def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make
         agent = "\N{MUSHROOM}" if user == "carol" else "x"
         phone.send(build_register(user, phone.port, agent=agent))
     statuses = {
-        response.get("call-id"): response.status
-        for response in (phone.receive_final_response() for _ in range(5))
+        response.get("call-id"): response.status for response in (phone.receive_final_response() for _ in range(5))
     }
     assert {user for user in users if statuses[f"call-{user}"] == 200} == {"alice", "bob", "carol"}
     assert {statuses["call-poison"], statuses["call-barred"]} == {500}

@@ -22,9 +22,7 @@ from workers.control.client import send_command
 from workers.storage.setup import create_tables, upgrade_tables
 
 WRITE_THROUGH = 'mode = "single-instance-sql-write-through"\nwait_seconds = 0.3'
-LONG_WRITE_TIMEOUT = WRITE_THROUGH.replace(
-    "0.3", "15"
-)  # for tests whose first response must be a 200
+LONG_WRITE_TIMEOUT = WRITE_THROUGH.replace("0.3", "15")  # for tests whose first response must be a 200
 
 
 @pytest.fixture
@@ -37,8 +35,7 @@ def sql(engine: Engine) -> Callable[[str], None]:
 
 
 @pytest.mark.parametrize(
-    "damage",
-    ["ALTER TABLE location RENAME TO elsewhere", "ALTER TABLE location DROP COLUMN kv_store"],
+    "damage", ["ALTER TABLE location RENAME TO elsewhere", "ALTER TABLE location DROP COLUMN kv_store"]
 )
 def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_node, make_phone):
     node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}').start()
@@ -60,9 +57,7 @@ def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_n
 
 
 def test_bindings_are_written_without_dialog_table(url, sql, rows, make_node, make_phone, sides):
-    node = make_node(
-        f'urls = ["{url}"]\n{LONG_WRITE_TIMEOUT}', SETTINGS.format(mode="realtime", more="")
-    )
+    node = make_node(f'urls = ["{url}"]\n{LONG_WRITE_TIMEOUT}', SETTINGS.format(mode="realtime", more=""))
     (node.directory / "policy.py").write_text(POLICY)
     node.start()
     one, other = sides(node)
@@ -87,9 +82,7 @@ def test_read_only_database_causes_503_until_writable(mariadb, make_node, make_p
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     account = f"'{USER}'@'127.0.0.1'"
-    mariadb.execute_sql(
-        f"REVOKE ALL ON *.* FROM {account}; GRANT SELECT ON *.* TO {account}; KILL USER {USER}"
-    )
+    mariadb.execute_sql(f"REVOKE ALL ON *.* FROM {account}; GRANT SELECT ON *.* TO {account}; KILL USER {USER}")
     assert phone.try_register("bob") == 503
     mariadb.create_user()
     wait_for(lambda: phone.try_register("carol") == 200, 30)
@@ -165,9 +158,7 @@ def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone
 
 
 def test_storage_process_can_be_killed_at_any_moment(url, rows, make_node, make_phone, sides):
-    node = make_node(
-        f'urls = ["{url}"]\n{WRITE_THROUGH}', SETTINGS.format(mode="realtime", more="")
-    )
+    node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}', SETTINGS.format(mode="realtime", more=""))
     (node.directory / "policy.py").write_text(POLICY)
     node.start()
     one, other = sides(node)

@@ -35,11 +35,7 @@ pytestmark = pytest.mark.compiled
 
 ROOTS = (Path("/"), Path(sys.prefix) / "debian")  # ./test unpacks the database modules
 # by kind of database: Kamailio's directory of schema files, and its name for the driver
-DRIVERS = {
-    "sqlite": ("db_sqlite", "sqlite"),
-    "mariadb": ("mysql", "mysql"),
-    "postgresql": ("postgres", "postgres"),
-}
+DRIVERS = {"sqlite": ("db_sqlite", "sqlite"), "mariadb": ("mysql", "mysql"), "postgresql": ("postgres", "postgres")}
 SCHEMAS = (
     *("standard", "auth_db", "usrloc", "dispatcher", "permissions", "alias_db", "domain"),
     *("dialplan", "acc", "dialog", "uri_db", "uac", "drouting", "rtpengine", "lcr"),
@@ -117,9 +113,7 @@ def execute(url: str, script: str) -> None:
     if url.startswith("mysql"):
         script = script.replace("\\", "\\\\")
     statements = [statement for statement in script.split(";\n") if statement.strip()]
-    run_in_db_transaction(
-        url, lambda each: [str(each.exec_driver_sql(statement)) for statement in statements]
-    )
+    run_in_db_transaction(url, lambda each: [str(each.exec_driver_sql(statement)) for statement in statements])
 
 
 @pytest.fixture
@@ -149,17 +143,13 @@ def run_kamailio(kind: str, kamailio_url: str, tmp_path: Path, request) -> Calla
         )
         location = f"{driver}://kamailio:plain@127.0.0.1:{url.port}/{url.database}"
     modules = [str(path) for root in ROOTS for path in root.glob("usr/lib/*/kamailio/modules")]
-    names = (
-        f"db_{driver} tm sl pv usrloc registrar auth auth_db permissions dialplan domain drouting"
-    )
+    names = f"db_{driver} tm sl pv usrloc registrar auth auth_db permissions dialplan domain drouting"
     loads = "\n".join(f'loadmodule "{name}.so"' for name in names.split())
 
     @contextmanager
     def run(template: str = SCRIPT) -> Iterator[int]:
         port, script, log = find_free_port(), tmp_path / "kamailio.cfg", tmp_path / "kamailio.log"
-        script.write_text(
-            template.format(port=port, modules=":".join(modules), loads=loads, url=location)
-        )
+        script.write_text(template.format(port=port, modules=":".join(modules), loads=loads, url=location))
         command = ["kamailio", "-f", script, "-DD", "-E", "-m", "16", "-M", "8", "-Y", tmp_path]
         with log.open("wb") as output, subprocess.Popen(command, stderr=output) as process:
             try:
@@ -186,9 +176,7 @@ def routing_results(port: int, requests=REQUESTS) -> dict[tuple[str, str], str]:
     for source, uri in requests:
         with Phone("caller", ("127.0.0.1", port), source) as phone:
             phone.send(phone.build_request("OPTIONS", f"sip:{uri}"))
-            results[source, uri] = phone.receive_final_response().start_line.removeprefix(
-                "SIP/2.0 200 "
-            )
+            results[source, uri] = phone.receive_final_response().start_line.removeprefix("SIP/2.0 200 ")
     return results
 
 
@@ -206,16 +194,12 @@ def snapshot(url: str) -> list[str]:
     return run_in_db_transaction(url, describe)
 
 
-def test_same_rows_give_same_routing_after_db_commands(
-    kamailio_url, run_kamailio, make_node, make_phone
-):
+def test_same_rows_give_same_routing_after_db_commands(kamailio_url, run_kamailio, make_node, make_phone):
     before = snapshot(kamailio_url)
     assert describe_schema(kamailio_url) == ["Kamailio's schema, which sipherd does not alter"]
     assert check_database(kamailio_url) == describe_invalid_rows(kamailio_url, Config()) == []
     messages = upgrade_tables(kamailio_url)
-    assert all(
-        message.startswith("table ") and message.endswith(" created") for message in messages
-    )
+    assert all(message.startswith("table ") and message.endswith(" created") for message in messages)
     assert create_tables(kamailio_url) == check_database(kamailio_url) == []
     added = set(snapshot(kamailio_url)) ^ set(before)
     assert {line.split()[0] for line in added} == {message.split()[1] for message in messages}
@@ -235,12 +219,7 @@ def test_same_rows_give_same_routing_after_db_commands(
     (contact,) = node.ctl("ul_show_contact", "location", "bob@example.com")["Contacts"]
     assert 500 < contact["Expires"] <= 600
     with Phone("alice", ("127.0.0.1", node.port)) as phone:
-        assert (
-            phone.send_request_with_digest_auth(
-                "REGISTER", "", Credentials("alice", "secret")
-            ).status
-            == 200
-        )
+        assert phone.send_request_with_digest_auth("REGISTER", "", Credentials("alice", "secret")).status == 200
 
 
 @only_on("sqlite")
@@ -258,9 +237,7 @@ def test_write_through_mode_leaves_location_alone(kamailio_url, make_node, make_
     assert not node.is_registered("expired@example.com")
     assert "registrations are not written to Kamailio's table" in node.log
     query = "SELECT username FROM location ORDER BY id"
-    users = run_in_db_transaction(
-        kamailio_url, lambda each: [*each.exec_driver_sql(query).scalars()]
-    )
+    users = run_in_db_transaction(kamailio_url, lambda each: [*each.exec_driver_sql(query).scalars()])
     assert users == ["bob", "expired"]
     (problem,) = describe_invalid_rows(kamailio_url, Config(storage={"mode": mode}))
     assert problem.startswith("sipherd does not write Kamailio's table location")

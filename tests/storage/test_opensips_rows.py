@@ -44,9 +44,7 @@ class Database:
         create_tables(self.url)
         mariadb.execute_sql(RECORDED.read_text(), name)
         soon = int(time.time()) + 3_600
-        mariadb.execute_sql(
-            f"UPDATE location SET expires = {soon}; UPDATE dialog SET timeout = {soon}", name
-        )
+        mariadb.execute_sql(f"UPDATE location SET expires = {soon}; UPDATE dialog SET timeout = {soon}", name)
 
     def row(self, table: str, where: str) -> dict[str, object]:
         engine = make_engine(make_url(self.url))
@@ -67,8 +65,7 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     caller, callee = sides(node)
     for name, side in (("caller", caller), ("callee", callee)):
         database.server.execute_sql(
-            f"UPDATE dialog SET {name}_contact = '{side.contact[1:-1]}',"
-            f" {name}_sock = 'udp:127.0.0.1:{node.port}'",
+            f"UPDATE dialog SET {name}_contact = '{side.contact[1:-1]}', {name}_sock = 'udp:127.0.0.1:{node.port}'",
             database.name,
         )
     before = database.row("dialog", "callid = 'answered@example.com'")
@@ -87,18 +84,14 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
         names = ends if sender is caller else ends[::-1]
         call = ("answered@example.com", cseq)
         route = f"Route: <sip:127.0.0.1:{node.port};lr;did={did}>\r\n"
-        sender.send(
-            build_request(sender, method, f"sip:x@{receiver.address}", *call, *names, route)
-        )
+        sender.send(build_request(sender, method, f"sip:x@{receiver.address}", *call, *names, route))
         if did == "ca7.b156abf5":
             receiver.respond(receiver.expect(method=method), 200, "OK")
         return sender.receive_final_response().status
 
     did = "ca7.b156abf5"
     assert dialog["ID"] == did
-    assert send_in_dialog(caller, "BYE", 101, "ca7.b156abf6") == 404, (
-        "the dialog ID of another call"
-    )
+    assert send_in_dialog(caller, "BYE", 101, "ca7.b156abf6") == 404, "the dialog ID of another call"
     assert send_in_dialog(caller, "UPDATE", 101, did) == 200
     expected = {**before, "callee_cseq": "101", "flags": int(str(before["flags"])) & ~(1 << 8)}
     wait_for(lambda: database.row("dialog", f"dlg_id = {before['dlg_id']}")["callee_cseq"] == "101")
@@ -106,20 +99,12 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     assert {name: after[name] for name in before if name != "vars"} == {
         name: value for name, value in expected.items() if name != "vars"
     }
-    kinds = {
-        name: (kind, value)
-        for name, kind, value in parse_opensips_dialog_variables(bytes(after["vars"]))
-    }  # type: ignore[call-overload]
+    kinds = {name: (kind, value) for name, kind, value in parse_opensips_dialog_variables(bytes(after["vars"]))}  # type: ignore[call-overload]
     assert kinds[b"units"] == (b"2", b"42")
     assert kinds[b"customer"] == (b"1", b"gold|#1\\x")
     assert kinds[b"Cct"] == kinds[b"cct"] == (b"1", b"")
     assert send_in_dialog(callee, "BYE", 7, did) == 200
-    wait_for(
-        lambda: (
-            "answered@"
-            not in database.server.execute_sql("SELECT callid FROM dialog", database.name)
-        )
-    )
+    wait_for(lambda: "answered@" not in database.server.execute_sql("SELECT callid FROM dialog", database.name))
 
 
 def test_opensips_only_columns_are_preserved(database, make_node, make_phone):
@@ -167,10 +152,8 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
     assert list_incompatibilities_with_opensips(database.url, load_config(file)) == [
         '7 contacts are not loaded with [storage] mode = "single-instance-no-db"',
         "7 contacts have no domain: set [storage] use_domain = false to omit it too",
-        "7 phones register for less than 60 s and would get 423: "
-        'set [registrar] short_expires = "raise"',
-        "3 established calls would not be tracked: "
-        'set [dialog] enabled = true, db_mode = "realtime"',
+        '7 phones register for less than 60 s and would get 423: set [registrar] short_expires = "raise"',
+        '3 established calls would not be tracked: set [dialog] enabled = true, db_mode = "realtime"',
         'calls came in at udp:127.0.62.1:5060: set [listen] udp = [..., "127.0.62.1:5060"]',
         "1 users have only a plain-text password: set [auth] calculate_ha1 = true",
     ]
@@ -211,18 +194,14 @@ def test_row_deleted_while_stopped_stays_deleted(database, make_node, make_phone
     for is_restored in (False, True):
         assert node.stop() == 0
         removed_user = "ben" if is_restored else "ann"
-        database.server.execute_sql(
-            f"DELETE FROM location WHERE username = '{removed_user}'", database.name
-        )
+        database.server.execute_sql(f"DELETE FROM location WHERE username = '{removed_user}'", database.name)
         if is_restored:  # simulates restoring an old backup
             database.server.execute_sql("DELETE FROM sipherd_removed", database.name)
         node.start()
         wait_for(lambda: node.ctl("db_status")["loaded"])
         assert not node.is_registered("ann@example.com")
         assert node.is_registered("ben@example.com")
-    wait_for(
-        lambda: "ben" in database.server.execute_sql("SELECT username FROM location", database.name)
-    )
+    wait_for(lambda: "ben" in database.server.execute_sql("SELECT username FROM location", database.name))
 
 
 # -- A database created by the OpenSIPS 3.x scripts, with unusual rows from real phones -----------
@@ -244,8 +223,7 @@ TYPES_BY_DATABASE = {
     "mariadb": MYSQL_TYPES
     | {"big": "BIGINT(10) UNSIGNED AUTO_INCREMENT", "unsigned": "INT(10) UNSIGNED"}
     | {"int": "INT(11)", "two": "(10,2)", "kv": "(512)"},
-    "sqlite": MYSQL_TYPES
-    | {"big": "INTEGER", "unsigned": "INTEGER", "int": "INTEGER", "two": "(10,2)", "kv": "(512)"},
+    "sqlite": MYSQL_TYPES | {"big": "INTEGER", "unsigned": "INTEGER", "int": "INTEGER", "two": "(10,2)", "kv": "(512)"},
     "postgresql": {"chars": "VARCHAR", "time": "TIMESTAMP WITHOUT TIME ZONE", "big": "BIGSERIAL"}
     | {"unsigned": "INTEGER", "int": "INTEGER", "two": "", "kv": ""},
 }
@@ -255,12 +233,10 @@ ROWS: list[dict[str, object]] = [
     | {"contact": "sip:plain@192.0.2.1:5060", "q": 0.5, "methods": 5951, "callid": "a@b"}
     | {"socket": "udp:192.0.2.9:5060", "user_agent": "Phone/1", "cseq": 7, "cflags": "NAT"}
     | {"received": "sip:203.0.113.5:1024;transport=udp", "last_modified": "2026-01-02 03:04:05"},
-    {"contact_id": 2, "username": "nulls", "domain": None, "contact": "sip:n@192.0.2.1"}
-    | {"expires": FAR_EXPIRY},
+    {"contact_id": 2, "username": "nulls", "domain": None, "contact": "sip:n@192.0.2.1"} | {"expires": FAR_EXPIRY},
     {"contact_id": 3, "username": "forever", "domain": "example.com", "expires": 0}
     | {"contact": "sip:f@192.0.2.1", "q": -1},
-    {"contact_id": 4, "username": "past", "domain": "example.com", "expires": 1_000}
-    | {"contact": "sip:p@192.0.2.1"},
+    {"contact_id": 4, "username": "past", "domain": "example.com", "expires": 1_000} | {"contact": "sip:p@192.0.2.1"},
     {"contact_id": 5, "username": "quo'te", "domain": "example.com", "expires": FAR_EXPIRY}
     | {"contact": "sip:q'\"\\;--@192.0.2.1", "user_agent": 'O\'Neil "x"; DROP TABLE location'},
     {"contact_id": 6, "username": "\N{MUSHROOM}", "domain": "example.com", "expires": FAR_EXPIRY}
@@ -280,15 +256,9 @@ def opensips_url(empty_url: str) -> str:
     engine = make_engine(make_url(empty_url))
     kind = {"mysql": "mariadb"}.get(name := make_url(empty_url).get_backend_name(), name)
     with engine.begin() as connection:
-        connection.execute(
-            text(
-                "CREATE TABLE version (table_name VARCHAR(32) NOT NULL, table_version INT NOT NULL)"
-            )
-        )
+        connection.execute(text("CREATE TABLE version (table_name VARCHAR(32) NOT NULL, table_version INT NOT NULL)"))
         connection.execute(text("INSERT INTO version VALUES ('location', 1013)"))
-        connection.execute(
-            text(f"CREATE TABLE location ({COLUMNS.format(**TYPES_BY_DATABASE[kind])})")
-        )
+        connection.execute(text(f"CREATE TABLE location ({COLUMNS.format(**TYPES_BY_DATABASE[kind])})"))
         for row in ROWS:
             names = ", ".join(row)
             marks = ", ".join(f":{name}" for name in row)
@@ -311,15 +281,7 @@ def test_opensips_rows_are_loaded_and_left_unchanged(opensips_url, make_node):
     wait_for(lambda: node.ctl("db_status")["databases"][0]["current"])
     dump = node.ctl("ul_dump")["Domains"][0]["AORs"]
     contacts_by_user = {entry["AOR"].partition("@")[0]: entry["Contacts"] for entry in dump}
-    assert set(contacts_by_user) == {
-        "plain",
-        "nulls",
-        "forever",
-        "quo'te",
-        "\N{MUSHROOM}",
-        "two",
-        "big",
-    }
+    assert set(contacts_by_user) == {"plain", "nulls", "forever", "quo'te", "\N{MUSHROOM}", "two", "big"}
     assert {entry["AOR"].partition("@")[2] for entry in dump} == {"example.com"}
     (plain,) = contacts_by_user["plain"]
     assert plain["Contact"] == "sip:plain@192.0.2.1:5060"
@@ -360,9 +322,7 @@ def test_opensips_3_4_domain_table_is_not_upgraded(tmp_path, mariadb):
         engine = make_engine(make_url(url))
         with engine.begin() as connection:
             connection.execute(text("ALTER TABLE domain DROP COLUMN accept_subdomain"))
-            connection.execute(
-                text("UPDATE version SET table_version = 3 WHERE table_name = 'domain'")
-            )
+            connection.execute(text("UPDATE version SET table_version = 3 WHERE table_name = 'domain'"))
         assert check_database(url) == []
         assert upgrade_tables(url) == []
         with engine.begin() as connection:

@@ -33,9 +33,7 @@ FAILED = QueryStatus.FAILED
 
 def make_pool(readers: list[PolicySqlSession]) -> PolicySqlPool:
     slots = ProcessTable.create(None, 1, SHM_COLUMNS_FOR_ALL_METRICS)
-    context: Any = SimpleNamespace(
-        log=RecordingLog(), process_table_row=0, tables=SimpleNamespace(process_table=slots)
-    )
+    context: Any = SimpleNamespace(log=RecordingLog(), process_table_row=0, tables=SimpleNamespace(process_table=slots))
     handler: Any = None
     return PolicySqlPool(context, [reader.database for reader in readers], handler)
 
@@ -66,9 +64,7 @@ def url(sql_server) -> str:
 def test_values_cannot_end_a_statement_of_the_batch(url, run_batch):
     texts = ["a", "'; SELECT 'b", "\\'; SELECT 1; -- ", "%s %(v)s :v", "zoë"]
     for each_url in (url, "sqlite://"):
-        assert run_batch([each_url], "SELECT :v AS v WHERE 7 % 4 = 3", texts) == [
-            text.encode() for text in texts
-        ]
+        assert run_batch([each_url], "SELECT :v AS v WHERE 7 % 4 = 3", texts) == [text.encode() for text in texts]
 
 
 def test_a_failing_execution_does_not_fail_the_others(url, run_batch):
@@ -92,9 +88,7 @@ def test_a_value_that_the_driver_rejects_fails_only_its_execution(mariadb, run_b
 
 def test_a_long_batch_is_sent_in_several_parts(mariadb, run_batch, monkeypatch):
     monkeypatch.setattr(driver_statements, "MAX_PIPELINED_BYTES", 20)
-    assert run_batch([mariadb.url("batches")], "SELECT :v", [1, 2, 3, 4, 5]) == [
-        b"%d" % index for index in range(1, 6)
-    ]
+    assert run_batch([mariadb.url("batches")], "SELECT :v", [1, 2, 3, 4, 5]) == [b"%d" % index for index in range(1, 6)]
 
 
 def test_a_batch_ends_at_its_time_limit_and_the_connection_recovers(mariadb, run_batch):
@@ -109,9 +103,7 @@ def test_each_execution_of_a_batch_is_counted(mariadb, monkeypatch):
     log: Any = RecordingLog()
     for url in (mariadb.url("batches"), "sqlite://"):
         counters = ProcessTable.create(None, 1, SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
-        session = PolicySqlSession(
-            url, log, True, partial(database.add_statement_to_statistics, counters)
-        )
+        session = PolicySqlSession(url, log, True, partial(database.add_statement_to_statistics, counters))
         session.query("SELECT :v", [{"v": 1}] * 3, 30.0, False, [])
         with pytest.raises(database.SqlStatementRejected):
             session.query("SELECT nothing", [{}], 30.0, False, [])
@@ -153,9 +145,7 @@ def test_a_batch_waits_briefly_for_the_previous_one(collect_s, is_first_stuck, m
     monkeypatch.setattr(policy_sql_pool, "MAX_BATCH_WAIT_S", collect_s)
     pool, may_finish = make_pool([]), threading.Event()
     sizes: queue.SimpleQueue[int] = queue.SimpleQueue()
-    monkeypatch.setattr(
-        pool, "_run_batch", lambda _, __, batch: (sizes.put(len(batch)), may_finish.wait())
-    )
+    monkeypatch.setattr(pool, "_run_batch", lambda _, __, batch: (sizes.put(len(batch)), may_finish.wait()))
     pool._record_duration("SELECT 1", time.monotonic() + 60)
     query = StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 1.0))
     pool.submit(query)

@@ -52,9 +52,7 @@ async def on_request(request):
 
 def fill(engine: Engine) -> None:
     with engine.begin() as connection:
-        connection.execute(
-            text("CREATE TABLE routes (prefix VARCHAR(20), gateway VARCHAR(64), cost INTEGER)")
-        )
+        connection.execute(text("CREATE TABLE routes (prefix VARCHAR(20), gateway VARCHAR(64), cost INTEGER)"))
         rows = [{"prefix": str(n), "gateway": f"192.0.2.{n}", "cost": n} for n in range(1, 200)]
         rows.append({"prefix": "none", "gateway": None, "cost": 0})
         insert = "INSERT INTO routes VALUES (:prefix, :gateway, :cost)"
@@ -165,9 +163,7 @@ def test_sql_execute_changes_rows(url, engine, rows, make_node, make_phone):
     (node.directory / "policy.py").write_text(EXECUTE_POLICY)
     phone = make_phone(node.start())
     assert reason(phone, "insert.a") == "1 True"
-    assert rows("SELECT * FROM routes WHERE prefix = 'a'") == [
-        {"prefix": "a", "gateway": "it's", "cost": 197}
-    ]
+    assert rows("SELECT * FROM routes WHERE prefix = 'a'") == [{"prefix": "a", "gateway": "it's", "cost": 197}]
     assert reason(phone, "update.x") == "2 True"
     assert reason(phone, "delete.x") == "3 True"
     assert reason(phone, "wrong") == "the database has refused the statement"

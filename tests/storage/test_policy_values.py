@@ -95,10 +95,7 @@ def test_oversized_result_is_not_buffered(sql_server, open_session):
     assert run_query(session, many_rows, {}, 9.0) == (QueryStatus.RESULT_TOO_LARGE, [])
     tracemalloc.start()
     try:
-        assert run_query(session, large_rows, {"letter": "x"}, 9.0) == (
-            QueryStatus.RESULT_TOO_LARGE,
-            [],
-        )
+        assert run_query(session, large_rows, {"letter": "x"}, 9.0) == (QueryStatus.RESULT_TOO_LARGE, [])
         assert tracemalloc.get_traced_memory()[1] < 3_000_000, "the whole result has 30 MB"
     finally:
         tracemalloc.stop()
@@ -106,9 +103,7 @@ def test_oversized_result_is_not_buffered(sql_server, open_session):
 
 
 def test_sql_ascii_database_is_read_as_utf_8(postgresql, open_session):
-    postgresql.execute_sql(
-        "CREATE DATABASE ascii OWNER sipherd ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0"
-    )
+    postgresql.execute_sql("CREATE DATABASE ascii OWNER sipherd ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")
     url = postgresql.database_url("ascii")
     create_tables(url)
     assert check_database(url) == []

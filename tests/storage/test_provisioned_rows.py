@@ -28,9 +28,7 @@ class Node:
 
     clock = 1_000_000
 
-    def __init__(
-        self, number: int, url: str, tables: Sequence[str] = DEFAULT_REPLICATED_TABLES
-    ) -> None:
+    def __init__(self, number: int, url: str, tables: Sequence[str] = DEFAULT_REPLICATED_TABLES) -> None:
         self.number, self.url, self.tables = number, url, tables
         self.start()
 
@@ -77,15 +75,11 @@ def sync_all(*nodes: Node) -> None:
                 if node is not other:
                     node.pull_from(other)
     assert len({node.rows.record_index.overall_checksum for node in nodes}) == 1
-    assert not any(node.scan_tables() for node in nodes), (
-        "rows received from peers are not seen as local changes"
-    )
+    assert not any(node.scan_tables() for node in nodes), "rows received from peers are not seen as local changes"
 
 
 @pytest.fixture
-def urls(
-    request: pytest.FixtureRequest, url: str, templates: Templates, tmp_path: Any
-) -> tuple[str, str]:
+def urls(request: pytest.FixtureRequest, url: str, templates: Templates, tmp_path: Any) -> tuple[str, str]:
     """Two databases: two SQLite files, or the parametrised server and MariaDB."""
     if url.startswith("sqlite"):
         return url, templates.in_file(tmp_path / "second.db")
@@ -126,9 +120,7 @@ def test_all_changes_replicate_to_the_other_database(pair):
 @on_sqlite
 def test_later_write_wins_even_from_disconnected_node(pair):
     one, two = pair
-    one.sql(
-        "INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1'), ('b', 'x', '1')"
-    )
+    one.sql("INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1'), ('b', 'x', '1')")
     sync_all(one, two)
     one.sql("UPDATE subscriber SET ha1 = 'one'")
     one.scan_tables()
@@ -143,9 +135,7 @@ def test_later_write_wins_even_from_disconnected_node(pair):
 @on_sqlite
 def test_changes_made_while_stopped_are_detected_at_start(pair):
     one, two = pair
-    one.sql(
-        "INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1'), ('b', 'x', '1')"
-    )
+    one.sql("INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1'), ('b', 'x', '1')")
     sync_all(one, two)
     two.rows.close()
     two.sql("DELETE FROM subscriber WHERE username = 'a'")

@@ -16,12 +16,7 @@ from urllib.parse import quote
 import pytest
 
 from loadtests.machine.ports import find_free_port
-from loadtests.nodes.api_client import (
-    API_BEARER_TOKEN,
-    ApiClient,
-    ApiResponse,
-    build_control_section_toml,
-)
+from loadtests.nodes.api_client import API_BEARER_TOKEN, ApiClient, ApiResponse, build_control_section_toml
 from loadtests.nodes.api_effects import ProvisioningEndToEndTest, write_policy_and_build_settings
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
@@ -38,9 +33,7 @@ StartNode = Callable[..., tuple[ApiClient, StorageNode]]
 def start_api_node(node: StorageNode, urls: list[str], more: str = "") -> ApiClient:
     shared_fork_server().preload_module("workers.control.api.endpoint")
     api = ApiClient(find_free_port())
-    node.configure(
-        f"urls = {urls!r}\nlist_bytes = 4096", build_control_section_toml(api.port) + more
-    )
+    node.configure(f"urls = {urls!r}\nlist_bytes = 4096", build_control_section_toml(api.port) + more)
     node.start()
     wait_for(api.is_up)
     return api
@@ -200,24 +193,16 @@ def test_lists_are_paged_without_gaps(start):
     api, _ = start()
     ids = [f"{name}@{domain}.example" for name in ("100", "bob", "zoë") for domain in "abc"]
     batch = {"put": [{"id": user_id, "password": "x"} for user_id in ids]}
-    assert api.request_and_assert_status(200, "PATCH", "users", batch) == {
-        "created": 9,
-        "updated": 0,
-        "deleted": 0,
-    }
+    assert api.request_and_assert_status(200, "PATCH", "users", batch) == {"created": 9, "updated": 0, "deleted": 0}
     api.request_and_assert_status(
         200, "PATCH", "aliases", {"put": [{"id": user_id, "user": user_id} for user_id in ids]}
     )
     names = [f"gw{number}" for number in range(9)]
-    api.request_and_assert_status(
-        200, "PATCH", "gateways", {"put": [{"id": name, **GATEWAY} for name in names]}
-    )
+    api.request_and_assert_status(200, "PATCH", "gateways", {"put": [{"id": name, **GATEWAY} for name in names]})
     for resource, expected in (("users", ids), ("aliases", ids), ("gateways", names)):
         listed, after = [], ""
         while after is not None:
-            page = api.request_and_assert_status(
-                200, "GET", f"{resource}?limit=4&after={quote(after)}"
-            )
+            page = api.request_and_assert_status(200, "GET", f"{resource}?limit=4&after={quote(after)}")
             listed, after = listed + [item["id"] for item in page["items"]], page["next"]
         assert listed == expected
 
@@ -235,9 +220,7 @@ def test_concurrent_writes_of_one_record_leave_one_record(start, rows):
 @only_on("sqlite")
 def test_route_shared_with_another_group_is_split(start, engine, rows):
     api, _ = start()
-    api.request_and_assert_status(
-        200, "PATCH", "gateways", {"put": [{"id": n, **GATEWAY} for n in ("a", "b")]}
-    )
+    api.request_and_assert_status(200, "PATCH", "gateways", {"put": [{"id": n, **GATEWAY} for n in ("a", "b")]})
     with engine.begin() as connection:
         columns = "dr_rules (groupid, prefix, gwlist)"
         connection.exec_driver_sql(f"INSERT INTO {columns} VALUES ('1;2', '33 1', 'a=5')")
@@ -260,15 +243,11 @@ def test_users_and_aliases_are_written_to_kamailio_tables(start, engine, rows):
         connection.exec_driver_sql("ALTER TABLE domain DROP COLUMN accept_subdomain")
         connection.exec_driver_sql("ALTER TABLE address RENAME COLUMN ip TO ip_addr")
     api, _ = start()
-    assert api.request_and_assert_status(201, "PUT", ALICE, {"password": "old"})["algorithms"] == [
-        "MD5"
-    ]
+    assert api.request_and_assert_status(201, "PUT", ALICE, {"password": "old"})["algorithms"] == ["MD5"]
     api.request_and_assert_status(200, "PUT", ALICE, {"password": "new"})
     ha1 = hashlib.md5(b"alice:example.com:new").hexdigest()
     assert rows("SELECT ha1, password FROM subscriber") == [{"ha1": ha1, "password": ""}]
-    api.request_and_assert_status(
-        201, "PUT", "aliases/100@example.com", {"user": "alice@example.com"}
-    )
+    api.request_and_assert_status(201, "PUT", "aliases/100@example.com", {"user": "alice@example.com"})
     api.request_and_assert_status(204, "DELETE", ALICE)
     assert rows("SELECT * FROM dbaliases") == []
     api.request_and_assert_status(201, "PUT", "domains/example.net")
@@ -312,9 +291,7 @@ def test_every_database_is_written_or_none(start, rows, mariadb):
 def test_error_counts_a_standby_when_it_names_the_databases(make_node, url, mariadb, tmp_path):
     create_tables(third := f"sqlite:///{tmp_path}/third.db")
     with closing(sqlite3.connect(tmp_path / "third.db")) as database:
-        database.execute(
-            "CREATE TRIGGER deny BEFORE INSERT ON subscriber BEGIN SELECT RAISE(ABORT, 'no'); END"
-        )
+        database.execute("CREATE TRIGGER deny BEFORE INSERT ON subscriber BEGIN SELECT RAISE(ABORT, 'no'); END")
     standby = mariadb.prepare_empty_database("standby_api")
     mariadb.execute_sql("SET GLOBAL read_only = 1")
     try:

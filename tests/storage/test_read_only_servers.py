@@ -41,9 +41,7 @@ def pair() -> Iterator[tuple[PostgreSql, PostgreSql]]:
     with ExitStack() as stack:
 
         def start(primary: PostgreSql | None) -> PostgreSql:
-            directory = Path(
-                stack.enter_context(tempfile.TemporaryDirectory(prefix="sipherd-sql-"))
-            )
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sipherd-sql-")))
             server = PostgreSql(directory, "-c", "fsync=off", primary=primary)
             stack.callback(server.stop)
             server.start()
@@ -98,9 +96,7 @@ def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_
 
 
 @only_on("mariadb")
-def test_read_only_mariadb_is_not_written_even_by_a_privileged_user(
-    url, engine, rows, mariadb, make_node, make_phone
-):
+def test_read_only_mariadb_is_not_written_even_by_a_privileged_user(url, engine, rows, mariadb, make_node, make_phone):
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE notes (note text)"))
     node = start_node(make_node, url)

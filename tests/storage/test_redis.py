@@ -54,9 +54,7 @@ def sentinel(redis_server: RedisServer, tmp_path: Path) -> Iterator[None]:
     process = subprocess.Popen(["redis-server", str(file), "--sentinel"], stdout=subprocess.DEVNULL)
     ask = ["redis-cli", "-p", str(port), "SENTINEL", "REPLICAS", "phones"]
     try:
-        wait_for(
-            lambda: b"slave" in subprocess.run(ask, capture_output=True).stdout, WAIT_TIMEOUT_S
-        )
+        wait_for(lambda: b"slave" in subprocess.run(ask, capture_output=True).stdout, WAIT_TIMEOUT_S)
         yield
     finally:
         process.kill()
@@ -71,9 +69,7 @@ def make_nodes(make_node: MakeNode) -> MakeNodes:
         nodes = []
         for number in (1, 2):
             node = make_node(f"urls = {json.dumps(urls)}", more)
-            node.config_path.write_text(
-                node.config_path.read_text().replace("[node]", f"[node]\nid = {number}")
-            )
+            node.config_path.write_text(node.config_path.read_text().replace("[node]", f"[node]\nid = {number}"))
             nodes.append(node.start())
         return nodes
 
@@ -89,9 +85,7 @@ def all_have_binding(nodes: list[StorageNode], users: set[str]) -> bool:
 
 
 @pytest.mark.parametrize("promoted_by", ["operator", "sentinel"])
-def test_promoted_replica_takes_over(
-    promoted_by, request, redis_server, replica, make_nodes, make_phone
-):
+def test_promoted_replica_takes_over(promoted_by, request, redis_server, replica, make_nodes, make_phone):
     nodes = make_nodes(redis_server.database_url(), replica.database_url())
     phones = [make_phone(node) for node in nodes]
     assert [phone.try_register(f"before{at}") for at, phone in enumerate(phones)] == [200, 200]
@@ -165,16 +159,10 @@ def test_redis_over_tls(certificate, make_nodes, make_phone, tmp_path):
     files = ("--tls-cert-file", "--tls-key-file", "--tls-ca-cert-file")
     options = [word for name in files for word in (name, str(certificate))]
     port = find_free_port()
-    server = RedisServer(
-        tmp_path / "tls", "--tls-port", str(port), "--tls-auth-clients", "no", *options
-    )
+    server = RedisServer(tmp_path / "tls", "--tls-port", str(port), "--tls-auth-clients", "no", *options)
     try:
         server.start()
-        url = (
-            server.database_url()
-            .replace("redis://", "rediss://")
-            .replace(f":{server.port}/", f":{port}/")
-        )
+        url = server.database_url().replace("redis://", "rediss://").replace(f":{server.port}/", f":{port}/")
         with pytest.raises(SipherdError, match="certificate verify failed"):
             check_database(url)
         nodes = make_nodes(f"{url}?ssl_ca_certs=../certificate.pem")
@@ -186,10 +174,10 @@ def test_redis_over_tls(certificate, make_nodes, make_phone, tmp_path):
 
 def test_change_stream_reports_whether_it_is_complete(redis_server):
     store = Store(redis_server.database_url(), LOG)
-    assert (
-        store.run_operation(store.last_write_time),
-        store.run_operation(store.read_change_feed, "0-0"),
-    ) == (0, ({}, "0-0", True))
+    assert (store.run_operation(store.last_write_time), store.run_operation(store.read_change_feed, "0-0")) == (
+        0,
+        ({}, "0-0", True),
+    )
     for position, aor in (("7-0", "a"), ("8-0", "b"), ("9-1", "c")):
         redis_server.run_admin_command("XADD", "sipherd:changes", position, aor, "version")
     assert (store.last_write_time(), store.change_feed_end_position()) == (9, "9-1")

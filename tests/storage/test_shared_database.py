@@ -15,17 +15,12 @@ def test_reconnected_server_loads_bindings_written_by_other(shared_store, make_n
     """The server learns of the other's registrations without a restart."""
     url = shared_store.prepare_empty_database("cut")
     cable = shared_store.make_tcp_proxy()
-    by_cable = (
-        url.replace(f":{shared_store.port}/", f":{cable.port}/")
-        + shared_store.url_query_for_short_timeout
-    )
+    by_cable = url.replace(f":{shared_store.port}/", f":{cable.port}/") + shared_store.url_query_for_short_timeout
     with run_proxy_in_thread(cable):
         nodes = []
         for number, address in enumerate((by_cable, url), 1):
             node = make_node(f'urls = ["{address}"]\nmode = "single-instance-sql-write-through"')
-            node.config_path.write_text(
-                node.config_path.read_text().replace("[node]", f"[node]\nid = {number}")
-            )
+            node.config_path.write_text(node.config_path.read_text().replace("[node]", f"[node]\nid = {number}"))
             nodes.append(node.start())
         cut_off, other = nodes
 

@@ -52,10 +52,7 @@ def test_dialogs_are_restored_from_database(url, rows, make_node, sides):
     )
     assert row["caller_sock"] == row["callee_sock"] == f"udp:127.0.0.1:{node.port}"
     assert (row["caller_cseq"], row["callee_cseq"]) == ("0", "5")
-    assert (row["profiles"], row["flags"]) == (
-        "caller#1#alice|all#1#|",
-        OPENSIPS_REQUIRED_FLAGS | 1 << 5,
-    )
+    assert (row["profiles"], row["flags"]) == ("caller#1#alice|all#1#|", OPENSIPS_REQUIRED_FLAGS | 1 << 5)
     assert bytes(row["vars"]).endswith(b"|account#1#17\\#4\\|x|")  # type: ignore[arg-type]
     before = node.ctl("dlg_list_ctx")["Dialogs"]
     kill_and_delete_tables(node)
@@ -113,10 +110,7 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
     node = make_node(f'urls = ["{url}"]', SETTINGS.format(mode="realtime", more=""))
     (node.directory / "policy.py").write_text(POLICY)
     caller, callee = sides(node)
-    contacts = {
-        "caller_contact": f"sip:alice@{caller.address}",
-        "callee_contact": f"sip:bob@{callee.address}",
-    }
+    contacts = {"caller_contact": f"sip:alice@{caller.address}", "callee_contact": f"sip:bob@{callee.address}"}
     insert(engine, opensips_row(1, node.port))
     insert(engine, opensips_row(2, node.port, state=5))
     insert(engine, opensips_row(3, node.port, timeout=int(time.time()) - 9, **contacts))
@@ -136,16 +130,10 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
         "profiles": [{"caller": "alice"}, {"all": ""}, {"unknown": "x"}],
     }
     wait_for(lambda: sizes(node) == [1, 1])
-    wait_for(
-        lambda: {1, 4, 5, 6, 7} == {from_tag_number(row) for row in rows("SELECT * FROM dialog")}
-    )
+    wait_for(lambda: {1, 4, 5, 6, 7} == {from_tag_number(row) for row in rows("SELECT * FROM dialog")})
     stored = {from_tag_number(row): row for row in rows("SELECT * FROM dialog")}
-    assert stored[1]["dlg_id"] == (77 << 32) + 1, (
-        "the ID is kept, because the caller's Route contains it"
-    )
-    assert bytes(stored[1]["vars"]).startswith(VARS_COLUMN_PREFIX), (
-        "the row has been rewritten in sipherd's format"
-    )  # type: ignore[arg-type]
+    assert stored[1]["dlg_id"] == (77 << 32) + 1, "the ID is kept, because the caller's Route contains it"
+    assert bytes(stored[1]["vars"]).startswith(VARS_COLUMN_PREFIX), "the row has been rewritten in sipherd's format"  # type: ignore[arg-type]
     assert stored[4]["dlg_id"] == (77 << 32) + 4, "an invalid row is left unchanged"
     assert node.read_statistic("storage:rows_refused") == 3
     insert(engine, opensips_row(8, node.port))
@@ -170,10 +158,7 @@ def test_only_clustered_nodes_load_each_others_dialogs(url, rows, make_node, sid
     wait_for(lambda: len(rows("SELECT dlg_id FROM dialog WHERE state = 4")) == 1)
     standalone = node.config_path.read_text().replace("[node]\n", "[node]\nid = 2\n")
     together = standalone.replace("[node]\n", '[node]\nsecret = "0123456789abcdef0123"\n')
-    for settings, expected in (
-        (standalone, 0),
-        (together + cluster.format(find_free_port(2), 1), 1),
-    ):
+    for settings, expected in ((standalone, 0), (together + cluster.format(find_free_port(2), 1), 1)):
         kill_and_delete_tables(node)
         node.config_path.write_text(settings)
         node.start()

@@ -19,12 +19,11 @@ def test_subscribers_are_paged_in_row_order(url, engine):
         connection.execute(insert, [{"name": f"u{number}"} for number in range(ROWS_PER_PAGE + 1)])
     database = Database(url, LOG)
     assert [
-        len(database.fetch_rows(_SELECT_ROW_BEYOND_CACHE_CAPACITY, room=ROWS_PER_PAGE + more))
-        for more in (0, 1)
+        len(database.fetch_rows(_SELECT_ROW_BEYOND_CACHE_CAPACITY, room=ROWS_PER_PAGE + more)) for more in (0, 1)
     ] == [1, 0]
     first = database.fetch_rows(_SELECT_SUBSCRIBER_BATCH, after=0)
-    assert [
-        row.username for row in database.fetch_rows(_SELECT_SUBSCRIBER_BATCH, after=first[-1].id)
-    ] == [f"u{ROWS_PER_PAGE}"]
+    assert [row.username for row in database.fetch_rows(_SELECT_SUBSCRIBER_BATCH, after=first[-1].id)] == [
+        f"u{ROWS_PER_PAGE}"
+    ]
     assert len(first) == ROWS_PER_PAGE
     database.close()

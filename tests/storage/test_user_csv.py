@@ -217,9 +217,7 @@ def test_running_server_rejects_the_old_password_at_once(db, url, make_node, oth
     with Phone("alice", ("127.0.0.1", node.port)) as phone:
 
         def register(password: str) -> int:
-            return phone.send_request_with_digest_auth(
-                "REGISTER", "", Credentials("alice", password)
-            ).status
+            return phone.send_request_with_digest_auth("REGISTER", "", Credentials("alice", password)).status
 
         assert register("old") == 200
         more = "".join(f"user{number},example.com,x\n" for number in range(others))

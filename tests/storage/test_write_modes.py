@@ -40,8 +40,7 @@ def test_write_through_stores_binding_before_200(url, rows, make_node, make_phon
 
 
 @pytest.mark.parametrize(  # a kill behaves the same on every database
-    ("kind", "end"),
-    [("sqlite", "stop"), ("mariadb", "stop"), ("postgresql", "stop"), ("mariadb", "kill")],
+    ("kind", "end"), [("sqlite", "stop"), ("mariadb", "stop"), ("postgresql", "stop"), ("mariadb", "kill")]
 )
 def test_rows_are_loaded_into_an_empty_table(url, end, make_node, make_phone):
     node = make_node(settings(url, WRITE_THROUGH)).start()
@@ -119,9 +118,9 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
         assert one.try_register(f"u{number}") == 200
         other.send(other.build_invite(f"u{number}"))
         request_line = f"INVITE sip:u{number}@{one.address} "
-        assert one.receive_matching(
-            lambda data, request_line=request_line: data.start_line.startswith(request_line)
-        ), "the other node finds the binding at once"
+        assert one.receive_matching(lambda data, request_line=request_line: data.start_line.startswith(request_line)), (
+            "the other node finds the binding at once"
+        )
         other.discard_received()
     assert len(rows("SELECT * FROM location")) == 20
     change(engine, "UPDATE location SET expires = 1700000000 WHERE username = 'u0'")
@@ -130,9 +129,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     stored = rows("SELECT cseq, contact FROM location WHERE username = 'shared'")
     assert {row["cseq"] for row in stored} <= {18, 19}
     assert len(stored) == 2, "two phones"
-    assert phones[0].try_register("shared", cseq=3) == 500, (
-        "out of order, whichever node got the previous REGISTER"
-    )
+    assert phones[0].try_register("shared", cseq=3) == 500, "out of order, whichever node got the previous REGISTER"
     assert phones[1].try_register("shared", cseq=30, expires=0) == 200
     phones[0].send(phones[0].build_invite("nobody"))
     assert phones[0].receive_final_response("INVITE").status in {404, 480}
@@ -153,12 +150,8 @@ def test_sql_only_without_database_responds_503(tmp_path, make_node, make_phone)
     phone = make_phone(node.start())
     assert phone.try_register("alice") == 503
     phone.send(phone.build_invite("alice"))
-    statuses = [
-        ReceivedSipMessage(phone.receive_raw(WAIT_TIMEOUT_S) or b"").status for _ in range(2)
-    ]
-    assert statuses in ([100, 503], [503, 503]), (
-        "a 100 if the lookup is slow; the 503 is retransmitted"
-    )
+    statuses = [ReceivedSipMessage(phone.receive_raw(WAIT_TIMEOUT_S) or b"").status for _ in range(2)]
+    assert statuses in ([100, 503], [503, 503]), "a 100 if the lookup is slow; the 503 is retransmitted"
 
 
 # -- A plain refresh updates four columns if the row is unchanged, otherwise the whole row --------
@@ -169,9 +162,7 @@ MARK = '{"_v":"'
 
 
 @pytest.fixture
-def phone(
-    url: str, make_node: Callable[..., StorageNode], make_phone: Callable[..., Phone]
-) -> Phone:
+def phone(url: str, make_node: Callable[..., StorageNode], make_phone: Callable[..., Phone]) -> Phone:
     """A phone with three users, each registered and refreshed once."""
     node = make_node(f'urls = ["{url}"]\nmode = "{WRITE_THROUGH}"').start()
     registrant: Phone = make_phone(node)
@@ -205,11 +196,7 @@ def test_refresh_updates_only_four_columns(phone, engine, rows):
     after = bobs_row(rows)
     assert after["user_agent"] == "by hand", "the refresh overwrote other columns"
     changed = {name for name in before if before[name] != after[name]} - {"user_agent"}
-    assert (
-        {"cseq", "expires", "kv_store"}
-        <= changed
-        <= {"cseq", "expires", "kv_store", "last_modified"}
-    )
+    assert {"cseq", "expires", "kv_store"} <= changed <= {"cseq", "expires", "kv_store", "last_modified"}
     assert after["cseq"] == 3
     versions = [str(row["kv_store"]) for row in (before, after)]
     assert versions[0][23:] == versions[1][23:]
@@ -256,16 +243,10 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
     insert = "INSERT INTO location (contact_id, contact, expires, kv_store) VALUES "
     change(engine, insert + ",".join(f"({n}, 'sip:{n}', 1, '{old}\"}}')" for n in range(1, 1_001)))
     refresher = BulkContactRefresher(engine.dialect)
-    values = dict(
-        zip(
-            SQL_PARAMETER_NAMES_FOR_REFRESH, (0, old, 7, 8, "2026-01-02 03:04:05", new), strict=True
-        )
-    )
+    values = dict(zip(SQL_PARAMETER_NAMES_FOR_REFRESH, (0, old, 7, 8, "2026-01-02 03:04:05", new), strict=True))
     good = [(n, *list(values.values())[1:]) for n in range(1, 1_001)]
     with engine.connect() as connection:
-        assert not refresher.refresh_rows(
-            connection, [*good[:500], (1_001, *good[0][1:]), *good[501:]]
-        )
+        assert not refresher.refresh_rows(connection, [*good[:500], (1_001, *good[0][1:]), *good[501:]])
         connection.rollback()
         assert refresher.refresh_rows(connection, good)
         connection.commit()

@@ -11,10 +11,7 @@ from sipherd.testing import PolicyKit, Sent
 BOB = "sip:bob@example.com"
 BOBS_PHONE = "192.0.2.2:5060"
 CARRIERS = {
-    "carriers": {
-        "order": "listed",
-        "members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}},
-    }
+    "carriers": {"order": "listed", "members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}
 }
 # The reference example of the decorator API.
 REFERENCE_POLICY = """

@@ -12,9 +12,7 @@ from workers.system.pure_python import PurePythonImportFinder
 def load_pure(package: str, names: list[str]) -> dict[str, ModuleType]:
     """Import modules of a package from their .py files, leaving the compiled ones in place."""
     prefix = package + "."
-    compiled = {
-        name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(prefix)
-    }
+    compiled = {name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(prefix)}
     parent = importlib.import_module(package)
     finder = PurePythonImportFinder()
     sys.meta_path.insert(0, finder)

@@ -28,9 +28,7 @@ from workers.testing.policy_kit import PolicyKit
 from workers.udp.revision import PreparedWorkerConfig
 
 ROOT = Path(__file__).resolve().parents[2]
-CODE_PATHS = (
-    (ROOT / "ARCHITECTURE.md").read_text().partition("\n## Code paths\n")[2].partition("\n## ")[0]
-)
+CODE_PATHS = (ROOT / "ARCHITECTURE.md").read_text().partition("\n## Code paths\n")[2].partition("\n## ")[0]
 STEP = re.compile(r"^- `(.+?)` \(`(.+?)`\): ", re.MULTILINE)
 
 pytestmark = pytest.mark.skipif(

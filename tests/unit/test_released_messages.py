@@ -39,8 +39,7 @@ NUMBERS = {
     "READ_ADDRESS_TABLE=14 READ_CLUSTER_NODES=15 POLICY_SQL_QUERY=16 "
     "READ_STORED_HA1_ALGORITHMS=17 RELOAD_GATEWAYS=18 REGISTER=20 LOOK_UP_BINDINGS=21 "
     "PROVISIONING_SYNC_FROM_PEER=30",
-    QueryStatus: "ANSWERED=0 UNAVAILABLE=1 FAILED=2 RESULT_TOO_LARGE=3 TOO_MANY_QUERIES=4 "
-    "TIMED_OUT=5",
+    QueryStatus: "ANSWERED=0 UNAVAILABLE=1 FAILED=2 RESULT_TOO_LARGE=3 TOO_MANY_QUERIES=4 TIMED_OUT=5",
     InternalMessage: "DATABASE_WRITES_COMMITTED=1 STORAGE_RESULT=2 CREDENTIALS_RESULT=3 "
     "RELOAD_CACHED_TABLE=4 DIALOG_TIMER_EXPIRED=5 CLUSTER_COMMAND=6 HTTP_RESULT=8 "
     "REQUEST_SEND_FAILED=9 PROBE_GATEWAY=10 NAT_PING_RESPONSES=12 REGISTER_TRUNK=13 "
@@ -59,10 +58,7 @@ LAYOUTS = (
     "process_table=2802602226 profile_table=313646875 database_table_cache=915271715 "
     "shards=3424246711 flood_sources=3461180365 worker_table=336766974"
 )  # CRC-32 of each shared file's layout
-KINDS = (
-    "changes cluster kept events flows gateways inbox nonces page pipes slots profiles rows "
-    "shards sources places"
-)
+KINDS = "changes cluster kept events flows gateways inbox nonces page pipes slots profiles rows shards sources places"
 STATISTICS = Path(__file__).parents[1] / "released" / "statistics.txt"
 RELEASED_MESSAGES = {
     "HelloMessage": "0100000000000000 0200000000000000 0300000000000000 0400000000000000 0200 01 02"
@@ -78,17 +74,13 @@ RELEASED_MESSAGES = {
     "CallAndRateCountsMessage": "0200 0300000000000000 01 05 7472756e6b 0000000000010000 02 00",
     "QuotaReportMessage": "010000000000000000100300000002000100040000001e0000000f0000000e00"
     "00000200000001000000056e6f727468",
-    "QuotaAssignmentMessage": (
-        "0300000002000500000010000000056e6f727468010000000000000005736f757468"
-    ),
+    "QuotaAssignmentMessage": ("0300000002000500000010000000056e6f727468010000000000000005736f757468"),
 }
 
 
 @pytest.mark.parametrize("names", NUMBERS, ids=lambda names: names.__name__)
 def test_enum_members_keep_their_numbers(names: type[enum.IntEnum]) -> None:
-    released = {
-        name: int(number) for name, number in (s.split("=") for s in NUMBERS[names].split())
-    }
+    released = {name: int(number) for name, number in (s.split("=") for s in NUMBERS[names].split())}
     assert {name: names[name].value for name in released} == released
 
 
@@ -113,10 +105,7 @@ def test_frames_and_storage_queries_keep_their_encoding() -> None:
 def test_shared_files_keep_their_layouts() -> None:
     released = dict(part.split("=") for part in LAYOUTS.split())
     modules = {name: import_module(f"proxy.shm.{name}") for name in released}
-    checksums = {
-        name: str(crc32(module.FILE_LAYOUT_DESCRIPTION.encode()))
-        for name, module in modules.items()
-    }
+    checksums = {name: str(crc32(module.FILE_LAYOUT_DESCRIPTION.encode())) for name, module in modules.items()}
     assert checksums == released
     assert " ".join(module.FILE_TYPE_TAG.decode() for module in modules.values()) == KINDS
 
@@ -147,10 +136,7 @@ def test_statistics_keep_their_names_and_columns() -> None:
         "OTHER_STATUS_FAILURES_COUNTER",
     ]
     assert [getattr(gateway_table, name) for name in counts] == list(range(8))
-    assert (
-        measures.BASE_COLUMN_OF_PROCESSING_TIMES - first,
-        measures.SHM_COLUMN_AFTER_HISTOGRAMS - first,
-    ) == (
+    assert (measures.BASE_COLUMN_OF_PROCESSING_TIMES - first, measures.SHM_COLUMN_AFTER_HISTOGRAMS - first) == (
         1_245,
         1_320,
     )

@@ -100,10 +100,7 @@ def test_only_methods_without_a_compiled_override_are_called_directly(project):
                     return []
         """,
     )
-    assert {
-        f"{method.owner.name}.{method.name} is {method.definer.name}'s"
-        for method in analysed.direct_methods
-    } == {
+    assert {f"{method.owner.name}.{method.name} is {method.definer.name}'s" for method in analysed.direct_methods} == {
         *(f"{owner}.fixed is Base's" for owner in ("Base", "Middle", "Leaf", "Fast")),
         *("Middle.native is Base's", "Leaf.native is Base's"),
         *("Leaf.overridden is Leaf's", "Fast.overridden is Base's"),
@@ -111,9 +108,7 @@ def test_only_methods_without_a_compiled_override_are_called_directly(project):
 
 
 def test_build_stops_if_it_could_overlook_an_override(project):
-    analysed = project(
-        leaf_py="Parent = object\nclass Leaf(Parent): ...", leaf_pxd="cdef class Leaf(Base): pass"
-    )
+    analysed = project(leaf_py="Parent = object\nclass Leaf(Parent): ...", leaf_pxd="cdef class Leaf(Base): pass")
     with pytest.raises(SystemExit, match="the base class of Leaf cannot be determined"):
         _ = analysed.direct_methods
 
@@ -130,9 +125,7 @@ def test_module_is_outdated_only_by_the_values_that_it_uses(project):
 
 def test_reads_of_a_constant_are_folded_and_its_assignment_is_verified():
     name, pointer = "__pyx_v_3app_SIZE", "__pyx_v_3app_TABLE"
-    code = (
-        f"static int {name};\nstatic Bytes {pointer};\n{name} = t;\nf(&{name}, {name}, {pointer});"
-    )
+    code = f"static int {name};\nstatic Bytes {pointer};\n{name} = t;\nf(&{name}, {name}, {pointer});"
     folded = bind_statically(code, StaticBindings("3app_", (), {name: -1, pointer: 5}, {}))
     assert folded.splitlines() == [
         *code.splitlines()[:2],

@@ -34,9 +34,7 @@ def main() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except OSError as error:
         _roll_back_upgrade(str(error))
-        _exit_with_error(
-            f"sipherd: {error.filename or 'the system'}: {os.strerror(error.errno or 0)}."
-        )
+        _exit_with_error(f"sipherd: {error.filename or 'the system'}: {os.strerror(error.errno or 0)}.")
     except MemoryError:
         _roll_back_upgrade("out of memory")
         _exit_with_error("sipherd: out of memory.")
@@ -46,9 +44,7 @@ def main() -> None:
     except BaseException as error:
         _roll_back_upgrade(repr(error))
         if isinstance(error, SystemError) or type(error).__name__ == RUST_PANIC_EXCEPTION_NAME:
-            _exit_with_error(
-                f"sipherd: the Python interpreter failed, probably out of memory: {error}."
-            )
+            _exit_with_error(f"sipherd: the Python interpreter failed, probably out of memory: {error}.")
         raise
 
 

@@ -18,12 +18,7 @@ import orjson
 
 from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
 from proxy.errors import SipherdError
-from workers.cli.cdr_reader import (
-    PROBLEM_DAMAGED_DATA,
-    PROBLEM_NON_CDR_TEXT,
-    CdrReader,
-    UnreadableCdrLine,
-)
+from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, PROBLEM_NON_CDR_TEXT, CdrReader, UnreadableCdrLine
 from workers.system.terminal_json import terminal_safe_json
 
 _MAX_PROBLEMS_SHOWN: Final = 20  # per file
@@ -67,11 +62,7 @@ class _CdrMerger:
         print(f"{self._input_cdr_count} CDRs read: {counts}.", file=self._diagnostics_stream)
 
     def _read_rows(self, name: str) -> Iterator[tuple[str, int, float, bytes]]:
-        self._problem_count, self._has_non_cdr_text, cdrs_read_before = (
-            0,
-            False,
-            self._input_cdr_count,
-        )
+        self._problem_count, self._has_non_cdr_text, cdrs_read_before = (0, False, self._input_cdr_count)
         report = partial(self._report_problem, name)
         try:
             with open(os.dup(0) if name == _STANDARD_INPUT else name, "rb") as file:
@@ -79,27 +70,14 @@ class _CdrMerger:
                     try:
                         line = terminal_safe_json(orjson.dumps(cdr))
                     except orjson.JSONEncodeError as error:
-                        report(
-                            UnreadableCdrLine(
-                                0, f"invalid CDR {cdr['did']!a}: {error}", PROBLEM_DAMAGED_DATA
-                            )
-                        )
+                        report(UnreadableCdrLine(0, f"invalid CDR {cdr['did']!a}: {error}", PROBLEM_DAMAGED_DATA))
                         continue
                     self._input_cdr_count += 1
-                    yield (
-                        call_key_of_cdr(cdr),
-                        rank_duplicate_cdr(cdr),
-                        float(cdr.get("end") or 0),
-                        line,
-                    )
+                    yield (call_key_of_cdr(cdr), rank_duplicate_cdr(cdr), float(cdr.get("end") or 0), line)
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
         if self._input_cdr_count == cdrs_read_before and self._has_non_cdr_text:
-            report(
-                UnreadableCdrLine(
-                    0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA
-                )
-            )
+            report(UnreadableCdrLine(0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA))
 
     def _report_problem(self, name: str, problem: UnreadableCdrLine) -> None:
         self.has_read_all_cdrs &= problem.kind != PROBLEM_DAMAGED_DATA

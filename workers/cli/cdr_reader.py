@@ -23,11 +23,7 @@ _DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
     b"BZh": bz2.open,
     b"\xfd7zXZ\0": lzma.open,
 }
-_UNSUPPORTED_FORMAT_BY_MAGIC_BYTES: Final = {
-    b"\x28\xb5\x2f\xfd": "zstd",
-    b"PK\3\4": "ZIP",
-    b"\4\x22\x4d\x18": "LZ4",
-}
+_UNSUPPORTED_FORMAT_BY_MAGIC_BYTES: Final = {b"\x28\xb5\x2f\xfd": "zstd", b"PK\3\4": "ZIP", b"\4\x22\x4d\x18": "LZ4"}
 _TAR_MAGIC_OFFSET: Final = 257
 # between CDRs: white space, the punctuation of a JSON array, BOMs of joined files, the zeros that a
 # power failure leaves, and the end-of-file character of DOS
@@ -64,10 +60,7 @@ class CdrReader:
     """Yields the CDRs of one file, and reports whatever else it contains."""
 
     def __init__(
-        self,
-        file: io.BufferedReader,
-        encoding: str | None,
-        report: Callable[[UnreadableCdrLine], None],
+        self, file: io.BufferedReader, encoding: str | None, report: Callable[[UnreadableCdrLine], None]
     ) -> None:
         self._chunks = self._read_text(file, encoding)
         self._report_problem = report
@@ -84,9 +77,7 @@ class CdrReader:
                 skipped_line = skipped_line if skipped else self._line_number_at(start)
                 next_start = self._buffered_text.find("{", start + 1)
                 self._read_position = len(self._buffered_text) if next_start < 0 else next_start
-                skipped = (skipped + self._buffered_text[start : self._read_position])[
-                    :MAX_CDR_CHARS
-                ]
+                skipped = (skipped + self._buffered_text[start : self._read_position])[:MAX_CDR_CHARS]
                 continue
             if skipped:
                 self._report_skipped_text(skipped_line, skipped, False)
@@ -97,11 +88,7 @@ class CdrReader:
                 yield cdr
             else:
                 self._report_problem(
-                    UnreadableCdrLine(
-                        self._line_number_at(start),
-                        "not UTF-8; use --encoding",
-                        PROBLEM_DAMAGED_DATA,
-                    )
+                    UnreadableCdrLine(self._line_number_at(start), "not UTF-8; use --encoding", PROBLEM_DAMAGED_DATA)
                 )
         if skipped:
             self._report_skipped_text(skipped_line, skipped, True)
@@ -110,18 +97,12 @@ class CdrReader:
         excerpt = ascii(text.splitlines()[0][:40])
         if is_last and text.startswith("{") and "\n" not in text and not _is_json(text):
             # The server writes that CDR again, and removes the line unless the file was rotated.
-            self._report_problem(
-                UnreadableCdrLine(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE)
-            )
+            self._report_problem(UnreadableCdrLine(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE))
         elif '"' in text or "{" in text:
             reason = "no did, or an end that is no number" if _is_json(text) else "invalid JSON"
-            self._report_problem(
-                UnreadableCdrLine(line, f"not a CDR ({reason}): {excerpt}", PROBLEM_DAMAGED_DATA)
-            )
+            self._report_problem(UnreadableCdrLine(line, f"not a CDR ({reason}): {excerpt}", PROBLEM_DAMAGED_DATA))
         else:
-            self._report_problem(
-                UnreadableCdrLine(line, f"text skipped: {excerpt}", PROBLEM_NON_CDR_TEXT)
-            )
+            self._report_problem(UnreadableCdrLine(line, f"text skipped: {excerpt}", PROBLEM_NON_CDR_TEXT))
 
     def _decode_object(self) -> CdrFields | None:
         """Return the CDR at the read position and advance past it; None if there is none."""
@@ -139,10 +120,7 @@ class CdrReader:
         False at the end of the file.
         """
         while True:
-            while (
-                not self._is_at_end_of_file
-                and len(self._buffered_text) - self._read_position < MAX_CDR_CHARS
-            ):
+            while not self._is_at_end_of_file and len(self._buffered_text) - self._read_position < MAX_CDR_CHARS:
                 chunk = next(self._chunks, None)
                 self._line_number_at_buffer_start = self._line_number_at(self._read_position)
                 self._buffered_text, self._read_position = (
@@ -165,9 +143,7 @@ class CdrReader:
             stream = self._decompress(file)
             while stream is not None and (data := stream.read1(MAX_CDR_CHARS)):
                 if decoder is None:
-                    decoder_class = codecs.getincrementaldecoder(
-                        encoding or json.detect_encoding(data)
-                    )
+                    decoder_class = codecs.getincrementaldecoder(encoding or json.detect_encoding(data))
                     decoder = io.IncrementalNewlineDecoder(decoder_class("surrogateescape"), True)
                 yield decoder.decode(data)
         except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError) as error:
@@ -183,25 +159,11 @@ class CdrReader:
     def _decompress(self, file: io.BufferedReader) -> io.BufferedReader | None:
         """Return the decompressed stream, or None if the file's format is not supported."""
         head = file.peek(8)
-        opener = next(
-            (decompress for magic, decompress in _DECOMPRESSORS.items() if head.startswith(magic)),
-            None,
-        )
+        opener = next((decompress for magic, decompress in _DECOMPRESSORS.items() if head.startswith(magic)), None)
         stream: io.BufferedReader = file if opener is None else opener(file)
         head = stream.peek(_TAR_MAGIC_OFFSET + 5)
-        name = next(
-            (
-                name
-                for magic, name in _UNSUPPORTED_FORMAT_BY_MAGIC_BYTES.items()
-                if head.startswith(magic)
-            ),
-            "",
-        )
+        name = next((name for magic, name in _UNSUPPORTED_FORMAT_BY_MAGIC_BYTES.items() if head.startswith(magic)), "")
         if name or head.startswith(b"ustar", _TAR_MAGIC_OFFSET):
-            self._report_problem(
-                UnreadableCdrLine(
-                    1, f"a {name or 'tar'} file; unpack it first", PROBLEM_DAMAGED_DATA
-                )
-            )
+            self._report_problem(UnreadableCdrLine(1, f"a {name or 'tar'} file; unpack it first", PROBLEM_DAMAGED_DATA))
             return None
         return stream

@@ -84,9 +84,7 @@ CONFIG_ARGUMENT: Final = _declare_argument(
     default=DEFAULT_CONFIG_PATH,
     help="configuration file (default: %(default)s)",
 )
-_SIP_USER_ARGUMENT: Final = _declare_argument(
-    "user", help="USER@DOMAIN, or USER in the first domain"
-)
+_SIP_USER_ARGUMENT: Final = _declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
 
 
 class _PrintVersionAction(Action):
@@ -124,15 +122,9 @@ def run_command(argv: list[str]) -> int | None:
 
 
 def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
-    main_parser = _make_parser(
-        ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd"
-    )
+    main_parser = _make_parser(ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd")
     main_parser.add_argument(
-        "--version",
-        action=_PrintVersionAction,
-        nargs=0,
-        default=SUPPRESS,
-        help="print the version and exit",
+        "--version", action=_PrintVersionAction, nargs=0, default=SUPPRESS, help="print the version and exit"
     )
     groups = {"": main_parser.add_subparsers(title="commands", metavar="COMMAND")}
     for command in commands:
@@ -154,16 +146,10 @@ def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
     return main_parser
 
 
-def _make_parser(
-    parser_factory: Callable[..., ArgumentParser], description: str, **options: Any
-) -> ArgumentParser:
+def _make_parser(parser_factory: Callable[..., ArgumentParser], description: str, **options: Any) -> ArgumentParser:
     formatter_class = partial(HelpFormatter, max_help_position=30, width=_HELP_WIDTH)
     parser = parser_factory(
-        description=description,
-        formatter_class=formatter_class,
-        add_help=False,
-        allow_abbrev=False,
-        **options,
+        description=description, formatter_class=formatter_class, add_help=False, allow_abbrev=False, **options
     )
     parser.add_argument("--help", action="help", default=SUPPRESS, help="show this help and exit")
     parser.set_defaults(parser=parser)
@@ -230,18 +216,9 @@ def check_config_and_policy(config: Path) -> None:
 @register_subcommand(
     "keygen",
     _declare_argument(
-        "file",
-        nargs="?",
-        type=Path,
-        default="cluster.key",
-        help="secret key file (default: %(default)s)",
+        "file", nargs="?", type=Path, default="cluster.key", help="secret key file (default: %(default)s)"
     ),
-    _declare_argument(
-        "--node",
-        metavar="ID",
-        default="ID",
-        help="this node's ID, used in the printed peer_keys line",
-    ),
+    _declare_argument("--node", metavar="ID", default="ID", help="this node's ID, used in the printed peer_keys line"),
 )
 def keygen(file: Path, node: str) -> None:
     """Generate a key pair for [cluster]. If the file exists, only print its public key."""
@@ -281,13 +258,10 @@ def keygen(file: Path, node: str) -> None:
     _declare_argument(
         "--compare",
         metavar="PROGRAM",
-        help="write no files: run test calls through kamailio or opensips and through sipherd, "
-        "and compare the results",
+        help="write no files: run test calls through kamailio or opensips and through sipherd, and compare the results",
     ),
 )
-def convert_routing_script(
-    script: Path, directory: Path, names: list[str], compare: str | None
-) -> int:
+def convert_routing_script(script: Path, directory: Path, names: list[str], compare: str | None) -> int:
     """Convert an OpenSIPS or Kamailio script to a policy and a configuration."""
     from converter.command import run as convert_script
 
@@ -311,9 +285,7 @@ def ctl(config: Path, words: list[str]) -> int:
 @register_subcommand(
     "health",
     CONFIG_ARGUMENT,
-    _declare_argument(
-        "--watch", action="store_true", help="keep running and print a line for each change"
-    ),
+    _declare_argument("--watch", action="store_true", help="keep running and print a line for each change"),
 )
 def report_server_health(config: Path, watch: bool) -> int:
     """Check the health of the server.
@@ -412,12 +384,8 @@ def db_remove_user(user: str, config: Path) -> None:
         print(f"{name}@{domain} removed.")
     finally:  # even if a later database is unreachable
         if is_found:
-            _invalidate_server_cache(
-                config, "auth_drop", {"user": name, "realm": domain, "removed": "1"}
-            )
-            _invalidate_server_cache(
-                config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"}
-            )
+            _invalidate_server_cache(config, "auth_drop", {"user": name, "realm": domain, "removed": "1"})
+            _invalidate_server_cache(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
 
 
 @register_subcommand("db users", CONFIG_ARGUMENT)
@@ -432,9 +400,7 @@ def list_database_users(config: Path) -> None:
 @register_subcommand(
     "db import",
     _declare_argument("file", help="a CSV file, or - for standard input"),
-    _declare_argument(
-        "--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"
-    ),
+    _declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
     CONFIG_ARGUMENT,
 )
 def db_import(file: str, encoding: str | None, config: Path) -> None:
@@ -462,20 +428,15 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
                 outcomes = users.write_to_database(url)
             except SipherdError as error:
                 raise SipherdError(f"nothing was imported into {database}: {error}") from None
-            written_users.update(
-                user for user in outcomes if outcomes[user] != SubscriberWriteResult.UNCHANGED
-            )
+            written_users.update(user for user in outcomes if outcomes[user] != SubscriberWriteResult.UNCHANGED)
             results = list(outcomes.values())
             counts = (
-                f"{results.count(write_outcome)} {write_outcome.value}"
-                for write_outcome in SubscriberWriteResult
+                f"{results.count(write_outcome)} {write_outcome.value}" for write_outcome in SubscriberWriteResult
             )
             print(f"{database}: {', '.join(counts)}.")
     finally:  # even if a later database is unreachable
         invalidations = [{"user": name, "realm": domain} for name, domain in written_users]
-        for params in (
-            invalidations if len(invalidations) <= _MAX_USERS_BEFORE_FULL_CACHE_FLUSH else [{}]
-        ):
+        for params in invalidations if len(invalidations) <= _MAX_USERS_BEFORE_FULL_CACHE_FLUSH else [{}]:
             _invalidate_server_cache(config, "auth_drop", params)
 
 
@@ -497,16 +458,12 @@ def _load_config_file(config: Path) -> Config:
 def _read_password() -> str:
     """Read a password from the first line of stdin, or prompt twice on a terminal."""
     try:
-        password = (
-            _prompt_password_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
-        )
+        password = _prompt_password_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
         password.encode()
     except EOFError:
         raise SipherdError("no password was given") from None
     except UnicodeError:
-        raise SipherdError(
-            "the password is not valid UTF-8, which phones use for the digest"
-        ) from None
+        raise SipherdError("the password is not valid UTF-8, which phones use for the digest") from None
     return password
 
 
@@ -541,10 +498,7 @@ def list_provisioned_rows(config: Path) -> None:
 @register_subcommand(
     "db diff",
     _declare_argument(
-        "file",
-        nargs="?",
-        type=Path,
-        help="output of `sipherd db rows` on the other node (default: stdin)",
+        "file", nargs="?", type=Path, help="output of `sipherd db rows` on the other node (default: stdin)"
     ),
     CONFIG_ARGUMENT,
 )
@@ -557,12 +511,9 @@ def db_diff(file: Path | None, config: Path) -> None:
 
     if file is None and sys.stdin.isatty():
         raise SipherdError(setup.DB_DIFF_USAGE_HINT)
-    remote_listing = setup.parse_db_rows_command_output(
-        (read_text(file) if file else sys.stdin.read()).split("\n")
-    )
+    remote_listing = setup.parse_db_rows_command_output((read_text(file) if file else sys.stdin.read()).split("\n"))
     differences = setup.diff_record_listings(
-        setup.parse_db_rows_command_output(_list_provisioned_rows(_load_config_file(config))),
-        remote_listing,
+        setup.parse_db_rows_command_output(_list_provisioned_rows(_load_config_file(config))), remote_listing
     )
     for line in differences or ["no differences"]:
         print(f"{line}.")
@@ -615,12 +566,8 @@ def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -
 
 @register_subcommand(
     "cdr merge",
-    _declare_argument(
-        "files", nargs="+", metavar="FILE", help="a CDR file, also compressed; - is standard input"
-    ),
-    _declare_argument(
-        "--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"
-    ),
+    _declare_argument("files", nargs="+", metavar="FILE", help="a CDR file, also compressed; - is standard input"),
+    _declare_argument("--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"),
 )
 def cdr_merge(files: list[str], encoding: str | None) -> int:
     """Print one CDR per call from the CDR files of all nodes.
@@ -634,9 +581,7 @@ def cdr_merge(files: list[str], encoding: str | None) -> int:
 
 @register_subcommand(
     "table check",
-    _declare_argument(
-        "file", nargs="?", type=Path, help="table file (default: the location table)"
-    ),
+    _declare_argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
     CONFIG_ARGUMENT,
 )
 def check_shared_table_file(file: Path | None, config: Path) -> None:
@@ -651,9 +596,7 @@ def check_shared_table_file(file: Path | None, config: Path) -> None:
     report = check_file(str(file))
     for fault in report.errors:
         print(f"{file}: {fault}")
-    summary = ", ".join(
-        f"{value} {name}" for name, value in report.record_and_slot_counts_by_label().items()
-    )
+    summary = ", ".join(f"{value} {name}" for name, value in report.record_and_slot_counts_by_label().items())
     verdict = "no errors" if report.ok else f"{len(report.errors)} errors"
     print(f"{file}: {verdict}; {summary}{'; in use' if report.is_file_in_use else ''}.")
     if not report.ok:

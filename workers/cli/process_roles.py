@@ -24,25 +24,17 @@ def build_child_process_specs(config: Config) -> list[ChildProcessSpec]:
     grace_s = config.workers.grace_seconds
     optional_specs = []
     if config.needs_lookup_process:
-        optional_specs.append(
-            ChildProcessSpec("lookups", "workers.lookups.process", shutdown_grace_s=grace_s)
-        )
+        optional_specs.append(ChildProcessSpec("lookups", "workers.lookups.process", shutdown_grace_s=grace_s))
     if config.needs_storage_process:
         storage_grace_s = grace_s + _STORAGE_SHUTDOWN_GRACE_S
         optional_specs.append(
-            ChildProcessSpec(
-                "storage", storage.run, shutdown_grace_s=storage_grace_s, starts_before_workers=True
-            )
+            ChildProcessSpec("storage", storage.run, shutdown_grace_s=storage_grace_s, starts_before_workers=True)
         )
     if config.dialog.enabled:
-        optional_specs.append(
-            ChildProcessSpec("notifier", "workers.notifier.process", shutdown_grace_s=grace_s)
-        )
+        optional_specs.append(ChildProcessSpec("notifier", "workers.notifier.process", shutdown_grace_s=grace_s))
     if config.cluster.is_clustering_enabled:
         optional_specs.append(
-            ChildProcessSpec(
-                "clusterer", clusterer.run, shutdown_grace_s=grace_s + _CLUSTERER_SHUTDOWN_GRACE_S
-            )
+            ChildProcessSpec("clusterer", clusterer.run, shutdown_grace_s=grace_s + _CLUSTERER_SHUTDOWN_GRACE_S)
         )
     if stream_endpoints(config):
         optional_specs.append(
@@ -58,10 +50,7 @@ def build_child_process_specs(config: Config) -> list[ChildProcessSpec]:
         ChildProcessSpec("timekeeper", "workers.timekeeper.process", shutdown_grace_s=grace_s),
         ChildProcessSpec("tracer", "workers.tracer.process", shutdown_grace_s=grace_s),
         ChildProcessSpec(
-            "control",
-            "workers.control.process",
-            shutdown_grace_s=grace_s,
-            upgrade_grace_s=_MAX_COMMAND_DURATION_S,
+            "control", "workers.control.process", shutdown_grace_s=grace_s, upgrade_grace_s=_MAX_COMMAND_DURATION_S
         ),
         ChildProcessSpec(
             "udp worker",

@@ -20,9 +20,7 @@ from workers.system.priority import raise_priority
 from workers.system.terminal_json import terminal_safe_json
 
 DEFAULT_CONFIG_FILES: Final = (Path("conf/sipherd.toml"), Path("/etc/sipherd/sipherd.toml"))
-DEFAULT_CONFIG_PATH: Final = next(
-    filter(os.path.exists, DEFAULT_CONFIG_FILES), DEFAULT_CONFIG_FILES[-1]
-)
+DEFAULT_CONFIG_PATH: Final = next(filter(os.path.exists, DEFAULT_CONFIG_FILES), DEFAULT_CONFIG_FILES[-1])
 
 
 def run(config: Path) -> NoReturn:
@@ -147,10 +145,7 @@ def _print_ctl_help(subject: str) -> int:
         return ExitStatus.FAILED
     if os.isatty(1):
         format_lines = format_help_lines if subject else format_help_by_topic
-        print(
-            *format_lines(texts, os.get_terminal_size(1).columns or DEFAULT_TERMINAL_WIDTH),
-            sep="\n",
-        )
+        print(*format_lines(texts, os.get_terminal_size(1).columns or DEFAULT_TERMINAL_WIDTH), sep="\n")
     else:
         print(_format_indented_json(texts))
     return 0
@@ -164,9 +159,7 @@ def format_help_by_topic(help_text_by_command: dict[str, str], width: int) -> It
         if number:
             yield ""
         yield f"{topic}:"
-        yield from format_help_lines(
-            {_COLUMN_GAP + name: help_text_by_command[name] for name in names}, width
-        )
+        yield from format_help_lines({_COLUMN_GAP + name: help_text_by_command[name] for name in names}, width)
 
 
 def format_help_lines(texts: dict[str, str], width: int) -> Iterator[str]:
@@ -175,9 +168,7 @@ def format_help_lines(texts: dict[str, str], width: int) -> Iterator[str]:
 
     margin = max(map(len, texts)) + len(_COLUMN_GAP)
     for name, text in texts.items():
-        for line in wrap(
-            text, max(width - margin, DEFAULT_TERMINAL_WIDTH // 4), break_long_words=False
-        ):
+        for line in wrap(text, max(width - margin, DEFAULT_TERMINAL_WIDTH // 4), break_long_words=False):
             yield f"{name:{margin}}{line}"
             name = ""
 
@@ -263,15 +254,8 @@ def flatten_ul_dump(dump: dict[str, Any]) -> TableRows:
 def fit_rows_to_width(rows: TableRows, width: int) -> TableRows:
     """Truncate the widest columns of `rows` until a line fits into `width`."""
     names = list(rows[0]) if rows else []
-    sizes = {
-        name: max(len(_format_table_cell(item[name])) for item in (*rows, {name: name}))
-        for name in names
-    }
-    while (
-        sum(sizes.values()) + len(_COLUMN_GAP) * (len(names) - 1)
-        > width
-        > len(_ELLIPSIS) * len(names)
-    ):
+    sizes = {name: max(len(_format_table_cell(item[name])) for item in (*rows, {name: name})) for name in names}
+    while sum(sizes.values()) + len(_COLUMN_GAP) * (len(names) - 1) > width > len(_ELLIPSIS) * len(names):
         sizes[max(names, key=lambda name: sizes[name])] -= 1
     return [{name: _truncate(item[name], sizes[name]) for name in names} for item in rows]
 

@@ -10,11 +10,7 @@ from proxy.registrar.methods import ALL_METHODS_MASK, METHOD_BITS, OTHER_METHOD_
 
 _UNIX_TIME_FIELD_NAMES: Final = frozenset({"Started", "lifetime", "opened", "since", "until"})
 # The result already has these as local time too.
-_DATE_FIELD_BY_UNIX_TIME_FIELD: Final = {
-    "timestart": "datestart",
-    "timeout": "dateout",
-    "Timestamp": "Date",
-}
+_DATE_FIELD_BY_UNIX_TIME_FIELD: Final = {"timestart": "datestart", "timeout": "dateout", "Timestamp": "Date"}
 _DIALOG_STATES: Final[dict[int, str]] = {
     DialogState.UNCONFIRMED: "INVITE sent",
     DialogState.EARLY: "early",
@@ -33,9 +29,7 @@ def humanize_command_result(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     return {
-        name: _readable_number(name, item, value)
-        if type(item) is int
-        else humanize_command_result(item)
+        name: _readable_number(name, item, value) if type(item) is int else humanize_command_result(item)
         for name, item in value.items()
         if _DATE_FIELD_BY_UNIX_TIME_FIELD.get(name) not in value
     }

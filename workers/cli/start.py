@@ -63,8 +63,7 @@ def run_supervisor(config: Config, specs: list[ChildProcessSpec]) -> int:
     systemd_notifier = SystemdNotifier.from_environment(os.environ)
     if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         return _supervise(
-            _open_resources(config, systemd_notifier),
-            create_initial_process_slots(specs, config.listen.udp),
+            _open_resources(config, systemd_notifier), create_initial_process_slots(specs, config.listen.udp)
         )
     for spec in specs:
         # import now, while a failure can still roll back to the previous version
@@ -73,9 +72,7 @@ def run_supervisor(config: Config, specs: list[ChildProcessSpec]) -> int:
     if UPGRADE_DRY_RUN_ENV_VAR in os.environ:
         return _dry_run_upgrade(config, specs, state)
     try:
-        resources = adopt_inherited_resources(
-            config, state, systemd_notifier, config.node.runtime_dir
-        )
+        resources = adopt_inherited_resources(config, state, systemd_notifier, config.node.runtime_dir)
         children = adopt_inherited_children(state, specs)
     except Exception as error:  # noqa: BLE001 - after any error, the previous version must resume
         reason = str(error) if isinstance(error, SipherdError) else repr(error)
@@ -91,9 +88,7 @@ def run_supervisor(config: Config, specs: list[ChildProcessSpec]) -> int:
 def _open_resources(config: Config, systemd_notifier: SystemdNotifier) -> SupervisorResources:
     try:
         log_output = LogOutput.open(config)
-        return SupervisorResources.open(
-            config, log_output, systemd_notifier, take_systemd_fds(os.environ)
-        )
+        return SupervisorResources.open(config, log_output, systemd_notifier, take_systemd_fds(os.environ))
     except OSError as error:
         raise _describe_os_error(error) from None
 
@@ -158,9 +153,7 @@ def roll_back_upgrade(reason: str, environment: Mapping[str, str] = {}) -> NoRet
     if state.rollback_target is None:
         raise SipherdError(f"no previous version to roll back to: {reason}")
     os.close(int(os.environ[UPGRADE_STATE_FD_ENV_VAR]))
-    rollback_state = upgrade_state.build_rollback_state(
-        state, state, f"version {VERSION}: {reason}"
-    )
+    rollback_state = upgrade_state.build_rollback_state(state, state, f"version {VERSION}: {reason}")
     upgrade_state.exec_with_state(state.rollback_target.command, rollback_state, environment)
 
 

@@ -30,30 +30,18 @@ class AnycastForwarder:
     def __init__(self, process_context: ChildProcessContext, clusters: dict[int, Cluster]) -> None:
         self._process_context = process_context
         self._clusters_by_id = clusters
-        self._counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
 
     def register_frame_handlers(self, cluster: Cluster) -> None:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
         cluster.register_frame_handler(FrameKind.ANYCAST_HANDOVER, self._on_relayed_frame)
-        cluster.register_frame_handler(
-            FrameKind.ANYCAST_DATAGRAM_COPY, self._on_broadcast_sip_message
-        )
+        cluster.register_frame_handler(FrameKind.ANYCAST_DATAGRAM_COPY, self._on_broadcast_sip_message)
 
-    def _on_relayed_frame(
-        self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int
-    ) -> None:
+    def _on_relayed_frame(self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         self._deliver_to_local_worker(AnycastDatagram.decode(frame.body))
 
-    def _on_broadcast_sip_message(
-        self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int
-    ) -> None:
-        message = (
-            bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,))
-            + link.peer_node_id.to_bytes(2, "little")
-            + frame.body
-        )
+    def _on_broadcast_sip_message(self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
+        message = bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + link.peer_node_id.to_bytes(2, "little") + frame.body
         # any worker may receive its CANCEL or a retransmission
         if frame.body.startswith(b"INVITE "):
             worker_indexes = self._process_context.tables.worker_table.active_slots()
@@ -89,9 +77,7 @@ class AnycastForwarder:
     def _find_owning_worker(self, data: bytes) -> int:
         return worker_index_for_call(self._process_context, datagram_call_id_hash(data))
 
-    def _push_to_worker(
-        self, worker_index: int, listener: int, sockaddr: bytes, data: bytes
-    ) -> None:
+    def _push_to_worker(self, worker_index: int, listener: int, sockaddr: bytes, data: bytes) -> None:
         """Put a SIP message into a worker's inbox, or drop the message if the inbox is full."""
         inbox = get_worker_inbox(self._process_context, worker_index)
         if inbox.push(listener, sockaddr, 0, data):

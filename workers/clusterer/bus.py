@@ -42,9 +42,7 @@ MAX_LOGGED_REJECTED_ADDRESSES: Final = 16
 REOPEN_FAILED_CONNECTION_AFTER_MS: Final = 2_000
 _SEND_FAILURE_TIME_UNSET: Final = -1
 _MONITORED_SOCKET_EVENTS: Final = (
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
 
 ZmqSocket = zmq.Socket[bytes]
@@ -78,9 +76,7 @@ class ZapAuthenticator:
                 node_ids_by_user.setdefault(url.host.encode(), set()).add(node)
             elif node in keys:
                 node_ids_by_user.setdefault(keys[node].encode(), set()).add(node)
-        self._node_ids_by_zap_user_id = {
-            name: frozenset(nodes) for name, nodes in node_ids_by_user.items()
-        }
+        self._node_ids_by_zap_user_id = {name: frozenset(nodes) for name, nodes in node_ids_by_user.items()}
 
     def node_ids_for_zap_user_id(self, user: bytes) -> frozenset[int]:
         """Return the node IDs that an authenticated connection may use as the sender of its frames.
@@ -112,19 +108,11 @@ class ZapAuthenticator:
             user if self.node_ids_for_zap_user_id(user) else b"",
             b"",
         ]
-        return reply, "" if self.node_ids_for_zap_user_id(user) else address.decode(
-            "ascii", "replace"
-        )
+        return reply, "" if self.node_ids_for_zap_user_id(user) else address.decode("ascii", "replace")
 
-    def _user_id_of_client(
-        self, mechanism: bytes, address: bytes, credentials: list[bytes]
-    ) -> bytes:
+    def _user_id_of_client(self, mechanism: bytes, address: bytes, credentials: list[bytes]) -> bytes:
         if self.uses_curve:
-            if (
-                mechanism == _CURVE_MECHANISM
-                and len(credentials) == 1
-                and len(credentials[0]) == 32
-            ):
+            if mechanism == _CURVE_MECHANISM and len(credentials) == 1 and len(credentials[0]) == 32:
                 return z85.encode(credentials[0])
             return b""
         return address if mechanism == _NULL_MECHANISM else b""
@@ -186,9 +174,7 @@ class ClusterBus:
     def _open_router(self, channel: int) -> None:
         socket = self._context.socket(zmq.ROUTER)
         self._router_sockets[channel] = socket
-        _set_common_options(
-            socket, receive_queue_size=QUEUE_SIZE_BY_CHANNEL[DATA_SOCKET_ID], send_queue_size=1
-        )
+        _set_common_options(socket, receive_queue_size=QUEUE_SIZE_BY_CHANNEL[DATA_SOCKET_ID], send_queue_size=1)
         socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a reconnecting node replaces its old connection
         socket.setsockopt(zmq.BACKLOG, LISTEN_BACKLOG)
         socket.setsockopt_string(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
@@ -203,9 +189,7 @@ class ClusterBus:
 
     def _open_dealer(self, peer: PeerAddress, channel: int) -> ZmqSocket:
         socket = self._context.socket(zmq.DEALER)
-        _set_common_options(
-            socket, receive_queue_size=1, send_queue_size=QUEUE_SIZE_BY_CHANNEL[channel]
-        )
+        _set_common_options(socket, receive_queue_size=1, send_queue_size=QUEUE_SIZE_BY_CHANNEL[channel])
         socket.setsockopt(zmq.ROUTING_ID, str(self.own_node_id).encode())
         socket.setsockopt(zmq.IMMEDIATE, 1)  # queue nothing for a disconnected node
         socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_INTERVAL_MS)
@@ -271,9 +255,7 @@ class ClusterBus:
             elif now - failing_since >= REOPEN_FAILED_CONNECTION_AFTER_MS:
                 del self._send_failing_since[node_and_channel]
                 self._close_dealer(node_and_channel, 0)
-                self._dealer_sockets[node_and_channel] = self._open_dealer(
-                    self._peers[node], channel
-                )
+                self._dealer_sockets[node_and_channel] = self._open_dealer(self._peers[node], channel)
 
     def close(self) -> None:
         """Close all sockets, allowing a short time for the last frames to be sent."""
@@ -299,9 +281,7 @@ class ClusterBus:
                 raise zmq.Again
             socket.send(frame, zmq.NOBLOCK)
         except zmq.Again:
-            self.traffic_counters[
-                "dropped_beats" if channel == HEARTBEAT_SOCKET_ID else "dropped_frames"
-            ] += 1
+            self.traffic_counters["dropped_beats" if channel == HEARTBEAT_SOCKET_ID else "dropped_frames"] += 1
             self._send_failing_since.setdefault(node_and_channel, _SEND_FAILURE_TIME_UNSET)
             return False
         if self._send_failing_since:

@@ -42,9 +42,7 @@ class CallAndRateCountReplicator:
     written to the shared tables, where workers use them to enforce cluster-wide limits.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, clusters: Mapping[int, Cluster]
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, clusters: Mapping[int, Cluster]) -> None:
         tables, config = process_context.tables, process_context.config
         contents = {item.id: config.replicated_data_kinds(item) for item in config.cluster.clusters}
         self._clusters = clusters
@@ -53,26 +51,18 @@ class CallAndRateCountReplicator:
         self._rate_limit_cluster_ids = [
             number for number, item in contents.items() if CLUSTER_CONTENTS_RATE_LIMITS in item
         ]
-        self._dialog_cluster_ids = [
-            number for number, item in contents.items() if CLUSTER_CONTENTS_DIALOGS in item
-        ]
+        self._dialog_cluster_ids = [number for number, item in contents.items() if CLUSTER_CONTENTS_DIALOGS in item]
         self._profile_cluster_ids = clusters_sharing_profile_counts(config)
         self._rate_limits_with_nonzero_count: set[bytes] = set()  # pipes that had a nonzero count
         self._cluster_and_disabled_flag_by_id: dict[int, tuple[Cluster, bool]] = {}
         self._local_profile_counts: LocalDialogProfileCounts | None = None
-        if (
-            self._profile_cluster_ids
-            and tables.dialog_profiles is not None
-            and tables.dialogs is not None
-        ):
+        if self._profile_cluster_ids and tables.dialog_profiles is not None and tables.dialogs is not None:
             active_call_counter = None
             if self._dialog_cluster_ids and tables.cluster_state is not None:
                 active_call_counter = ActiveCallCounter(
                     tables.cluster_state, tables.dialogs, bool(config.dialog.sharing_tag)
                 )
-            self._local_profile_counts = LocalDialogProfileCounts(
-                tables.dialog_profiles, active_call_counter
-            )
+            self._local_profile_counts = LocalDialogProfileCounts(tables.dialog_profiles, active_call_counter)
         profile_names = config.dialog.profiles + config.dialog.profiles_no_value
         self._profile_names = {*BUILTIN_PROFILES, *(name.encode() for name in profile_names)}
 
@@ -92,9 +82,7 @@ class CallAndRateCountReplicator:
         """
         has_more = False
         for cluster in self._clusters.values():
-            updates = cluster.profile_and_rate_limit_counts.drain_peer_count_updates(
-                COUNTS_FROM_PEERS_PER_BATCH, now
-            )
+            updates = cluster.profile_and_rate_limit_counts.drain_peer_count_updates(COUNTS_FROM_PEERS_PER_BATCH, now)
             has_more |= len(updates) == COUNTS_FROM_PEERS_PER_BATCH
             if updates:
                 self._apply_updates(cluster, updates, now, wall_time)
@@ -115,9 +103,7 @@ class CallAndRateCountReplicator:
                 and self._local_profile_counts is not None
                 and node not in dialog_peers
             ):
-                self._store_profile_count(
-                    self._local_profile_counts, name, node, count, expires_at, wall_time // 1000
-                )
+                self._store_profile_count(self._local_profile_counts, name, node, count, expires_at, wall_time // 1000)
 
     def _publish_rate_limit_counts(self, now: int) -> None:
         counts = dict(rate_limit_admin.local_request_counts_by_limiter(self._rate_limit_table, now))
@@ -126,15 +112,11 @@ class CallAndRateCountReplicator:
             if cluster is None:
                 continue
             for name, count in counts.items():
-                cluster.profile_and_rate_limit_counts.set_local_count(
-                    COUNT_KIND_RATE_LIMIT, name, count
-                )
+                cluster.profile_and_rate_limit_counts.set_local_count(COUNT_KIND_RATE_LIMIT, name, count)
                 if name not in self._rate_limits_with_nonzero_count:
                     self._load_peer_rate_limit_counts(cluster, name, now)
             for name in self._rate_limits_with_nonzero_count - counts.keys():
-                cluster.profile_and_rate_limit_counts.set_local_count(
-                    COUNT_KIND_RATE_LIMIT, name, 0
-                )
+                cluster.profile_and_rate_limit_counts.set_local_count(COUNT_KIND_RATE_LIMIT, name, 0)
         self._rate_limits_with_nonzero_count = set(counts)
 
     def _load_peer_rate_limit_counts(self, cluster: Cluster, name: bytes, now: int) -> None:
@@ -143,9 +125,7 @@ class CallAndRateCountReplicator:
         The pipe may have been created on this node after those counts arrived.
         """
         for node in cluster.link_by_peer:
-            if count := cluster.profile_and_rate_limit_counts.get_count_of_peer(
-                node, COUNT_KIND_RATE_LIMIT, name, now
-            ):
+            if count := cluster.profile_and_rate_limit_counts.get_count_of_peer(node, COUNT_KIND_RATE_LIMIT, name, now):
                 rate_limit_admin.store_peer_request_count(
                     self._rate_limit_table, name, node, _PLACEHOLDER_PEER_START_EPOCH, count, now
                 )
@@ -158,17 +138,12 @@ class CallAndRateCountReplicator:
                 continue
             listener = (
                 cluster,
-                COUNT_KIND_DIALOG_PROFILE
-                in cluster.profile_and_rate_limit_counts.disabled_count_kinds,
+                COUNT_KIND_DIALOG_PROFILE in cluster.profile_and_rate_limit_counts.disabled_count_kinds,
             )
             is_published = self._cluster_and_disabled_flag_by_id.get(cluster_id) == listener
             self._cluster_and_disabled_flag_by_id[cluster_id] = listener
-            for key, count in (
-                changed if is_published else profile_counts.published_counts
-            ).items():
-                cluster.profile_and_rate_limit_counts.set_local_count(
-                    COUNT_KIND_DIALOG_PROFILE, key, count
-                )
+            for key, count in (changed if is_published else profile_counts.published_counts).items():
+                cluster.profile_and_rate_limit_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, key, count)
 
     def _peers_replicating_dialogs(self) -> set[int]:
         """Return the IDs of the peers that replicate their dialogs to this node.
@@ -183,13 +158,7 @@ class CallAndRateCountReplicator:
         return peer_ids
 
     def _store_profile_count(
-        self,
-        profile_counts: LocalDialogProfileCounts,
-        key: bytes,
-        node: int,
-        count: int,
-        expires_at: int,
-        now_s: int,
+        self, profile_counts: LocalDialogProfileCounts, key: bytes, node: int, count: int, expires_at: int, now_s: int
     ) -> None:
         """Store the number of dialogs that the peer `node` reports for one dialog profile value.
 
@@ -215,9 +184,7 @@ class LocalDialogProfileCounts:
     are replicated, only the calls for which this node is active are counted.
     """
 
-    def __init__(
-        self, profile_table: DialogProfileTable, active_call_counter: ActiveCallCounter | None
-    ) -> None:
+    def __init__(self, profile_table: DialogProfileTable, active_call_counter: ActiveCallCounter | None) -> None:
         self.profile_table = profile_table
         self.published_counts: dict[bytes, int] = {}
         self._active_call_counter = active_call_counter  # None if all calls in the table are local
@@ -236,8 +203,7 @@ class LocalDialogProfileCounts:
         if self.profile_table.has_profile_entry(profile_key):
             return True
         if (
-            self._profile_change_tracker.used_profile_entry_count
-            + self._entries_added_for_peers_since_poll
+            self._profile_change_tracker.used_profile_entry_count + self._entries_added_for_peers_since_poll
             >= _MAX_PROFILE_TABLE_FRACTION_FOR_PEERS * self.profile_table.profile_entry_capacity
         ):
             return False
@@ -247,17 +213,11 @@ class LocalDialogProfileCounts:
     def poll_changed_counts(self) -> dict[bytes, int]:
         """Return the dialog profile counts that have changed since the previous poll."""
         changed = self._profile_change_tracker.changed_dialog_counts()
-        updates = {
-            key: count
-            for key, count in changed.items()
-            if not key.startswith(GATEWAY_QUOTA_KEY_PREFIX)
-        }
+        updates = {key: count for key, count in changed.items() if not key.startswith(GATEWAY_QUOTA_KEY_PREFIX)}
         self._entries_added_for_peers_since_poll = 0
         _apply_count_changes(self._dialog_count_by_profile_key, updates)
         is_active_for_all = (
-            True
-            if self._active_call_counter is None
-            else self._active_call_counter.is_responsible_for_all_calls()
+            True if self._active_call_counter is None else self._active_call_counter.is_responsible_for_all_calls()
         )
         if is_active_for_all and self._was_active_for_all_calls:
             _apply_count_changes(self.published_counts, updates)
@@ -266,14 +226,10 @@ class LocalDialogProfileCounts:
         if is_active_for_all is None and self._active_call_counter is not None:
             active_counts = self._active_call_counter.count_calls_in_next_batch(self.profile_table)
             return {} if active_counts is None else self._replace_counts(active_counts)
-        return self._replace_counts(
-            dict(self._dialog_count_by_profile_key) if is_active_for_all else {}
-        )
+        return self._replace_counts(dict(self._dialog_count_by_profile_key) if is_active_for_all else {})
 
     def _replace_counts(self, counts: dict[bytes, int]) -> dict[bytes, int]:
-        updates = {
-            key: count for key, count in counts.items() if self.published_counts.get(key) != count
-        }
+        updates = {key: count for key, count in counts.items() if self.published_counts.get(key) != count}
         updates.update(dict.fromkeys(self.published_counts.keys() - counts.keys(), 0))
         self.published_counts = counts
         return updates
@@ -286,9 +242,7 @@ class ActiveCallCounter:
     to peers, so that it is counted once.
     """
 
-    def __init__(
-        self, cluster_state: SharedClusterState, dialogs: DialogTable, all_have_tags: bool
-    ) -> None:
+    def __init__(self, cluster_state: SharedClusterState, dialogs: DialogTable, all_have_tags: bool) -> None:
         self._cluster_state = cluster_state
         self._dialog_table = dialogs
         self._all_calls_have_sharing_tags = all_have_tags
@@ -304,28 +258,19 @@ class ActiveCallCounter:
         if not self._all_calls_have_sharing_tags:
             return None
         active_flags = {
-            self._cluster_state.is_sharing_tag_active_here(tag.encode())
-            for tag in self._cluster_state.sharing_tags
+            self._cluster_state.is_sharing_tag_active_here(tag.encode()) for tag in self._cluster_state.sharing_tags
         }
         return active_flags.pop() if len(active_flags) == 1 else None
 
-    def count_calls_in_next_batch(
-        self, profile_table: DialogProfileTable
-    ) -> dict[bytes, int] | None:
+    def count_calls_in_next_batch(self, profile_table: DialogProfileTable) -> dict[bytes, int] | None:
         """Continue counting, per dialog profile value, the calls for which this node is active.
 
         Each step scans one batch of the profile table. Return the counts by profile key when the
         scan is complete, and None before that.
         """
-        rows, self._scan_cursor = profile_table.scan_members(
-            self._scan_cursor, PROFILED_DIALOGS_PER_SCAN_BATCH
-        )
+        rows, self._scan_cursor = profile_table.scan_members(self._scan_cursor, PROFILED_DIALOGS_PER_SCAN_BATCH)
         for _, key, did, dialog_hash, _ in rows:
-            if (
-                key
-                and not key.startswith(GATEWAY_QUOTA_KEY_PREFIX)
-                and self._is_active_node_for_call(did, dialog_hash)
-            ):
+            if key and not key.startswith(GATEWAY_QUOTA_KEY_PREFIX) and self._is_active_node_for_call(did, dialog_hash):
                 self._counts_of_scan_in_progress[key] += 1
         if self._scan_cursor:
             return None
@@ -336,9 +281,7 @@ class ActiveCallCounter:
         for _, payload, _ in self._dialog_table.records_in_hash_bucket(dialog_hash):
             if is_record_well_formed(payload) and read_dialog_id(payload) == did:
                 tag = read_dialog_string(payload, SHARING_TAG_INDEX)
-                return self._cluster_state.is_this_node_responsible_for_record(
-                    tag, get_u16(payload, OWNER_NODE_OFFSET)
-                )
+                return self._cluster_state.is_this_node_responsible_for_record(tag, get_u16(payload, OWNER_NODE_OFFSET))
         return False
 
 

@@ -93,13 +93,9 @@ class CredentialCacheInvalidator:
             cluster.outbox.send_frame(link, kind, 0, body)
         return len(routes)
 
-    def _on_invalidation_frame(
-        self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int
-    ) -> None:
+    def _on_invalidation_frame(self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         if frame.body not in self._recently_applied_invalidations:
-            apply_credential_invalidation(
-                self._cluster_topology.process_context, _decode_invalidation(frame.body)
-            )
+            apply_credential_invalidation(self._cluster_topology.process_context, _decode_invalidation(frame.body))
             self._recently_applied_invalidations.append(frame.body)
         self._transmit(FrameKind.DROP_CREDENTIALS_ACK, frame.body, {link.peer_node_id})
 

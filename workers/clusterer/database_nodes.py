@@ -57,12 +57,8 @@ class NodeListLoader:
             self._query_sent_at = now
             self._query_id = self._query_id + 1 & QUERY_ID_MASK
             self._received_node_rows = []
-            query = StorageQuery(
-                QueryKind.READ_CLUSTER_NODES, CLUSTERER_PSEUDO_WORKER_INDEX, self._query_id, []
-            )
-            mailbox_for_storage_queries(self._topology.process_context).put(
-                encode_storage_query(query)
-            )
+            query = StorageQuery(QueryKind.READ_CLUSTER_NODES, CLUSTERER_PSEUDO_WORKER_INDEX, self._query_id, [])
+            mailbox_for_storage_queries(self._topology.process_context).put(encode_storage_query(query))
 
     def reload(self, command_id: int) -> None:
         """Start rereading the node list from the database for the `clusterer_reload` command, which
@@ -94,9 +90,7 @@ class NodeListLoader:
             return True
         self._received_node_rows += part.rows
         if part.status != QueryStatus.ANSWERED:
-            self._complete_waiting_commands(
-                "The database is not responding: the node list is unchanged"
-            )
+            self._complete_waiting_commands("The database is not responding: the node list is unchanged")
         elif not part.has_more:
             self._apply_rows()
         return True

@@ -21,20 +21,11 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.peer_sync import is_replica_of_long_ended_call, make_tombstone_for_ended_call
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import (
-    is_record_well_formed,
-    packed_early_and_active_count,
-    read_dialog_id,
-    read_dialog_string,
-)
+from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_id, read_dialog_string
 from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError, TableFull
-from proxy.limits.counters import (
-    CORRUPT_SHM_RECORDS,
-    DIALOG_PROFILE_TABLE_FULL_ERRORS,
-    LOCK_TIMEOUTS,
-)
+from proxy.limits.counters import CORRUPT_SHM_RECORDS, DIALOG_PROFILE_TABLE_FULL_ERRORS, LOCK_TIMEOUTS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
@@ -60,9 +51,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
     when the peer reports its end.
     """
 
-    def __init__(
-        self, table: DialogTable, profiles: DialogProfiles, counters: Counters, node: int = 1
-    ) -> None:
+    def __init__(self, table: DialogTable, profiles: DialogProfiles, counters: Counters, node: int = 1) -> None:
         super().__init__(DIALOGS_TABLE_ID, table, DialogCodec())
         # returns the creation time before which a call that is missing here has ended
         self.get_stale_call_cutoff_ms: Callable[[], int] = int
@@ -91,10 +80,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
         """
         next_check_at = get_u32(merged_record, NEXT_TIMER_CHECK_AT_S_OFFSET)
         gauge_increment = packed_early_and_active_count(merged_record[STATE_OFFSET])
-        if (
-            previous_record is None
-            and get_u32(merged_record, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL
-        ):
+        if previous_record is None and get_u32(merged_record, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL:
             next_check_at = 0  # the timekeeper applies it
         elif previous_record is None and self._is_stale_call(key, merged_record):
             self._end_stale_call(key, merged_record)
@@ -111,9 +97,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
         self._join_profiles(new_memberships, old_memberships, self.table.hash_key(key), now)
         is_done = self.table.commit(key, cas_token, merged_record, next_check_at, gauge_increment)
         self._leave_profiles(
-            old_memberships if is_done else new_memberships,
-            new_memberships if is_done else old_memberships,
-            now,
+            old_memberships if is_done else new_memberships, new_memberships if is_done else old_memberships, now
         )
         return is_done
 
@@ -122,9 +106,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
         belongs to a call that has already ended. This is inferred from the dialog's creation time.
         """
         is_new = get_u64(body, CREATED_MS_OFFSET) + _MIN_STALE_CALL_AGE_MS > wall_ms()
-        return not is_new and is_replica_of_long_ended_call(
-            key, body, self.get_stale_call_cutoff_ms()
-        )
+        return not is_new and is_replica_of_long_ended_call(key, body, self.get_stale_call_cutoff_ms())
 
     def _end_stale_call(self, key: bytes, body: bytes) -> None:
         tombstone = make_tombstone_for_ended_call(body)
@@ -143,9 +125,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
             for profile in list_profile_keys(payload):
                 p = profile
                 name_end = find_byte(p, 0, len(profile), 0)
-                if self._profiles.takes_value_by_profile_name.get(p[:name_end]) == (
-                    name_end + 1 < len(profile)
-                ):
+                if self._profiles.takes_value_by_profile_name.get(p[:name_end]) == (name_end + 1 < len(profile)):
                     memberships.append((profile, read_dialog_id(payload)))
         return memberships
 
@@ -168,10 +148,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
                 self._counters.add(LOCK_TIMEOUTS, 1)
 
     def _leave_profiles(
-        self,
-        old_memberships: list[tuple[bytes, bytes]],
-        new_memberships: list[tuple[bytes, bytes]],
-        now: int,
+        self, old_memberships: list[tuple[bytes, bytes]], new_memberships: list[tuple[bytes, bytes]], now: int
     ) -> None:
         for old_membership in old_memberships:
             try:
@@ -185,10 +162,6 @@ def _profile_membership_key(payload: bytes) -> bytes:
     """Return a byte string that identifies a dialog record's profile memberships, so that two
     records can be compared cheaply.
     """
-    if (
-        not payload
-        or payload[STATE_OFFSET] == DIALOG_STATE_DELETED
-        or not payload[PROFILE_COUNT_OFFSET]
-    ):
+    if not payload or payload[STATE_OFFSET] == DIALOG_STATE_DELETED or not payload[PROFILE_COUNT_OFFSET]:
         return _EMPTY_RECORD
     return read_dialog_id(payload) + read_dialog_string(payload, PROFILES_INDEX)

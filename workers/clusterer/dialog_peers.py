@@ -36,11 +36,7 @@ class DialogSyncStatusPublisher:
 
     def _start_tracking_dialog_sync(self, cluster: Cluster) -> None:
         store = cluster.replication.replicated_tables
-        adapter = (
-            store.adapters.get(DIALOGS_TABLE_ID)
-            if isinstance(store, ReplicatedTableStore)
-            else None
-        )
+        adapter = store.adapters.get(DIALOGS_TABLE_ID) if isinstance(store, ReplicatedTableStore) else None
         if isinstance(adapter, DialogReplicationAdapter):
             wait_ms = self._process_context.config.cluster.peer_wait_seconds * 1_000
             self._sync_trackers.append(DialogReplicationMonitor(cluster, wait_ms))
@@ -63,30 +59,20 @@ class DialogSyncStatusPublisher:
             return
         assert tables.dialogs is not None
         self._next_publish_at = now + _PEER_STATE_PUBLISH_INTERVAL_MS
-        messages = sum(
-            map(tables.process_table.counter_total, (REQUESTS_RECEIVED, RESPONSES_RECEIVED))
-        )
+        messages = sum(map(tables.process_table.counter_total, (REQUESTS_RECEIVED, RESPONSES_RECEIVED)))
         state = max(watch.evaluate_sync_state(now, messages) for watch in self._sync_trackers)
         if (state == PEERS_IN_SYNC) != (previous_state in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
             is_in_sync = state == PEERS_IN_SYNC
-            self._process_context.log.info(
-                "wait for peers over" if is_in_sync else "waiting for peers"
-            )
-        tables.cluster_state.set_peer_sync_state(
-            PEERS_HEARTBEAT_LATE if is_late and state == PEERS_IN_SYNC else state
-        )
+            self._process_context.log.info("wait for peers over" if is_in_sync else "waiting for peers")
+        tables.cluster_state.set_peer_sync_state(PEERS_HEARTBEAT_LATE if is_late and state == PEERS_IN_SYNC else state)
         if all(watch.has_all_peer_changes for watch in self._sync_trackers):
-            replicated_ms = min(
-                self._replicated_until_ms(watch.cluster, wall_time) for watch in self._sync_trackers
-            )
+            replicated_ms = min(self._replicated_until_ms(watch.cluster, wall_time) for watch in self._sync_trackers)
             DialogReplicationTimestamps(tables.dialogs).on_dialogs_synced_with_peers(
                 wall_time, replicated_ms, self._peers_hash
             )
         clock = SteadyClock(tables.dialogs)
         clock.advance_to_match_peer_node(
-            self._sync_trackers[0].clock_offset_to_cluster_ms(
-                self._process_context.config.dialog.sharing_tag, now
-            )
+            self._sync_trackers[0].clock_offset_to_cluster_ms(self._process_context.config.dialog.sharing_tag, now)
         )
         for watch in self._sync_trackers:
             watch.cluster.dialog_clock_minus_monotonic_ms = clock.offset_from_monotonic_ms
@@ -116,9 +102,5 @@ class DialogSyncStatusPublisher:
         table = self._process_context.tables.dialogs
         if table is None or all(watch.has_all_peer_changes for watch in self._sync_trackers):
             return 0
-        offset = max(
-            watch.cluster.membership.worst_clock_offset_ms(0) for watch in self._sync_trackers
-        )
-        return max(
-            0, DialogReplicationTimestamps(table).replicated_until_ms(self._peers_hash) - offset
-        )
+        offset = max(watch.cluster.membership.worst_clock_offset_ms(0) for watch in self._sync_trackers)
+        return max(0, DialogReplicationTimestamps(table).replicated_until_ms(self._peers_hash) - offset)

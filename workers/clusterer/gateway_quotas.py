@@ -44,9 +44,7 @@ class GatewayChannelCounters:
     gateway and to set the quotas that workers enforce.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, profile_table: DialogProfileTable
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, profile_table: DialogProfileTable) -> None:
         self._process_context = process_context
         self._profile_table = profile_table
         self._gateway_table: GatewayTable = process_context.tables.gateways
@@ -59,13 +57,9 @@ class GatewayChannelCounters:
         self._quota_by_gateway: dict[bytes, int] = {}  # quotas as stored for the workers
         # quotas that could not be stored yet
         self._quota_to_retry_storing_by_gateway: dict[bytes, int] = {}
-        self._call_count_scanner = BackgroundGatewayCallCounter(
-            profile_table, process_context.config.node.id
-        )
+        self._call_count_scanner = BackgroundGatewayCallCounter(profile_table, process_context.config.node.id)
 
-    def active_calls_by_gateway(
-        self, offline_nodes: frozenset[int]
-    ) -> dict[bytes, GatewayUsage] | None:
+    def active_calls_by_gateway(self, offline_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
         """Return this node's usage of each gateway that has a concurrent call limit, by name.
 
         `offline_nodes` are the nodes that no longer route calls; their remaining calls are counted
@@ -74,20 +68,14 @@ class GatewayChannelCounters:
         """
         if self._gateway_definitions.reload_if_changed(self._process_context.config.gateways):
             gateway_entries = list(unique_gateway_entries(self._gateway_definitions.gateway_sets))
-            self._call_limit_by_gateway = {
-                gateway.name.encode(): gateway.calls for gateway in gateway_entries
-            }
+            self._call_limit_by_gateway = {gateway.name.encode(): gateway.calls for gateway in gateway_entries}
             for gateway in gateway_entries:
                 self._call_limit_by_gateway |= gateway.resource_limits
         limits = {
             name: self._cluster_call_limit(name)
             for name in self._call_limit_by_gateway.keys() | self._quota_by_gateway.keys()
         }
-        limits = {
-            n: limit
-            for n, limit in limits.items()
-            if limit < UNLIMITED_QUOTA or n in self._quota_by_gateway
-        }
+        limits = {n: limit for n, limit in limits.items() if limit < UNLIMITED_QUOTA or n in self._quota_by_gateway}
         if not self._call_count_scanner.tick(frozenset(limits), offline_nodes, time.monotonic()):
             return None
         for name, quota in list(self._quota_to_retry_storing_by_gateway.items()):
@@ -111,17 +99,12 @@ class GatewayChannelCounters:
         now = int(time.time())
         try:
             self._profile_table.store_peer_dialog_count(
-                gateway_quota_key(name),
-                OTHER_NODES_PLACEHOLDER_NODE_ID,
-                1,
-                channels_elsewhere,
-                NEVER_EXPIRES,
-                now,
+                gateway_quota_key(name), OTHER_NODES_PLACEHOLDER_NODE_ID, 1, channels_elsewhere, NEVER_EXPIRES, now
             )
         except ShmError:
-            self._process_context.tables.process_table.counters(
-                self._process_context.process_table_row
-            ).add(LOCK_TIMEOUTS)
+            self._process_context.tables.process_table.counters(self._process_context.process_table_row).add(
+                LOCK_TIMEOUTS
+            )
             self._quota_to_retry_storing_by_gateway[name] = quota
         else:
             self._quota_to_retry_storing_by_gateway.pop(name, None)
@@ -144,18 +127,14 @@ class GatewayChannelCounters:
         """Return a gateway's cluster-wide call limit."""
         row = self._gateway_table.find_row(name)
         override = self._gateway_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
-        return (
-            override - 1 if override else self._call_limit_by_gateway.get(name) or UNLIMITED_QUOTA
-        )
+        return override - 1 if override else self._call_limit_by_gateway.get(name) or UNLIMITED_QUOTA
 
     def _rejections_since_last_read(self, name: bytes) -> int:
         """Return the number of calls rejected because a gateway was full, since the previous
         check.
         """
         row = self._gateway_table.find_row(name)
-        rejections = (
-            self._gateway_table.read_counter(row, OVER_CALL_LIMIT_COUNTER) if row >= 0 else 0
-        )
+        rejections = self._gateway_table.read_counter(row, OVER_CALL_LIMIT_COUNTER) if row >= 0 else 0
         previous, self._last_rejection_count_by_gateway[name] = (
             self._last_rejection_count_by_gateway.get(name, rejections),
             rejections,
@@ -183,10 +162,7 @@ class BackgroundGatewayCallCounter:
         self.orphaned_call_count_by_gateway: Counter[bytes] = Counter()
         self._profile_table = members
         self._own_node_id = node
-        self._gateways_and_dead_nodes_of_scan: tuple[frozenset[bytes], frozenset[int]] = (
-            frozenset(),
-            frozenset(),
-        )
+        self._gateways_and_dead_nodes_of_scan: tuple[frozenset[bytes], frozenset[int]] = (frozenset(), frozenset())
         self._first_scan_at = -1.0
         self._next_scan_at = 0.0
         self._cursor = 0
@@ -213,9 +189,7 @@ class BackgroundGatewayCallCounter:
             return True
         if self._cursor == 0 and now < self._next_scan_at:
             return self._has_completed_a_scan
-        rows, self._cursor = self._profile_table.scan_members(
-            self._cursor, self.CALLS_PER_SCAN_BATCH
-        )
+        rows, self._cursor = self._profile_table.scan_members(self._cursor, self.CALLS_PER_SCAN_BATCH)
         for _, key, did, dialog_hash, _ in rows:
             if (
                 key.startswith(_PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS)
@@ -229,17 +203,13 @@ class BackgroundGatewayCallCounter:
             )
             self._has_completed_a_scan = True
             is_needed = (
-                dead_nodes
-                or self._needs_rescan
-                or now - self._first_scan_at < self.RESCAN_PERIOD_AFTER_UPGRADE_S
+                dead_nodes or self._needs_rescan or now - self._first_scan_at < self.RESCAN_PERIOD_AFTER_UPGRADE_S
             )
             self._needs_rescan = False
             self._next_scan_at = now + self.RESCAN_INTERVAL_S if is_needed else float("inf")
         return self._has_completed_a_scan
 
-    def _assign_channel_or_count_dead_node_call(
-        self, key: bytes, did: bytes, dialog_hash: int
-    ) -> None:
+    def _assign_channel_or_count_dead_node_call(self, key: bytes, did: bytes, dialog_hash: int) -> None:
         node = get_u16(did, _NODE_ID_OFFSET_IN_DIALOG_ID)
         if node == self._own_node_id:
             try:
@@ -249,6 +219,4 @@ class BackgroundGatewayCallCounter:
             except ShmError:  # the table is full or locked
                 self._needs_rescan = True
         elif node in self._gateways_and_dead_nodes_of_scan[1]:
-            self._orphan_counts_of_current_scan[
-                key[len(_PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS) :]
-            ] += 1
+            self._orphan_counts_of_current_scan[key[len(_PROFILE_KEY_PREFIX_OF_GATEWAY_CALLS) :]] += 1

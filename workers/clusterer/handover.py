@@ -17,11 +17,7 @@ from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.health_problems import (
-    HealthProblemSeverity,
-    list_health_problems,
-    worst_severity,
-)
+from workers.runtime.health_problems import HealthProblemSeverity, list_health_problems, worst_severity
 
 FAILOVER_DELAY_MS: Final = 3_000  # time for a peer to notice a fault that both nodes have
 PEER_TAKEOVER_TIMEOUT_MS: Final = 10_000  # time for a peer to take the virtual IP
@@ -34,9 +30,7 @@ def _local_problem_severity(process_context: ChildProcessContext) -> HealthProbl
     on a failover.
     """
     tables, config = process_context.tables, process_context.config
-    storage = (
-        orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
-    )
+    storage = orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
     if tables.worker_table.is_stopping:
         return HealthProblemSeverity.STOPPING
     if storage.get("away") and config.auth.enabled:  # only cached credentials still work
@@ -54,11 +48,7 @@ class FailoverDecider:
         self._peer_takeover_deadline = 0
 
     def choose_failover_target_node(
-        self,
-        local_fault_severity: int,
-        severity_by_peer: dict[int, int],
-        is_peer_active: bool | None,
-        now: int,
+        self, local_fault_severity: int, severity_by_peer: dict[int, int], is_peer_active: bool | None, now: int
     ) -> int:
         """Return the ID of the healthier peer that should take over from this node, or 0 for none.
 
@@ -74,10 +64,7 @@ class FailoverDecider:
             ((peer_severity, node) for node, peer_severity in severity_by_peer.items()),
             default=(local_fault_severity, 0),
         )
-        if (
-            severity >= local_fault_severity
-            or local_fault_severity == HealthProblemSeverity.STOPPING
-        ):
+        if severity >= local_fault_severity or local_fault_severity == HealthProblemSeverity.STOPPING:
             self._failover_due_at = None
             return 0
         if self._failover_due_at is None:
@@ -85,9 +72,7 @@ class FailoverDecider:
         if is_peer_active is not False:
             self._failover_due_at = min(self._failover_due_at, now + FAILOVER_DELAY_MS)
         if is_peer_active is not False or now < self._failover_due_at:
-            self._peer_takeover_deadline = (
-                max(now, self._failover_due_at) + PEER_TAKEOVER_TIMEOUT_MS
-            )
+            self._peer_takeover_deadline = max(now, self._failover_due_at) + PEER_TAKEOVER_TIMEOUT_MS
         if now >= self._peer_takeover_deadline:  # the peer's keepalived may be stopped
             self._failover_due_at = now + FAILOVER_RETRY_DELAY_MS
         return healthiest_node if now >= self._failover_due_at else 0
@@ -105,9 +90,7 @@ class NodeHealthGossip:
         self._process_context, self._clusters_by_id = topology.process_context, topology.clusters
         self._failover_decider = FailoverDecider()
         self._takeover_node_id = 0
-        self._severity_and_expiry_by_peer: dict[
-            int, tuple[int, int]
-        ] = {}  # by node ID: severity and its expiry
+        self._severity_and_expiry_by_peer: dict[int, tuple[int, int]] = {}  # by node ID: severity and its expiry
         topology.cluster_created_callbacks.append(self._subscribe_to_health_frames)
 
     def _subscribe_to_health_frames(self, cluster: Cluster) -> None:
@@ -115,10 +98,7 @@ class NodeHealthGossip:
 
     def _on_health_frame(self, link: PeerLink, frame: ClusterFrame, now: int, _wall: int) -> None:
         if frame.body:
-            self._severity_and_expiry_by_peer[link.peer_node_id] = (
-                frame.body[0],
-                now + _PEER_HEALTH_REPORT_TTL_MS,
-            )
+            self._severity_and_expiry_by_peer[link.peer_node_id] = (frame.body[0], now + _PEER_HEALTH_REPORT_TTL_MS)
 
     def tick(self, now: int) -> int:
         """Send the severity of this node's faults, if it has any, to its peers, and decide on a
@@ -134,17 +114,11 @@ class NodeHealthGossip:
             if local_severity_level:
                 cluster.outbox.send_frame(link, FrameKind.HEALTH, 0, bytes((local_severity_level,)))
             heartbeat = cluster.membership.peers[node].last_heartbeat
-            if (
-                link.next_hop_node_id
-                and heartbeat is not None
-                and heartbeat.has_completed_initial_sync
-            ):
+            if link.next_hop_node_id and heartbeat is not None and heartbeat.has_completed_initial_sync:
                 severity, expires_at = self._severity_and_expiry_by_peer.get(node, (0, 0))
                 peers[node] = severity if now < expires_at else HealthProblemSeverity.NONE
         virtual_ip_tags = [name for name, tag in settings.tags.items() if tag.address is not None]
-        is_peer_active = all(
-            cluster.sharing_tags.get(name).active_node in peers for name in virtual_ip_tags
-        )
+        is_peer_active = all(cluster.sharing_tags.get(name).active_node in peers for name in virtual_ip_tags)
         successor = self._failover_decider.choose_failover_target_node(
             local_severity_level, peers, is_peer_active if virtual_ip_tags else None, now
         )

@@ -48,10 +48,7 @@ class DatabaseSyncRelay:
         again later.
         """
         query = StorageQuery(
-            QueryKind.PROVISIONING_SYNC_FROM_PEER,
-            CLUSTERER_PSEUDO_WORKER_INDEX,
-            link.peer_node_id,
-            [frame.body],
+            QueryKind.PROVISIONING_SYNC_FROM_PEER, CLUSTERER_PSEUDO_WORKER_INDEX, link.peer_node_id, [frame.body]
         )
         mailbox_for_storage_queries(self._topology.process_context).put(encode_storage_query(query))
 
@@ -92,9 +89,7 @@ class HistoryEventForwarder:
     def _on_event_frame(self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         self._queue_for_history([frame.body])
 
-    def _on_event_batch_frame(
-        self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int
-    ) -> None:
+    def _on_event_batch_frame(self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         self._queue_for_history(split_events(frame.body))
 
     def _queue_for_history(self, bodies: list[bytes]) -> None:
@@ -120,12 +115,8 @@ class HistoryEventForwarder:
         Return False if no peer is reachable, or if a peer runs a version without batch frames.
         """
         links = links_to_reachable_peers(self._topology.clusters.values())
-        heartbeats = [
-            cluster.membership.peers[link.peer_node_id].last_heartbeat for cluster, link in links
-        ]
-        if not heartbeats or not all(
-            heartbeat is not None and heartbeat.steady_clock_ms for heartbeat in heartbeats
-        ):
+        heartbeats = [cluster.membership.peers[link.peer_node_id].last_heartbeat for cluster, link in links]
+        if not heartbeats or not all(heartbeat is not None and heartbeat.steady_clock_ms for heartbeat in heartbeats):
             return False
         for cluster, link in links:
             cluster.outbox.send_frame(link, FrameKind.HISTORY_EVENT_BATCH, 0, batch)

@@ -41,9 +41,7 @@ def configured_nodes(config: Config) -> list[ClusterNode]:
     nodes = []
     for member in config.cluster.clusters:
         assert config.cluster.bind is not None
-        nodes.append(
-            ClusterNode(member.id, config.node.id, config.cluster.bind, is_seed_node=member.seed)
-        )
+        nodes.append(ClusterNode(member.id, config.node.id, config.cluster.bind, is_seed_node=member.seed))
         nodes += [ClusterNode(member.id, node, url) for node, url in member.peers.items()]
     return nodes
 

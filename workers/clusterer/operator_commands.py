@@ -13,10 +13,7 @@ import orjson
 from proxy.cluster.cluster import Cluster
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.replicated_data import (
-    OPENSIPS_CAPABILITY_BY_COUNTER_TYPE,
-    OPENSIPS_CAPABILITY_BY_TABLE_ID,
-)
+from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE, OPENSIPS_CAPABILITY_BY_TABLE_ID
 
 MAX_STORED_COMMAND_RESULTS: Final = 32
 _NO_ERROR: Final = ""
@@ -38,10 +35,7 @@ class ClusterCommandExecutor:
     """
 
     def __init__(
-        self,
-        topology: ClusterTopology,
-        activate: Callable[[Cluster, str], None],
-        report_soon: Callable[[], None],
+        self, topology: ClusterTopology, activate: Callable[[Cluster, str], None], report_soon: Callable[[], None]
     ) -> None:
         self._topology = topology
         self._tag_activation_callback = activate
@@ -85,8 +79,7 @@ class ClusterCommandExecutor:
         other_commands = [
             persistent_command
             for persistent_command in saved_state.operator_commands_in_effect
-            if _command_without_status(*persistent_command)
-            != _command_without_status(name, arguments)
+            if _command_without_status(*persistent_command) != _command_without_status(name, arguments)
         ]
         saved_state.operator_commands_in_effect = [*other_commands, (name, arguments)]
         saved_state.write()
@@ -179,21 +172,13 @@ class ClusterCommandExecutor:
         self._tag_activation_callback(clusters[0], name)
 
     def _resync_table(self, table: int) -> None:
-        clusters = [
-            b
-            for b in self._topology.clusters.values()
-            if table in b.settings.all_replicated_table_ids
-        ]
+        clusters = [b for b in self._topology.clusters.values() if table in b.settings.all_replicated_table_ids]
         if not clusters:
-            raise ClusterCommandError(
-                "No cluster of this node replicates this data: see [cluster] contents"
-            )
+            raise ClusterCommandError("No cluster of this node replicates this data: see [cluster] contents")
         results = [cluster.resync_now(self._topology.last_tick_at) for cluster in clusters]
         if not any(results):
             raise ClusterCommandError("No other node can be reached")
 
 
 def _command_without_status(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    return name, {
-        key: value for key, value in arguments.items() if key != _ENABLE_OR_DISABLE_ARGUMENT_NAME
-    }
+    return name, {key: value for key, value in arguments.items() if key != _ENABLE_OR_DISABLE_ARGUMENT_NAME}

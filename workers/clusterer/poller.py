@@ -44,9 +44,7 @@ class ZmqEpollPoller:
 
     def poll(self, timeout_ms: int) -> set[Socket | int]:
         """Wait up to `timeout_ms` and return the sockets and descriptors that are ready."""
-        ready: set[Socket | int] = {
-            item for item in self._maybe_readable_sockets if has_message(item)
-        }
+        ready: set[Socket | int] = {item for item in self._maybe_readable_sockets if has_message(item)}
         for fd, _ in self._epoll.poll(0 if ready else timeout_ms / 1_000, MAX_EPOLL_EVENTS):
             ready.add(self._sockets.get(fd, fd))
         self._maybe_readable_sockets = {item for item in ready if isinstance(item, zmq.Socket)}

@@ -79,13 +79,10 @@ class ReplicationThrottle:
         steps may run back to back, so that a new change is sent at once.
         """
         self.next_tick_at = (
-            min(max(self.next_tick_at, now - MAX_TICK_CREDIT_FROM_IDLE_TIME_MS), now)
-            + MIN_TICK_INTERVAL_MS
+            min(max(self.next_tick_at, now - MAX_TICK_CREDIT_FROM_IDLE_TIME_MS), now) + MIN_TICK_INTERVAL_MS
         )
 
-    def sleep_ms_before_next_batch(
-        self, sent_records: int, applied_records: int, cpu_time_ns: int
-    ) -> int:
+    def sleep_ms_before_next_batch(self, sent_records: int, applied_records: int, cpu_time_ns: int) -> int:
         """Return how many ms the clusterer should sleep so that changes accumulate into a batch.
 
         The result is 0 unless the last loop iteration was busy. The arguments are running totals of
@@ -99,11 +96,7 @@ class ReplicationThrottle:
         if new_records >= MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES:
             sleep_ms = SLEEP_MS_PER_MS_OF_CPU_TIME * iteration_ns // 1_000_000
             return min(max(sleep_ms, MIN_SLEEP_BETWEEN_BATCHES_MS), MAX_SLEEP_BETWEEN_BATCHES_MS)
-        return (
-            MIN_SLEEP_BETWEEN_BATCHES_MS
-            if newly_applied >= MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES
-            else 0
-        )
+        return MIN_SLEEP_BETWEEN_BATCHES_MS if newly_applied >= MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES else 0
 
 
 class ClustererProcess:
@@ -116,12 +109,8 @@ class ClustererProcess:
         self.process_context = process_context
         self.mailbox = process_context.clusterer_mailbox
         self.table_change_ring = process_context.tables.change_ring
-        self.table_change_ring_eventfd = process_context.eventfds_of_change_readers[
-            CHANGE_LOG_READER_ID_FOR_CLUSTER
-        ]
-        self.state_kept_across_restarts = saved_state.load_clusterer_state_file(
-            process_context, wall_ms()
-        )
+        self.table_change_ring_eventfd = process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_CLUSTER]
+        self.state_kept_across_restarts = saved_state.load_clusterer_state_file(process_context, wall_ms())
         key = config.cluster.key_file
         secret = None if config.cluster.insecure or key is None else read_cluster_secret_key(key)
         self.bus = ClusterBus(config.node.id, config.cluster.bind, secret)
@@ -141,13 +130,9 @@ class ClustererProcess:
         )
         self.node_list_loader = NodeListLoader(self.cluster_topology, self.command_executor)
         self.command_executor.node_list_reload_callback = self.node_list_loader.reload
-        self.status_reporter = ClusterStatusReporter(
-            self.cluster_topology, self.command_executor.error_by_command_id
-        )
+        self.status_reporter = ClusterStatusReporter(self.cluster_topology, self.command_executor.error_by_command_id)
         self.sharing_tag_manager = SharingTagManager(process_context, self.clusters_by_id)
-        self.syncer_of_profile_and_rate_counts = CallAndRateCountReplicator(
-            process_context, self.clusters_by_id
-        )
+        self.syncer_of_profile_and_rate_counts = CallAndRateCountReplicator(process_context, self.clusters_by_id)
         self.replication_loop_pacer = ReplicationThrottle()
         self.should_yield_cpu = False  # busy enough that the CPU should be yielded
         self.next_tick_at = self.next_status_report_at = self.next_sharing_tag_check_at = (
@@ -229,13 +214,9 @@ class ClustererProcess:
         sent = sum(cluster.outbox.counters["records"] for cluster in clusters)
         applied = sum(cluster.outbox.counters["applied"] for cluster in clusters)
         self.replicated_record_count = sent + applied
-        sleep_ms = self.replication_loop_pacer.sleep_ms_before_next_batch(
-            sent, applied, time.thread_time_ns()
-        )
+        sleep_ms = self.replication_loop_pacer.sleep_ms_before_next_batch(sent, applied, time.thread_time_ns())
         is_peer_waiting = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
-        self.should_yield_cpu = (
-            is_peer_waiting or self.replication_loop_pacer.last_iteration_exceeded_cpu_limit
-        )
+        self.should_yield_cpu = is_peer_waiting or self.replication_loop_pacer.last_iteration_exceeded_cpu_limit
         return 0 if is_peer_waiting else sleep_ms  # the peer is waiting for snapshot frames
 
     def prepare_poll_timeout_ms(self) -> int:
@@ -248,12 +229,9 @@ class ClustererProcess:
         if not self.mailbox.prepare_to_sleep():
             return 0
         other_timers_at = (
-            min(self.next_status_report_at, self.next_sharing_tag_check_at)
-            + self.max_delay_of_periodic_work_ms
+            min(self.next_status_report_at, self.next_sharing_tag_check_at) + self.max_delay_of_periodic_work_ms
         )
-        wait_ms = max(
-            0, min(self.next_tick_at, other_timers_at, now + _IDLE_PERIODIC_CHECK_INTERVAL_MS) - now
-        )
+        wait_ms = max(0, min(self.next_tick_at, other_timers_at, now + _IDLE_PERIODIC_CHECK_INTERVAL_MS) - now)
         if wait_ms > MIN_TICK_INTERVAL_MS and not self._request_wakeup_on_change():
             self.next_tick_at = self.replication_loop_pacer.next_tick_at
             wait_ms = max(0, self.next_tick_at - now)
@@ -276,22 +254,15 @@ class ClustererProcess:
         self.table_change_ring.cancel_reader_wakeup(CHANGE_LOG_READER_ID_FOR_CLUSTER)
         now = monotonic_ms()
         if self.table_change_ring_eventfd in ready_sockets:
-            self.next_tick_at = min(
-                self.next_tick_at, max(now, self.replication_loop_pacer.next_tick_at)
-            )
-        if (
-            self.sharing_tag_manager.ip_address_monitor_fd in ready_sockets
-            or now >= self.next_sharing_tag_check_at
-        ):
+            self.next_tick_at = min(self.next_tick_at, max(now, self.replication_loop_pacer.next_tick_at))
+        if self.sharing_tag_manager.ip_address_monitor_fd in ready_sockets or now >= self.next_sharing_tag_check_at:
             self._check_sharing_tags(now)
         for message in self.mailbox.pop_messages(MAILBOX_BATCH_SIZE):
             self._on_message(message)
         self.bus.authenticate_peers(ready_sockets)
         if self.receive_frames(now, ready_sockets):
             deadline = min(cluster.next_deadline() for cluster in self.clusters_by_id.values())
-            self.next_tick_at = min(
-                self.next_tick_at, max(deadline, self.replication_loop_pacer.next_tick_at)
-            )
+            self.next_tick_at = min(self.next_tick_at, max(deadline, self.replication_loop_pacer.next_tick_at))
             self.sharing_tag_manager.publish_tag_states()
             self.has_no_pending_tag_failover = self.sharing_tag_manager.are_all_tags_stable
             if not self.has_no_pending_tag_failover:
@@ -313,10 +284,7 @@ class ClustererProcess:
                 self.next_status_report_at, self.last_status_report_at + STATUS_REPORT_INTERVAL_MS
             )
         if now >= self.next_status_report_at:
-            self.last_status_report_at, self.next_status_report_at = (
-                now,
-                now + _IDLE_PERIODIC_CHECK_INTERVAL_MS,
-            )
+            self.last_status_report_at, self.next_status_report_at = (now, now + _IDLE_PERIODIC_CHECK_INTERVAL_MS)
             self.replicated_count_at_last_status_report = self.replicated_record_count
             self.node_list_loader.tick(now)
             self.publisher_of_dialog_sync_state.tick(now, wall_ms())
@@ -335,10 +303,7 @@ class ClustererProcess:
             and not self.process_context.config.cluster.from_database
             and not self.bus.is_sending_to_any_peer_failing
             and not self.relay_for_history_events.has_backlog
-            and all(
-                cluster.is_idle and not cluster.outbox.events_to_log
-                for cluster in self.clusters_by_id.values()
-            )
+            and all(cluster.is_idle and not cluster.outbox.events_to_log for cluster in self.clusters_by_id.values())
         )
 
     def receive_frames(self, now: int, ready_sockets: Container[object]) -> bool:
@@ -369,19 +334,14 @@ class ClustererProcess:
         self.replication_loop_pacer.on_tick(now)
         wall = wall_ms()
         if now >= self.next_profile_and_rate_sync_at:  # before the clusters' tick, which sends them
-            self.next_profile_and_rate_sync_at = (
-                now + DEFAULT_CLUSTER_TIMERS.changed_limit_counts_interval_ms
-            )
+            self.next_profile_and_rate_sync_at = now + DEFAULT_CLUSTER_TIMERS.changed_limit_counts_interval_ms
             self.syncer_of_profile_and_rate_counts.publish_local_counts(now)
         has_more = self.syncer_of_profile_and_rate_counts.apply_counts_from_peers(now, wall)
         due_at = min(
-            (cluster.tick(now, wall) for cluster in self.clusters_by_id.values()),
-            default=now + _IDLE_TICK_INTERVAL_MS,
+            (cluster.tick(now, wall) for cluster in self.clusters_by_id.values()), default=now + _IDLE_TICK_INTERVAL_MS
         )
         if due_at > now:  # otherwise work is pending now
-            due_at = (
-                now + MIN_TICK_INTERVAL_MS if has_more else max(due_at, now + MIN_TICK_INTERVAL_MS)
-            )
+            due_at = now + MIN_TICK_INTERVAL_MS if has_more else max(due_at, now + MIN_TICK_INTERVAL_MS)
         self.next_tick_at = due_at
 
     def send_frames(self) -> None:
@@ -423,9 +383,7 @@ class ClustererProcess:
             self.next_tick_at = 0
         self.has_no_pending_tag_failover = self.sharing_tag_manager.are_all_tags_stable
         self.next_sharing_tag_check_at = now + (
-            _IDLE_PERIODIC_CHECK_INTERVAL_MS
-            if self.has_no_pending_tag_failover
-            else _SHARING_TAG_CHECK_INTERVAL_MS
+            _IDLE_PERIODIC_CHECK_INTERVAL_MS if self.has_no_pending_tag_failover else _SHARING_TAG_CHECK_INTERVAL_MS
         )
 
     def _on_message(self, message: bytes) -> None:
@@ -453,9 +411,7 @@ class ClustererProcess:
             if not self._has_workers():
                 break
         deadline = time.monotonic() + SHUTDOWN_ACK_WAIT_S
-        while time.monotonic() < deadline and any(
-            map(_has_unacked_changes, self.clusters_by_id.values())
-        ):
+        while time.monotonic() < deadline and any(map(_has_unacked_changes, self.clusters_by_id.values())):
             self._shutdown_iteration()
         for cluster in self.clusters_by_id.values():
             cluster.announce_shutdown(has_stopped_routing_calls=not self._has_workers())
@@ -478,9 +434,7 @@ def _has_unacked_changes(cluster: Cluster) -> bool:
     head = cluster.replication.backlog_of_local_changes.next_change_position
     links = cluster.link_by_peer.values()
     return any(
-        link.next_hop_node_id
-        and link.sender.is_sending_changes
-        and link.sender.acked_backlog_position < head
+        link.next_hop_node_id and link.sender.is_sending_changes and link.sender.acked_backlog_position < head
         for link in links
     )
 

@@ -81,9 +81,7 @@ class ClusterStatusReporter:
         and write the status report that `sipherd ctl` reads.
         """
         topology = self._topology
-        self._update_counters(
-            0, topology.peer_connections.traffic_counters, _STAT_ID_BY_CLUSTER_LINK_COUNTER
-        )
+        self._update_counters(0, topology.peer_connections.traffic_counters, _STAT_ID_BY_CLUSTER_LINK_COUNTER)
         for cluster_id, cluster in topology.clusters.items():
             self._update_counters(cluster_id, cluster.outbox.counters, _STAT_ID_BY_CLUSTER_COUNTER)
             self._log_cluster_events(cluster_id, cluster)
@@ -131,9 +129,7 @@ class ClusterStatusReporter:
             self._next_save_retry_at = now + WRITE_RETRY_DELAY_MS
             saved_state.write()
         synced = sorted(
-            cluster_id
-            for cluster_id, cluster in clusters.items()
-            if cluster.anti_entropy.has_completed_initial_sync
+            cluster_id for cluster_id, cluster in clusters.items() if cluster.anti_entropy.has_completed_initial_sync
         )
         if clusters and synced != saved_state.synced_clusters:
             saved_state.synced_clusters = synced
@@ -144,20 +140,14 @@ class ClusterStatusReporter:
         including changes during a restart of this node.
         """
         saved_state = self._topology.saved_state
-        links = [
-            link
-            for cluster in self._topology.clusters.values()
-            for link in cluster.link_by_peer.values()
-        ]
+        links = [link for cluster in self._topology.clusters.values() for link in cluster.link_by_peer.values()]
         reachable = {link.peer_node_id for link in links if link.next_hop_node_id}
         if self._startup_grace_ends_at < 0:
             self._startup_grace_ends_at = now + PEER_DISCOVERY_GRACE_MS
             self._has_never_seen_any_peer = saved_state.reachable_peers is None
         was_reachable = {*(saved_state.reachable_peers or ())}
         if now < self._startup_grace_ends_at:
-            if (
-                self._has_never_seen_any_peer and reachable - was_reachable
-            ):  # seen for the first time
+            if self._has_never_seen_any_peer and reachable - was_reachable:  # seen for the first time
                 saved_state.reachable_peers = sorted(reachable | was_reachable)
                 saved_state.write()
             return
@@ -165,9 +155,7 @@ class ClusterStatusReporter:
         # log before saving, so that a crash repeats the event rather than losing it
         for node in sorted(lost | reachable - was_reachable):
             kind = EventKind.NODE_LOST if node in lost else EventKind.NODE_BACK
-            self._topology.process_context.log.add_to_event_history(
-                HistoryEvent(kind, wall_time, b"node %d" % node)
-            )
+            self._topology.process_context.log.add_to_event_history(HistoryEvent(kind, wall_time, b"node %d" % node))
         if sorted(reachable) != saved_state.reachable_peers:
             saved_state.reachable_peers = sorted(reachable)
             saved_state.write()
@@ -181,9 +169,7 @@ class ClusterStatusReporter:
             "epoch": topology.saved_state.start_epoch,
             "answers": self._control_command_results,
             STATUS_KEY_FOR_HEALTHIER_NODE_ID: self._health_exchange_with_peers.tick(now),
-            "clusters": [
-                self._format_cluster_status(cluster, now) for cluster in topology.clusters.values()
-            ],
+            "clusters": [self._format_cluster_status(cluster, now) for cluster in topology.clusters.values()],
         }
         try:
             page.write(orjson.dumps(page_data))

@@ -57,9 +57,7 @@ class ClustererSavedState:
             self._write_atomically()
         except OSError as error:
             if not self.write_error:
-                self.process_context.log.error(
-                    "cannot write cluster state file", file=self.file, reason=error
-                )
+                self.process_context.log.error("cannot write cluster state file", file=self.file, reason=error)
             self.write_error = str(error)
         else:
             self.write_error = ""
@@ -82,9 +80,7 @@ class ClustererSavedState:
         path.rename(self.file)
 
 
-def load_clusterer_state_file(
-    process_context: ChildProcessContext, wall_time: int
-) -> ClustererSavedState:
+def load_clusterer_state_file(process_context: ChildProcessContext, wall_time: int) -> ClustererSavedState:
     """Load the clusterer's state file at startup, keeping only the parts that are still valid.
 
     The state is then saved again with a higher epoch, the number that identifies this run of the
@@ -95,9 +91,7 @@ def load_clusterer_state_file(
     epoch, cluster_state = saved.get("epoch"), process_context.tables.cluster_state
     saved_epoch = epoch if isinstance(epoch, int) and epoch < MAX_START_EPOCH else 0
     last_epoch = 0 if cluster_state is None else cluster_state.clusterer_instance_id()
-    saved_state = ClustererSavedState(
-        process_context, file, max(saved_epoch + 1, last_epoch + 1, wall_time)
-    )
+    saved_state = ClustererSavedState(process_context, file, max(saved_epoch + 1, last_epoch + 1, wall_time))
     if last_epoch:  # only the clusterer has restarted, not the server
         saved_state.operator_commands_in_effect = _parse_commands(saved.get("standing"))
     reached = saved.get("reached")

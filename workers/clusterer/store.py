@@ -36,9 +36,7 @@ class ReplicatedTableStore:
     position.
     """
 
-    def __init__(
-        self, changes: ChangeLogRingBuffer, adapters: list[TableReplicationAdapter]
-    ) -> None:
+    def __init__(self, changes: ChangeLogRingBuffer, adapters: list[TableReplicationAdapter]) -> None:
         self._adapters_of_all_tables = adapters
         self.set_tables_excluded_from_replication(set())
         self.record_codec_by_table_id: dict[int, RecordCodec] = {
@@ -55,9 +53,7 @@ class ReplicatedTableStore:
 
         The given set replaces the previous one.
         """
-        included = [
-            adapter for adapter in self._adapters_of_all_tables if adapter.table_id not in table_ids
-        ]
+        included = [adapter for adapter in self._adapters_of_all_tables if adapter.table_id not in table_ids]
         self.adapters = {adapter.table_id: adapter for adapter in included}
         self.tables = tuple(sorted(self.adapters))
 
@@ -100,10 +96,7 @@ class ReplicatedTableStore:
             if adapter is None or adapter.table_id != table or len(keys) == _PREFETCH_BATCH_SIZE:
                 self._encode_records(adapter, keys, encoder)
                 adapter = self.adapters.get(table)
-            if (
-                self._ring_positions_of_own_writes
-                and ring.next_read_position in self._ring_positions_of_own_writes
-            ):
+            if self._ring_positions_of_own_writes and ring.next_read_position in self._ring_positions_of_own_writes:
                 self._ring_positions_of_own_writes.discard(ring.next_read_position)
             elif adapter is not None:
                 keys.append(ring.last_read_key)
@@ -124,9 +117,7 @@ class ReplicatedTableStore:
             encoder.set_next_record_to_encode(adapter.table_id, key)
             table = adapter.table_for_key(key)
             payload = None if table is None else table.read(key)
-            encoder.add_record_if_changed(
-                None if payload is None else adapter.encode_record_for_peers(key, payload)
-            )
+            encoder.add_record_if_changed(None if payload is None else adapter.encode_record_for_peers(key, payload))
         keys.clear()
         return 0
 
@@ -176,16 +167,12 @@ class ReplicatedTableStore:
             if merged is None:
                 return None
             if adapter.write_merged_record(key, cas_token, payload, merged):
-                if not self._change_reader.skip_own_change(
-                    key, records.ring_position_of_last_write
-                ):
+                if not self._change_reader.skip_own_change(key, records.ring_position_of_last_write):
                     self._ring_positions_of_own_writes.add(records.ring_position_of_last_write)
                 if local is not None and adapter.codec.last_merge_mixed_local_and_peer:
                     adapter.on_records_merged(key, local, body)
                 return merged
-        raise LockTimeout(
-            f"too many concurrent changes to the record of {key!r} to merge a peer's update"
-        )
+        raise LockTimeout(f"too many concurrent changes to the record of {key!r} to merge a peer's update")
 
     def scan_records(self, cursor: int, limit: int) -> tuple[list[ReplicatedRecord], int]:
         """Return about `limit` records from a scan of all replicated tables, and the next cursor.

@@ -88,9 +88,7 @@ class GatewayStateReplicationAdapter(TableReplicationAdapter):
 
         A tombstone (deletion marker) is stored with the time at which it may be dropped.
         """
-        return write_gateway_state_if_unchanged(
-            self._gateway_state_table, key, cas_token, merged_record
-        )
+        return write_gateway_state_if_unchanged(self._gateway_state_table, key, cas_token, merged_record)
 
 
 class ScriptTableReplicationAdapter(TableReplicationAdapter):
@@ -100,15 +98,11 @@ class ScriptTableReplicationAdapter(TableReplicationAdapter):
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         tables = process_context.tables.script_tables
-        super().__init__(
-            table_ids.SCRIPT_TABLES_TABLE_ID, next(iter(tables.values())), KeyValueRecordCodec()
-        )
+        super().__init__(table_ids.SCRIPT_TABLES_TABLE_ID, next(iter(tables.values())), KeyValueRecordCodec())
         self._process_context = process_context
         self._tables = list(tables.values())
         self._tables_by_name = {name.encode(): table for name, table in tables.items()}
-        self._counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
 
     def table_for_key(self, key: bytes) -> SharedKeyValueStore | None:
         """Return the policy's key-value table that a replicated key belongs to. The key starts with
@@ -155,29 +149,17 @@ class ScriptTableReplicationAdapter(TableReplicationAdapter):
         return is_committed
 
 
-def create_script_table_adapter(
-    process_context: ChildProcessContext,
-) -> ScriptTableReplicationAdapter | None:
+def create_script_table_adapter(process_context: ChildProcessContext) -> ScriptTableReplicationAdapter | None:
     """Create the object through which the cluster replicates the policy's key-value tables. Return
     None if there are no such tables.
     """
-    return (
-        ScriptTableReplicationAdapter(process_context)
-        if process_context.tables.script_tables
-        else None
-    )
+    return ScriptTableReplicationAdapter(process_context) if process_context.tables.script_tables else None
 
 
-def _create_subscription_adapter(
-    process_context: ChildProcessContext,
-) -> BindingsReplicationAdapter | None:
+def _create_subscription_adapter(process_context: ChildProcessContext) -> BindingsReplicationAdapter | None:
     """Return the adapter for subscriptions, or None if there is no subscription table."""
     table = process_context.tables.subscriptions
-    return (
-        None
-        if table is None
-        else BindingsReplicationAdapter(table, table_ids.SUBSCRIPTIONS_TABLE_ID)
-    )
+    return None if table is None else BindingsReplicationAdapter(table, table_ids.SUBSCRIPTIONS_TABLE_ID)
 
 
 def create_dialog_adapter(process_context: ChildProcessContext) -> DialogReplicationAdapter | None:
@@ -189,9 +171,7 @@ def create_dialog_adapter(process_context: ChildProcessContext) -> DialogReplica
         return None
     settings = process_context.config.dialog
     uses_quotas = gateway_quota_cluster_id(process_context.config) > 0
-    profiles = DialogProfiles(
-        profile_table, settings.profiles, settings.profiles_no_value, uses_quotas
-    )
+    profiles = DialogProfiles(profile_table, settings.profiles, settings.profiles_no_value, uses_quotas)
     return DialogReplicationAdapter(
         table,
         profiles,
@@ -200,9 +180,7 @@ def create_dialog_adapter(process_context: ChildProcessContext) -> DialogReplica
     )
 
 
-_ADAPTER_FACTORY_BY_TABLE: Final[
-    dict[int, Callable[[ChildProcessContext], TableReplicationAdapter | None]]
-] = {
+_ADAPTER_FACTORY_BY_TABLE: Final[dict[int, Callable[[ChildProcessContext], TableReplicationAdapter | None]]] = {
     table_ids.LOCATION_TABLE_ID: _RegistrarReplicationAdapter,
     table_ids.DIALOGS_TABLE_ID: create_dialog_adapter,
     table_ids.SUBSCRIPTIONS_TABLE_ID: _create_subscription_adapter,
@@ -223,10 +201,6 @@ def open_replicated_table_store(
 
     `data_kinds` names those tables, using the names in `REPLICATED_DATA_KINDS`.
     """
-    table_ids = [
-        kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id and kind.name in data_kinds
-    ]
+    table_ids = [kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id and kind.name in data_kinds]
     adapters = [_ADAPTER_FACTORY_BY_TABLE[table](process_context) for table in table_ids]
-    return ReplicatedTableStore(
-        process_context.tables.change_ring, [kind for kind in adapters if kind is not None]
-    )
+    return ReplicatedTableStore(process_context.tables.change_ring, [kind for kind in adapters if kind is not None])

@@ -32,9 +32,7 @@ class SharingTagManager:
     A sharing tag determines which node of a cluster is active and which is backup.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, clusters: Mapping[int, Cluster]
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, clusters: Mapping[int, Cluster]) -> None:
         cluster_state = process_context.tables.cluster_state
         assert cluster_state is not None
         self._log = process_context.log
@@ -126,30 +124,22 @@ class SharingTagManager:
             tag = name.encode()
             epoch = self._cluster_state.version_of_sharing_tag(tag)
             if epoch:
-                cluster.sharing_tags.restore_saved_state(
-                    name, epoch, _previously_active_node(self._cluster_state, tag)
-                )
+                cluster.sharing_tags.restore_saved_state(name, epoch, _previously_active_node(self._cluster_state, tag))
         self._cluster_state.set_clusterer_instance_id(cluster.outbox.node_start_epoch)
 
-    def _sync_tags_with_virtual_ips(
-        self, address_watcher: NetlinkAddressWatcher, now: int, wall_time: int
-    ) -> None:
+    def _sync_tags_with_virtual_ips(self, address_watcher: NetlinkAddressWatcher, now: int, wall_time: int) -> None:
         for name, address in self._virtual_ip_by_tag.items():
             is_ip_local, was_ip_local = (
                 address_watcher.table.has_address(address),
                 self._had_virtual_ip_by_tag.get(name),
             )
-            cluster = next(
-                (b for b in self._clusters.values() if name in b.sharing_tags.names), None
-            )
+            cluster = next((b for b in self._clusters.values() if name in b.sharing_tags.names), None)
             if cluster is None:  # the cluster's nodes have not been loaded from the database yet
                 self._release_tag_if_ip_lost(name, is_ip_local)
                 continue
             self._had_virtual_ip_by_tag[name] = is_ip_local
             tag = cluster.sharing_tags.get(name)
-            decision = decide_sharing_tag_state(
-                tag, cluster.settings.node, is_ip_local, was_ip_local
-            )
+            decision = decide_sharing_tag_state(tag, cluster.settings.node, is_ip_local, was_ip_local)
             self._warn_on_split_brain(
                 name, address, tag.active_node if is_ip_local and decision is None else 0, cluster
             )
@@ -160,9 +150,7 @@ class SharingTagManager:
                 self._log.warning("virtual IP lost", address=address, tag=name)
                 cluster.deactivate_sharing_tag(name, now, wall_time)
 
-    def _warn_on_split_brain(
-        self, name: str, address: IpAddress, active_node: int, cluster: Cluster
-    ) -> None:
+    def _warn_on_split_brain(self, name: str, address: IpAddress, active_node: int, cluster: Cluster) -> None:
         """Log a warning if this node has a sharing tag's virtual IP but a peer holds the tag.
 
         This indicates a split brain. `active_node` is the node that is active for the sharing tag
@@ -183,9 +171,7 @@ class SharingTagManager:
         for cluster in self._clusters.values():
             for name in cluster.sharing_tags.names:
                 active_node = cluster.sharing_tags.get(name).active_node
-                if name not in self._virtual_ip_by_tag and should_inherit_sharing_tags(
-                    cluster, active_node, now
-                ):
+                if name not in self._virtual_ip_by_tag and should_inherit_sharing_tags(cluster, active_node, now):
                     self._log.notice("sharing tag taken over", tag=name, node=active_node)
                     cluster.activate_sharing_tag(name, now, wall_time)
 
@@ -193,9 +179,7 @@ class SharingTagManager:
         tag = name.encode()
         if not is_ip_local and self._cluster_state.is_sharing_tag_active_here(tag):
             self._log.warning("virtual IP lost", address=self._virtual_ip_by_tag[name], tag=name)
-            self._cluster_state.set_sharing_tag_state(
-                tag, self._cluster_state.version_of_sharing_tag(tag), False
-            )
+            self._cluster_state.set_sharing_tag_state(tag, self._cluster_state.version_of_sharing_tag(tag), False)
 
     def publish_tag_states(self) -> bool:
         """Write the sharing tag states and sync status to shared memory for other processes.
@@ -207,10 +191,7 @@ class SharingTagManager:
             for name in cluster.sharing_tags.names:
                 tag, tag_state = name.encode(), cluster.sharing_tags.get(name)
                 is_active = cluster.sharing_tags.is_active(name)
-                if (
-                    cluster_state.version_of_sharing_tag(tag),
-                    cluster_state.is_sharing_tag_active_here(tag),
-                ) != (
+                if (cluster_state.version_of_sharing_tag(tag), cluster_state.is_sharing_tag_active_here(tag)) != (
                     tag_state.activation_epoch,
                     is_active,
                 ):
@@ -231,29 +212,17 @@ class SharingTagManager:
         all reachable peers support them.
         """
         if self._dialog_table is not None:
-            links = [
-                link
-                for cluster in self._clusters.values()
-                for link in cluster.link_by_peer.values()
-            ]
-            has_older_peer = any(
-                link.next_hop_node_id and not link.supports_opensips_dialog_ids for link in links
-            )
+            links = [link for cluster in self._clusters.values() for link in cluster.link_by_peer.values()]
+            has_older_peer = any(link.next_hop_node_id and not link.supports_opensips_dialog_ids for link in links)
             size = 0 if has_older_peer else opensips_hash_size(self._config.dialog)
             if size != self._dialog_table.opensips_hash_size:
                 self._dialog_table.set_opensips_hash_size(size)
-        table_clusters = [
-            cluster
-            for cluster in self._clusters.values()
-            if cluster.settings.all_replicated_table_ids
-        ]
+        table_clusters = [cluster for cluster in self._clusters.values() if cluster.settings.all_replicated_table_ids]
         if table_clusters:
             has_excess = has_excess_tombstones(self._location_table)
             for cluster in table_clusters:
                 cluster.replication.is_low_on_table_space = has_excess
-            all_cutoffs = [
-                cluster.replication.compute_expiry_cutoffs(wall_time) for cluster in table_clusters
-            ]
+            all_cutoffs = [cluster.replication.compute_expiry_cutoffs(wall_time) for cluster in table_clusters]
             self._cluster_state.set_expiry_cutoffs(
                 min(cluster_cutoffs.tombstone_cutoff_version for cluster_cutoffs in all_cutoffs),
                 min(cluster.replication.fully_replicated_version() for cluster in table_clusters),
@@ -291,19 +260,10 @@ def should_inherit_sharing_tags(cluster: Cluster, departed_node: int, now: int) 
     enabled nodes that it has a two-way link with.
     """
     peer = cluster.membership.peers.get(departed_node)
-    if (
-        peer is None
-        or peer.last_heartbeat is None
-        or peer.last_seen_at != NEVER_SEEN_TIMESTAMP
-        or not cluster.enabled
-    ):
+    if peer is None or peer.last_heartbeat is None or peer.last_seen_at != NEVER_SEEN_TIMESTAMP or not cluster.enabled:
         return False
     live_peers = [node for node, is_mutual in cluster.membership.list_live_peers(now) if is_mutual]
-    return all(
-        cluster.settings.node < item
-        for item in live_peers
-        if cluster.membership.is_peer_enabled(item)
-    )
+    return all(cluster.settings.node < item for item in live_peers if cluster.membership.is_peer_enabled(item))
 
 
 def _previously_active_node(cluster_state: SharedClusterState, tag: bytes) -> int:

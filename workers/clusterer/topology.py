@@ -42,9 +42,7 @@ class ClusterTopology:
         self.peer_connections = peer_connections
         self.saved_state = saved_state
         self.wake_main_loop = wake  # wakes the main loop
-        self.record_version_clock = HybridClock(
-            process_context.config.cluster.max_clock_lead_seconds * 1_000
-        )
+        self.record_version_clock = HybridClock(process_context.config.cluster.max_clock_lead_seconds * 1_000)
         self.clusters: dict[int, Cluster] = {}
         # called for each new cluster
         self.cluster_created_callbacks: list[Callable[[Cluster], None]] = []
@@ -72,14 +70,9 @@ class ClusterTopology:
             cluster = self._get_or_create_cluster(member, tuple(peer.node_id for peer in peers))
             cluster.set_is_seed_node(cluster_node is not None and cluster_node.is_seed_node)
             cluster.membership.failure_timeout_ms = (
-                node_failure_timeout_ms(self.process_context.config, cluster_node)
-                if cluster_node
-                else 0
+                node_failure_timeout_ms(self.process_context.config, cluster_node) if cluster_node else 0
             )
-            cluster.set_peers(
-                tuple(peer.node_id for peer in peers),
-                {peer.node_id: peer.priority for peer in peers},
-            )
+            cluster.set_peers(tuple(peer.node_id for peer in peers), {peer.node_id: peer.priority for peer in peers})
             is_disabled = (member.id, node_id) in self.disabled_nodes
             is_member = cluster_node is not None and cluster_node.enabled and not is_disabled
             if is_member != cluster.enabled:
@@ -126,9 +119,7 @@ class ClusterTopology:
             if item.counter_type_on_wire and item.name in contents
         ]
 
-    def _get_or_create_cluster(
-        self, cluster_settings: ClusterMembershipSettings, peers: tuple[int, ...]
-    ) -> Cluster:
+    def _get_or_create_cluster(self, cluster_settings: ClusterMembershipSettings, peers: tuple[int, ...]) -> Cluster:
         if cluster_settings.id in self.clusters:
             return self.clusters[cluster_settings.id]
         config = self.process_context.config
@@ -138,12 +129,8 @@ class ClusterTopology:
         settings = replace(
             build_cluster_protocol_settings(config, cluster_settings, peers),
             tables=tuple(sorted(store.record_codec_by_table_id.keys() - TABLE_IDS_UNKNOWN_TO_V0_1)),
-            optional_tables=tuple(
-                sorted(store.record_codec_by_table_id.keys() & TABLE_IDS_UNKNOWN_TO_V0_1)
-            ),
-            secret_fingerprint=make_secret_fingerprint(
-                self.process_context.secret, cluster_settings.id
-            ),
+            optional_tables=tuple(sorted(store.record_codec_by_table_id.keys() & TABLE_IDS_UNKNOWN_TO_V0_1)),
+            secret_fingerprint=make_secret_fingerprint(self.process_context.secret, cluster_settings.id),
             table_names=OPENSIPS_CAPABILITY_BY_TABLE_ID,
         )
         was_synced = cluster_settings.id in self.saved_state.synced_clusters
@@ -152,12 +139,7 @@ class ClusterTopology:
         if profile_table is not None and cluster_settings.id == gateway_quota_cluster_id(config):
             channel_counters = GatewayChannelCounters(self.process_context, profile_table)
         cluster = Cluster(
-            settings,
-            store,
-            self.record_version_clock,
-            self.saved_state.start_epoch,
-            was_synced,
-            channel_counters,
+            settings, store, self.record_version_clock, self.saved_state.start_epoch, was_synced, channel_counters
         )
         for callback in self.cluster_created_callbacks:
             callback(cluster)

@@ -47,10 +47,7 @@ class ServerNotResponding(SipherdError):
 
 
 def send_command(
-    directory: Path,
-    method: str,
-    params: list[Any] | dict[str, Any],
-    timeout_s: float = COMMAND_TIMEOUT_S,
+    directory: Path, method: str, params: list[Any] | dict[str, Any], timeout_s: float = COMMAND_TIMEOUT_S
 ) -> dict[str, Any]:
     """Send a JSON-RPC request to the server in a runtime directory and return the response."""
     request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
@@ -70,8 +67,7 @@ def send_command(
         ) from None
     except OSError as error:
         raise ServerNotRunning(
-            f"cannot connect to the server at {path}: {error.strerror}. Start it, or specify its "
-            "configuration with -c."
+            f"cannot connect to the server at {path}: {error.strerror}. Start it, or specify its configuration with -c."
         ) from None
     # for example, the server ran out of memory; its log has the reason
     if not line.endswith(b"\n"):

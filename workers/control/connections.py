@@ -183,9 +183,7 @@ class ServerWithConnectionLimit:
         if len(self._tasks_by_stream) >= self._max_connections:
             self._tasks_by_stream.pop(next(iter(self._tasks_by_stream))).cancel()
         stream = BufferedSocketStream(connection)
-        self._tasks_by_stream[stream] = asyncio.get_running_loop().create_task(
-            self._serve_connection(stream)
-        )
+        self._tasks_by_stream[stream] = asyncio.get_running_loop().create_task(self._serve_connection(stream))
 
     async def _serve_connection(self, stream: BufferedSocketStream) -> None:
         try:

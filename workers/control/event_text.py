@@ -122,26 +122,20 @@ def format_event_sentence(
         sentence = f"event {event.kind}"
     if event.occurrences > 1:
         sentence += f", {event.occurrences} times since {format_clock_time(event.at_ms // 1_000)}"
-    if event.kind != EventKind.CALL and normalize_search_term(search_term) != normalize_search_term(
-        event.user
-    ):
+    if event.kind != EventKind.CALL and normalize_search_term(search_term) != normalize_search_term(event.user):
         return f"{formatter.format_search_term(event.user)}: {sentence}"
     return sentence
 
 
-def _describe_call(
-    event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter
-) -> str:
+def _describe_call(event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter) -> str:
     subject = formatter.format_search_term(event.user)
     other_party = formatter.format_search_term(event.callee_aor)
-    is_transferor = b"@" in event.transferred_by and normalize_search_term(
-        search_term
-    ) == normalize_search_term(event.transferred_by)
+    is_transferor = b"@" in event.transferred_by and normalize_search_term(search_term) == normalize_search_term(
+        event.transferred_by
+    )
     if is_transferor:
         action = f"transferred {subject} to {other_party}"
-    elif search_term and normalize_search_term(search_term) == normalize_search_term(
-        event.callee_aor
-    ):
+    elif search_term and normalize_search_term(search_term) == normalize_search_term(event.callee_aor):
         action = f"{subject} called"
     elif search_term and normalize_search_term(search_term) == normalize_search_term(event.user):
         action = f"called {other_party}"
@@ -153,38 +147,24 @@ def _describe_call(
         action += f", transferred by {formatter.format_search_term(event.transferred_by)}"
     if event.code != 200:
         return f"{action}: {format_rejection_sentence(event, formatter)}"
-    via_gateway = (
-        f", via {formatter.format_search_term(event.gateways.rpartition(b' ')[2])}"
-        if event.gateways
-        else ""
-    )
+    via_gateway = f", via {formatter.format_search_term(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
     return f"{action}, talked for {format_duration(event.duration_s)}{via_gateway}"
 
 
-def format_rejection_sentence(
-    event: HistoryEvent, formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER
-) -> str:
+def format_rejection_sentence(event: HistoryEvent, formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER) -> str:
     """Describe which party or check rejected a request, and with what response."""
-    response = (
-        f'{event.code} "{formatter.format_text(event.phrase)}"' if event.phrase else str(event.code)
-    )
+    response = f'{event.code} "{formatter.format_text(event.phrase)}"' if event.phrase else str(event.code)
     if event.details:
         response += f" ({formatter.format_text(event.details)})"
     if not event.rejected_by:
-        return (
-            "the caller cancelled"
-            if event.code == _REQUEST_TERMINATED_STATUS
-            else f"ended with {response}"
-        )
+        return "the caller cancelled" if event.code == _REQUEST_TERMINATED_STATUS else f"ended with {response}"
     if event.rejected_by in _TEMPLATE_BY_REJECTION_SOURCE:
         return _TEMPLATE_BY_REJECTION_SOURCE[event.rejected_by].format(said=response)
     for kind, template in _TEMPLATE_WITH_NAME_BY_REJECTION_SOURCE.items():
         if event.rejected_by.startswith(kind):
             name = event.rejected_by[len(kind) :]
             formatted_name = (
-                formatter.format_search_term(name)
-                if kind == REJECTED_BY_GATEWAY
-                else formatter.format_text(name)
+                formatter.format_search_term(name) if kind == REJECTED_BY_GATEWAY else formatter.format_text(name)
             )
             return template.format(name=formatted_name, said=response)
     return f"rejected ({formatter.format_text(event.rejected_by)}): {response}"

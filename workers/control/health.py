@@ -20,11 +20,7 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
-from workers.runtime.health_problems import (
-    STATUS_KEY_FOR_HEALTHIER_NODE_ID,
-    NodeHealthProblem,
-    list_health_problems,
-)
+from workers.runtime.health_problems import STATUS_KEY_FOR_HEALTHIER_NODE_ID, NodeHealthProblem, list_health_problems
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import is_runtime_dir_in_use
 
@@ -83,9 +79,7 @@ class HealthCheckResult(NamedTuple):
         """True if a load balancer should use this node: it is serving, and none of its required
         database tables is missing or unreadable.
         """
-        return self.is_serving and all(
-            impairment.name != "tables" for impairment in self.impairments
-        )
+        return self.is_serving and all(impairment.name != "tables" for impairment in self.impairments)
 
 
 class HealthCheckInputs(NamedTuple):
@@ -123,23 +117,11 @@ def evaluate_health(sources: HealthCheckInputs, now_ms: int, wall_ms: int) -> He
     """
     if reasons := _not_serving_reason(sources, now_ms):
         return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {reasons}")
-    storage = (
-        _read_json_from_shared_memory(sources.storage_status)
-        if _has_process(sources, "storage")
-        else {}
-    )
-    cluster = (
-        None
-        if sources.cluster_status is None
-        else _read_json_from_shared_memory(sources.cluster_status)
-    )
+    storage = _read_json_from_shared_memory(sources.storage_status) if _has_process(sources, "storage") else {}
+    cluster = None if sources.cluster_status is None else _read_json_from_shared_memory(sources.cluster_status)
     impairments = list_health_problems(storage, sources.fault_conditions)
     reasons = "; ".join(impairment.reason for impairment in impairments)
-    if (
-        cluster
-        and cluster.get(STATUS_KEY_FOR_HEALTHIER_NODE_ID)
-        and not _is_cluster_status_stale(cluster, wall_ms)
-    ):
+    if cluster and cluster.get(STATUS_KEY_FOR_HEALTHIER_NODE_ID) and not _is_cluster_status_stale(cluster, wall_ms):
         reasons = reasons or _not_synced_reason(storage, cluster, wall_ms)
         if reasons:  # otherwise the fault has just ended
             target_node = cluster[STATUS_KEY_FOR_HEALTHIER_NODE_ID]
@@ -148,9 +130,7 @@ def evaluate_health(sources: HealthCheckInputs, now_ms: int, wall_ms: int) -> He
     if reasons:
         return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {reasons}", impairments)
     if reasons := _not_synced_reason(storage, cluster, wall_ms):
-        return HealthCheckResult(
-            HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {reasons}"
-        )
+        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {reasons}")
     return HealthCheckResult(HealthStatus.SERVING, "serving")
 
 
@@ -166,9 +146,7 @@ def check_health(directory: Path) -> HealthCheckResult:
     deadline = time.monotonic() + _CHECK_TIMEOUT_S
     try:
         if not is_runtime_dir_in_use(directory):
-            return HealthCheckResult(
-                HealthStatus.NOT_SERVING, f"not serving: no server is running in {directory}"
-            )
+            return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: no server is running in {directory}")
         for _ in range(_MAX_CHECK_ATTEMPTS):
             health = _check_health_once(directory)
             if health.status is not HealthStatus.NOT_SERVING or time.monotonic() >= deadline:
@@ -176,9 +154,7 @@ def check_health(directory: Path) -> HealthCheckResult:
             time.sleep(_CHECK_RETRY_DELAY_S)
         return health
     except PermissionError:
-        reason = (
-            f"{directory} belongs to another user: run this command as root or as the server's user"
-        )
+        reason = f"{directory} belongs to another user: run this command as root or as the server's user"
         return HealthCheckResult(HealthStatus.UNKNOWN, reason)
 
 
@@ -190,11 +166,7 @@ def watch_health(directory: Path) -> Iterator[HealthCheckResult]:
         if health.status is not last_status:
             last_status = health.status
             yield health
-        time.sleep(
-            _CHECK_RETRY_DELAY_S
-            if health.status is HealthStatus.NOT_SERVING
-            else _HEALTH_POLL_INTERVAL_S
-        )
+        time.sleep(_CHECK_RETRY_DELAY_S if health.status is HealthStatus.NOT_SERVING else _HEALTH_POLL_INTERVAL_S)
 
 
 def _check_health_once(directory: Path) -> HealthCheckResult:
@@ -223,12 +195,9 @@ def is_server_frozen(directory: Path) -> bool:
         return False
     state = _process_state(supervisor.pid)
     is_supervisor_silent = (
-        _has_heartbeat(supervisor)
-        and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
+        _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
     )
-    return state == _PROCESS_STATE_STOPPED or (
-        is_supervisor_silent and state != _PROCESS_STATE_RUNNABLE
-    )
+    return state == _PROCESS_STATE_STOPPED or (is_supervisor_silent and state != _PROCESS_STATE_RUNNABLE)
 
 
 def _process_state(pid: int) -> bytes:
@@ -258,9 +227,7 @@ def _open_health_sources(directory: Path) -> HealthCheckInputs:
         WorkerTable.from_shared_memory(open_arena("workers.table")),
         SharedByteString.from_shared_memory(open_arena("storage.state")),
         SharedByteString.from_shared_memory(open_arena("cluster.status")) if has_cluster else None,
-        NamedSharedIntegers.from_shared_memory(open_arena("runs.state"))
-        if has_conditions
-        else None,
+        NamedSharedIntegers.from_shared_memory(open_arena("runs.state")) if has_conditions else None,
     )
 
 
@@ -281,10 +248,7 @@ def _not_serving_reason(sources: HealthCheckInputs, now_ms: int) -> str:
         role = sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + worker_slot).role
         return f"no heartbeat from {role} for {longest_age_ms / 1_000:.1f} s"
     supervisor = sources.process_table.read_row(0)
-    if (
-        _has_heartbeat(supervisor)
-        and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
-    ):
+    if _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS:
         return "the supervisor is frozen, so crashed processes are not restarted"
     return database_not_loaded_reason(sources)
 
@@ -300,11 +264,7 @@ def database_not_loaded_reason(sources: HealthCheckInputs) -> str:
         return ""
     storage = _read_json_from_shared_memory(sources.storage_status)
     is_database_down = storage and all(item["state"] == "down" for item in storage["databases"])
-    return (
-        ""
-        if is_database_down or storage.get("loaded")
-        else "the data has not been loaded from the database yet"
-    )
+    return "" if is_database_down or storage.get("loaded") else "the data has not been loaded from the database yet"
 
 
 def _workers_frozen_for_ms(sources: HealthCheckInputs, now_ms: int) -> int:
@@ -317,14 +277,10 @@ def _workers_frozen_for_ms(sources: HealthCheckInputs, now_ms: int) -> int:
     """
     workers_ms = min(_heartbeat_ages_ms(sources, now_ms).values(), default=0)
     supervisor = sources.process_table.read_row(0)
-    is_quiet = (
-        _has_heartbeat(supervisor)
-        and now_ms - supervisor.last_heartbeat_at >= _ALL_PROCESSES_FROZEN_AFTER_MS
-    )
+    is_quiet = _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= _ALL_PROCESSES_FROZEN_AFTER_MS
     return (
         workers_ms
-        if workers_ms
-        >= (_ALL_PROCESSES_FROZEN_AFTER_MS if is_quiet else _ALL_WORKERS_FROZEN_AFTER_MS)
+        if workers_ms >= (_ALL_PROCESSES_FROZEN_AFTER_MS if is_quiet else _ALL_WORKERS_FROZEN_AFTER_MS)
         else 0
     )
 
@@ -357,9 +313,7 @@ def _is_cluster_status_stale(cluster_status: dict[str, Any], wall_ms: int) -> bo
     return bool(wall_ms - cluster_status["at"] > _CLUSTER_STATUS_STALE_MS)
 
 
-def _not_synced_reason(
-    storage_status: dict[str, Any], cluster_status: dict[str, Any] | None, wall_ms: int
-) -> str:
+def _not_synced_reason(storage_status: dict[str, Any], cluster_status: dict[str, Any] | None, wall_ms: int) -> str:
     """Return the reason why this node may be missing data, or "" if it is in sync.
 
     `storage_status` and `cluster_status` are the status reports that the storage process and the
@@ -373,10 +327,7 @@ def _not_synced_reason(
         return "the other nodes have not been contacted yet"
     if _is_cluster_status_stale(cluster_status, wall_ms):
         return f"no cluster status update for {(wall_ms - cluster_status['at']) / 1_000:.0f} s"
-    reasons = (
-        _cluster_unsynced_reason(item["status"], item.get("tags", ()))
-        for item in cluster_status["clusters"]
-    )
+    reasons = (_cluster_unsynced_reason(item["status"], item.get("tags", ())) for item in cluster_status["clusters"])
     return next(filter(None, reasons), "")
 
 
@@ -387,25 +338,16 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
         return str(cluster["why"]).removeprefix("not synced: ")
     for peer in cluster["peers"]:
         last_heard_ms = peer["heard_ms_ago"]
-        if not peer["next_hop"] and (
-            last_heard_ms is None or last_heard_ms < _MIN_HEARTBEAT_AGE_OF_DEPARTED_PEER_MS
-        ):
+        if not peer["next_hop"] and (last_heard_ms is None or last_heard_ms < _MIN_HEARTBEAT_AGE_OF_DEPARTED_PEER_MS):
             duration = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
             active_tags = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
-            split_brain_note = (
-                f", and {active_tags} may be active on both nodes (split brain)"
-                if active_tags
-                else ""
-            )
+            split_brain_note = f", and {active_tags} may be active on both nodes (split brain)" if active_tags else ""
             return f"node {peer['node_id']} is unreachable{duration}{split_brain_note}"
     return ""
 
 
 def _has_process(sources: HealthCheckInputs, role: str) -> bool:
-    return any(
-        sources.process_table.read_row(row).role == role
-        for row in range(1, FIRST_WORKER_PROCESS_TABLE_ROW)
-    )
+    return any(sources.process_table.read_row(row).role == role for row in range(1, FIRST_WORKER_PROCESS_TABLE_ROW))
 
 
 def _read_json_from_shared_memory(page: SharedByteString) -> dict[str, Any]:

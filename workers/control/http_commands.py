@@ -44,9 +44,7 @@ _OPENSIPS_MI_URL_PATHS: Final = {b"/mi", b"/mi/"}
 _STATUS_PAGE_PATH: Final = b"/"
 JSON_CONTENT_TYPE: Final = "application/json"
 _HTML_CONTENT_TYPE: Final = "text/html; charset=utf-8"
-_STYLESHEET_CSP_HASH: Final = base64.b64encode(
-    hashlib.sha256(STYLESHEET.encode()).digest()
-).decode()
+_STYLESHEET_CSP_HASH: Final = base64.b64encode(hashlib.sha256(STYLESHEET.encode()).digest()).decode()
 _SECURITY_HEADERS: Final = (
     (
         "Content-Security-Policy",
@@ -65,10 +63,7 @@ _MAX_FORM_FIELDS: Final = 20
 class HttpCommandEndpoint(HttpEndpoint):
     """The HTTP endpoint for management commands and the status page."""
 
-    log_messages_for_bind_result = (
-        "management interface listening",
-        "management interface cannot listen",
-    )
+    log_messages_for_bind_result = ("management interface listening", "management interface cannot listen")
     max_connections = 64
     response_timeout_s = 60.0
 
@@ -103,9 +98,7 @@ class HttpCommandEndpoint(HttpEndpoint):
         authorization = headers.get(b"authorization", b"")
         if self._expected_authorization and not authorization:
             raise HttpRejection(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=BASIC_CHALLENGE)
-        if self._expected_authorization and not hmac.compare_digest(
-            authorization, self._expected_authorization
-        ):
+        if self._expected_authorization and not hmac.compare_digest(authorization, self._expected_authorization):
             raise HttpWrongPassword(_basic_auth_username(authorization))
 
     def _check_browser_request(self, method: bytes, headers: dict[bytes, bytes]) -> None:
@@ -117,26 +110,17 @@ class HttpCommandEndpoint(HttpEndpoint):
         if method != b"POST" or not changes:
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow="GET")
         if not host or headers.get(b"origin", b"").partition(b"://")[2] != host:
-            raise HttpRejection(
-                HTTPStatus.FORBIDDEN,
-                "Changes are accepted only from this server's own status page.",
-            )
+            raise HttpRejection(HTTPStatus.FORBIDDEN, "Changes are accepted only from this server's own status page.")
 
-    async def handle_request(
-        self, path: bytes, body: bytes, method: bytes = b"POST"
-    ) -> HttpResponse:
+    async def handle_request(self, path: bytes, body: bytes, method: bytes = b"POST") -> HttpResponse:
         """Return the status page or a command's result. A JSON-RPC notification gets 202."""
         if path == _STATUS_PAGE_PATH:
             try:
-                pairs = parse_qsl(
-                    body.decode("utf-8", "replace"), True, max_num_fields=_MAX_FORM_FIELDS
-                )
+                pairs = parse_qsl(body.decode("utf-8", "replace"), True, max_num_fields=_MAX_FORM_FIELDS)
             except ValueError:
                 raise HttpRejection(HTTPStatus.BAD_REQUEST, "Too many form fields.") from None
             try:
-                return await self._serve_status_page(
-                    dict(pairs), method not in READ_ONLY_HTTP_METHODS
-                )
+                return await self._serve_status_page(dict(pairs), method not in READ_ONLY_HTTP_METHODS)
             except (OSError, TimeoutError) as error:
                 reason = f"The status page is unavailable: {str(error) or 'timed out'}."
                 raise HttpRejection(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
@@ -152,17 +136,13 @@ class HttpCommandEndpoint(HttpEndpoint):
             outcome = bytes(await run_in_fork(partial(run_button_action, commands, fields)))
             if not outcome.startswith(_STATUS_PAGE_PATH):
                 raise HttpRejection(HTTPStatus.CONFLICT, outcome.decode())
-            return HttpResponse(
-                HTTPStatus.SEE_OTHER, b"", headers=(("Location", outcome.decode()),)
-            )
+            return HttpResponse(HTTPStatus.SEE_OTHER, b"", headers=(("Location", outcome.decode()),))
         health = evaluate_current_health(collect_health_check_inputs(self._process_context.tables))
 
         def render() -> bytes:
             return StatusPage(self._process_context, commands, health).render(fields)
 
-        return HttpResponse(
-            HTTPStatus.OK, await run_in_fork(render), _HTML_CONTENT_TYPE, _SECURITY_HEADERS
-        )
+        return HttpResponse(HTTPStatus.OK, await run_in_fork(render), _HTML_CONTENT_TYPE, _SECURITY_HEADERS)
 
 
 def _basic_auth_username(authorization: bytes) -> str:

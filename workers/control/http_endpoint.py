@@ -47,10 +47,7 @@ LISTEN_BACKLOG: Final = 128
 
 
 async def _keep_listening(
-    address: Endpoint,
-    connections: ServerWithConnectionLimit,
-    log_messages: tuple[str, str],
-    log: Log,
+    address: Endpoint, connections: ServerWithConnectionLimit, log_messages: tuple[str, str], log: Log
 ) -> None:
     """Listen on `address` until cancelled, retrying while it is in use or unavailable.
 
@@ -74,9 +71,7 @@ async def _keep_listening(
 
 def _listen(address: Endpoint) -> socket.socket:
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    listener = socket.create_server(
-        (address.host, address.port), family=family, backlog=LISTEN_BACKLOG
-    )
+    listener = socket.create_server((address.host, address.port), family=family, backlog=LISTEN_BACKLOG)
     listener.setblocking(False)
     return listener
 
@@ -128,9 +123,7 @@ def check_host_header(host: bytes, local_names: Iterable[str]) -> None:
         try:
             ipaddress.ip_address(name)
         except ValueError:
-            reason = (
-                "Use the server's IP address, its host name or one of [node] domains in the URL."
-            )
+            reason = "Use the server's IP address, its host name or one of [node] domains in the URL."
             raise HttpRejection(HTTPStatus.MISDIRECTED_REQUEST, reason) from None
 
 
@@ -144,9 +137,7 @@ class HttpEndpoint(ABC):
 
     def __init__(self, address: Endpoint, log: Log) -> None:
         self._address, self._log = address, log
-        self.connections = ServerWithConnectionLimit(
-            str(address), self.max_connections, self.handle_connection, log
-        )
+        self.connections = ServerWithConnectionLimit(str(address), self.max_connections, self.handle_connection, log)
         # active wrong-password delays, by source
         self._auth_delays_by_source: Counter[int] = Counter()
 
@@ -170,9 +161,7 @@ class HttpEndpoint(ABC):
 
     async def serve(self) -> None:
         """Accept connections for the lifetime of the process."""
-        await _keep_listening(
-            self._address, self.connections, self.log_messages_for_bind_result, self._log
-        )
+        await _keep_listening(self._address, self.connections, self.log_messages_for_bind_result, self._log)
 
     async def handle_connection(self, stream: BufferedSocketStream) -> None:
         """Read one HTTP request from a connection and send the response."""
@@ -187,9 +176,7 @@ class HttpEndpoint(ABC):
             self.connections.mark_recently_used(stream)
             response = await self.respond(request, body)
         except HttpRejection as error:
-            response = (
-                error.response if request is None else self.rejection_response(request, error)
-            )
+            response = error.response if request is None else self.rejection_response(request, error)
             if isinstance(error, HttpWrongPassword):
                 await self._delay_failed_auth(stream, error.user)
         except h11.RemoteProtocolError as error:
@@ -207,11 +194,7 @@ class HttpEndpoint(ABC):
         still being delayed. All other requests are checked by `reject_if_not_allowed`.
         """
         has_credentials = any(name == b"authorization" for name, _ in request.headers)
-        if (
-            has_credentials
-            and self._auth_delays_by_source[_source_address_key(stream)]
-            >= MAX_AUTH_DELAYS_PER_SOURCE
-        ):
+        if has_credentials and self._auth_delays_by_source[_source_address_key(stream)] >= MAX_AUTH_DELAYS_PER_SOURCE:
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, Retry_After="1")
         self.reject_if_not_allowed(request)
 
@@ -221,9 +204,7 @@ class HttpEndpoint(ABC):
         During the delay, this connection is the first to be closed if the connection limit is
         reached.
         """
-        self._log.warning(
-            "login refused", source=stream.peer_ip, user=user, reason="wrong password"
-        )
+        self._log.warning("login refused", source=stream.peer_ip, user=user, reason="wrong password")
         source = _source_address_key(stream)
         self._auth_delays_by_source[source] += 1
         self.connections.mark_connection_to_evict_first(stream)
@@ -290,9 +271,7 @@ async def _read_body(stream: BufferedSocketStream, http: h11.Connection) -> byte
                 await asyncio.sleep(0)  # let other connections run
         elif event is h11.NEED_DATA:
             if http.they_are_waiting_for_100_continue:
-                continue_response = h11.InformationalResponse(
-                    status_code=_STATUS_CONTINUE, headers=[]
-                )
+                continue_response = h11.InformationalResponse(status_code=_STATUS_CONTINUE, headers=[])
                 await stream.send(http.send(continue_response) or b"")
             http.receive_data(await stream.read())
         else:
@@ -313,9 +292,7 @@ async def _discard_rest_of_request(stream: BufferedSocketStream) -> None:
                 await asyncio.sleep(0)  # let other connections run
 
 
-def _serialize_response(
-    http: h11.Connection, response: HttpResponse, has_body: bool
-) -> Iterator[CommandResponseBody]:
+def _serialize_response(http: h11.Connection, response: HttpResponse, has_body: bool) -> Iterator[CommandResponseBody]:
     """Serialize an HTTP response and yield the chunks of bytes to send.
 
     `http` is the connection's h11 state. If `has_body` is False, only the status line and the

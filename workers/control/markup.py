@@ -97,9 +97,7 @@ class HtmlEventFormatter(HistoryEventFormatter):
 
         The search term omits the port, because a phone's port changes often.
         """
-        return render_search_link(
-            bytes_to_json_safe_str(strip_port(source)), bytes_to_json_safe_str(source)
-        )
+        return render_search_link(bytes_to_json_safe_str(strip_port(source)), bytes_to_json_safe_str(source))
 
 
 HTML_FORMATTER: Final = HtmlEventFormatter()
@@ -127,8 +125,7 @@ def render_table(
 def render_events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
     """Render a table of events given as (time, description, is_failure), or "" if empty."""
     body = "".join(
-        f"<tr{' class=bad' * is_failure}><td>{time}<td>{description}"
-        for time, description, is_failure in rows
+        f"<tr{' class=bad' * is_failure}><td>{time}<td>{description}" for time, description, is_failure in rows
     )
     if not body:
         return ""
@@ -140,10 +137,7 @@ def render_button_form(label: str, method: str = "post", **fields: str) -> str:
 
     The button submits `fields` to the status page, as hidden inputs, with the HTTP method `method`.
     """
-    inputs = "".join(
-        f'<input type=hidden name={name} value="{html.escape(value)}">'
-        for name, value in fields.items()
-    )
+    inputs = "".join(f'<input type=hidden name={name} value="{html.escape(value)}">' for name, value in fields.items())
     return f"<form method={method} action=/>{inputs}<button>{escape_html(label)}</button></form>"
 
 
@@ -192,17 +186,12 @@ def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
     if not messages:
         return ""
     addresses = list(
-        dict.fromkeys(
-            address for message in messages for address in (message.source, message.destination)
-        )
+        dict.fromkeys(address for message in messages for address in (message.source, message.destination))
     )
     header_cells = "".join(
-        f"<th scope=col colspan=2>{escape_html(bytes_to_json_safe_str(address))}"
-        for address in addresses
+        f"<th scope=col colspan=2>{escape_html(bytes_to_json_safe_str(address))}" for address in addresses
     )
-    rows = "".join(
-        _render_ladder_row(message, addresses, messages[0].timestamp_us) for message in messages
-    )
+    rows = "".join(_render_ladder_row(message, addresses, messages[0].timestamp_us) for message in messages)
     return (
         "<h2>Messages</h2><div class=wide><table class=ladder>"
         f"<thead><tr><th>{header_cells}</thead><tbody>{rows}</table></div>"
@@ -223,11 +212,7 @@ def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], st
     line = message.data.partition(b"\r\n")[0]
     is_response = line.startswith(b"SIP/2.0 ")
     label = line[8:] if is_response else line.partition(b" ")[0]
-    arrow = (
-        f"{bytes_to_json_safe_str(label)} →"
-        if source <= destination
-        else f"← {bytes_to_json_safe_str(label)}"
-    )
+    arrow = f"{bytes_to_json_safe_str(label)} →" if source <= destination else f"← {bytes_to_json_safe_str(label)}"
     kind = " bad" if is_response and line[8:9] in _FAILURE_STATUS_FIRST_DIGITS else ""
     raw = "\n".join(escape_html(item) for item in bytes_to_json_safe_str(message.data).splitlines())
     left_padding = f"<td colspan={2 * left + 1}>"

@@ -18,12 +18,7 @@ from typing import Any, Final
 import h11
 import orjson
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.metrics_core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    Metric,
-)
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
@@ -42,11 +37,7 @@ from proxy.shm.gateway_table import (
 )
 from proxy.shm.process_table import ProcessTable
 from workers.control.child_processes import ForkedProcessRunner
-from workers.control.health import (
-    HealthStatus,
-    collect_health_check_inputs,
-    evaluate_current_health,
-)
+from workers.control.health import HealthStatus, collect_health_check_inputs, evaluate_current_health
 from workers.control.http_endpoint import (
     HttpEndpoint,
     HttpRejection,
@@ -65,11 +56,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.runtime.health_problems import SEVERITY_BY_HEALTH_PROBLEM
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import (
-    PROC_NET_UDP_FILES,
-    format_proc_net_address,
-    read_proc_file,
-)
+from workers.system.kernel_sockets import PROC_NET_UDP_FILES, format_proc_net_address, read_proc_file
 from workers.system.version import VERSION
 
 _MetricSampleValue = float | bool | None  # None: no sample at the moment
@@ -89,39 +76,19 @@ _DATABASE_METRICS: Final[tuple[_GaugeDefinition, ...]] = (
 _CLUSTER_METRICS: Final[tuple[_GaugeDefinition, ...]] = (
     ("synced", "1 if this node is synchronised with the cluster.", lambda row: row["synced"]),
     ("records", "Replicated records.", lambda row: row["records"]),
-    (
-        "tombstones",
-        "Tombstones: deleted records that are kept for replication.",
-        lambda row: row["tombstones"],
-    ),
+    ("tombstones", "Tombstones: deleted records that are kept for replication.", lambda row: row["tombstones"]),
 )
 _PEER_METRICS: Final[tuple[_GaugeDefinition, ...]] = (
-    (
-        "up",
-        "1 if the peer is reachable, directly or through another node.",
-        lambda row: bool(row["next_hop"]),
-    ),
-    (
-        "lag_seconds",
-        "Time for which the peer has not acknowledged pending changes.",
-        lambda row: row["lag_ms"] / 1_000,
-    ),
+    ("up", "1 if the peer is reachable, directly or through another node.", lambda row: bool(row["next_hop"])),
+    ("lag_seconds", "Time for which the peer has not acknowledged pending changes.", lambda row: row["lag_ms"] / 1_000),
     ("unsent", "Changes that the peer has not acknowledged.", lambda row: row["it_is_behind"]),
-    (
-        "unseen",
-        "Changes of the peer that this node has not applied yet.",
-        lambda row: row["behind"],
-    ),
+    ("unseen", "Changes of the peer that this node has not applied yet.", lambda row: row["behind"]),
     (
         "clock_offset_seconds",
         "The peer's clock minus the local clock.",
         lambda row: _ms_to_seconds(row["clock_offset_ms"]),
     ),
-    (
-        "heard_seconds_ago",
-        "Time since the peer's last heartbeat.",
-        lambda row: _ms_to_seconds(row["heard_ms_ago"]),
-    ),
+    ("heard_seconds_ago", "Time since the peer's last heartbeat.", lambda row: _ms_to_seconds(row["heard_ms_ago"])),
 )
 
 
@@ -134,18 +101,12 @@ _GATEWAY_COUNTER_DEFINITIONS: Final = {
         "Calls that the gateway answered. Divide by attempts for the answer-seizure ratio (ASR).",
     ),
     "rang": (CALLS_RINGING_OR_ANSWERED_COUNTER, "Calls to the gateway that rang or were answered."),
-    "unheard": (
-        RESPONSE_TIMEOUTS_COUNTER,
-        "Requests to the gateway that timed out without any response.",
-    ),
+    "unheard": (RESPONSE_TIMEOUTS_COUNTER, "Requests to the gateway that timed out without any response."),
     "refused_full": (
         OVER_CALL_LIMIT_COUNTER,
         "Calls that skipped the gateway because it was at its concurrent call limit.",
     ),
-    "refused_too_fast": (
-        OVER_CPS_LIMIT_COUNTER,
-        "Calls that skipped the gateway because it was at its CPS limit.",
-    ),
+    "refused_too_fast": (OVER_CPS_LIMIT_COUNTER, "Calls that skipped the gateway because it was at its CPS limit."),
 }
 
 
@@ -174,22 +135,16 @@ class _GatewayMetricsCollector:
             "enabled", "1 if the gateway is administratively enabled.", rows, self._is_enabled
         )
         calls = GaugeMetricFamily(
-            "sipherd_gateway_calls",
-            "Concurrent calls on the gateway, across all nodes.",
-            labels=["gateway"],
+            "sipherd_gateway_calls", "Concurrent calls on the gateway, across all nodes.", labels=["gateway"]
         )
         profiles = self._process_context.tables.dialog_profiles
         for name in rows:
             key = GATEWAY_CALLS_PROFILE + b"\0" + name.encode()
-            calls.add_metric(
-                [name], 0 if profiles is None else profiles.member_count(key, _unix_time_s())
-            )
+            calls.add_metric([name], 0 if profiles is None else profiles.member_count(key, _unix_time_s()))
         yield calls
         yield self._call_limit_metric(rows)
         for metric_name, (count, help_text) in _GATEWAY_COUNTER_DEFINITIONS.items():
-            family = CounterMetricFamily(
-                f"sipherd_gateway_{metric_name}", help_text, labels=["gateway"]
-            )
+            family = CounterMetricFamily(f"sipherd_gateway_{metric_name}", help_text, labels=["gateway"])
             for name, row in rows.items():
                 family.add_metric([name], self._state_table.read_counter(row, count))
             yield family
@@ -229,21 +184,16 @@ class _GatewayMetricsCollector:
     def _post_dial_delay_metric(self, rows: dict[str, int]) -> Metric:
         family = CounterMetricFamily(
             "sipherd_gateway_post_dial_delay_seconds",
-            "Total time from INVITE to first ringing. Divide by sipherd_gateway_rang_total for "
-            "the average.",
+            "Total time from INVITE to first ringing. Divide by sipherd_gateway_rang_total for the average.",
             labels=["gateway"],
         )
         for name, row in rows.items():
-            family.add_metric(
-                [name], self._state_table.read_counter(row, POST_DIAL_DELAY_MS_COUNTER) / 1_000
-            )
+            family.add_metric([name], self._state_table.read_counter(row, POST_DIAL_DELAY_MS_COUNTER) / 1_000)
         return family
 
     def _failure_counters(self, rows: dict[str, int]) -> Metric:
         family = CounterMetricFamily(
-            "sipherd_gateway_failures",
-            "Failed calls to the gateway, by status code.",
-            labels=["gateway", "code"],
+            "sipherd_gateway_failures", "Failed calls to the gateway, by status code.", labels=["gateway", "code"]
         )
         for name, row in rows.items():
             for code, count in sorted(self._state_table.failures_by_code(row).items()):
@@ -263,11 +213,7 @@ _MICROSECONDS_PER_SECOND: Final = 1_000_000
 def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
     """Yield counters of received and sent messages, by method and by status code."""
     for direction, by_method, by_code in (
-        (
-            "received",
-            measures.BASE_COLUMN_OF_REQUESTS_RECEIVED,
-            measures.BASE_COLUMN_OF_RESPONSES_RECEIVED,
-        ),
+        ("received", measures.BASE_COLUMN_OF_REQUESTS_RECEIVED, measures.BASE_COLUMN_OF_RESPONSES_RECEIVED),
         ("sent", measures.BASE_COLUMN_OF_REQUESTS_SENT, measures.BASE_COLUMN_OF_RESPONSES_SENT),
     ):
         requests = CounterMetricFamily(
@@ -297,8 +243,7 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
     message, and the processing time ends when the worker sends the resulting messages.
     """
     queue_delay = HistogramMetricFamily(
-        "sipherd_queue_delay_seconds",
-        "Time from the kernel receiving a message to a worker reading it.",
+        "sipherd_queue_delay_seconds", "Time from the kernel receiving a message to a worker reading it."
     )
     queue_delay.add_metric([], *_read_histogram(process_table, measures.BASE_COLUMN_OF_QUEUE_TIMES))
     yield queue_delay
@@ -312,16 +257,13 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
             [kind],
             *_read_histogram(
                 process_table,
-                measures.BASE_COLUMN_OF_PROCESSING_TIMES
-                + class_index * measures.SHM_COLUMNS_PER_HISTOGRAM,
+                measures.BASE_COLUMN_OF_PROCESSING_TIMES + class_index * measures.SHM_COLUMNS_PER_HISTOGRAM,
             ),
         )
     yield processing_time
 
 
-def _read_histogram(
-    process_table: ProcessTable, first_counter: int
-) -> tuple[list[tuple[str, float]], float]:
+def _read_histogram(process_table: ProcessTable, first_counter: int) -> tuple[list[tuple[str, float]], float]:
     """Read a latency histogram from shared memory and return it as (cumulative buckets, sum in
     seconds) for prometheus_client.
 
@@ -331,13 +273,7 @@ def _read_histogram(
     buckets: list[tuple[str, float]] = []
     total = 0
     for bucket, upper_bound in enumerate(
-        (
-            *(
-                bound_us / _MICROSECONDS_PER_SECOND
-                for bound_us in measures.HISTOGRAM_BUCKET_BOUNDS_US
-            ),
-            "+Inf",
-        )
+        (*(bound_us / _MICROSECONDS_PER_SECOND for bound_us in measures.HISTOGRAM_BUCKET_BOUNDS_US), "+Inf")
     ):
         total += process_table.counter_total(first_counter + bucket)
         buckets.append((str(upper_bound), total))
@@ -360,9 +296,7 @@ def collect_kernel_drops(listeners: Iterable[Endpoint]) -> Metric:
             if name in names:
                 dropped[names[name]] += count
     family = CounterMetricFamily(
-        "sipherd_listener_drops",
-        "Datagrams dropped by the kernel, by listening address.",
-        labels=["listener"],
+        "sipherd_listener_drops", "Datagrams dropped by the kernel, by listening address.", labels=["listener"]
     )
     for listener, count in dropped.items():
         family.add_metric([listener], count)
@@ -378,11 +312,7 @@ def _parse_udp_drops(text: str) -> list[tuple[str, int]]:
 def to_prometheus_name(statistic: str) -> str:
     """Convert a statistic's name to a Prometheus metric name, without the `_total` suffix."""
     group, _, name = statistic.partition(":")
-    words = (
-        (_METRIC_NAME_PREFIX, name)
-        if group == _METRIC_NAME_PREFIX
-        else (_METRIC_NAME_PREFIX, group, name)
-    )
+    words = (_METRIC_NAME_PREFIX, name) if group == _METRIC_NAME_PREFIX else (_METRIC_NAME_PREFIX, group, name)
     return _INVALID_METRIC_NAME_CHARS.sub("_", "_".join(words))
 
 
@@ -432,9 +362,7 @@ class NodePrometheusCollector(Collector):
     def _health_metrics(self) -> Iterator[Metric]:
         """Yield the result of `sipherd health` as gauges."""
         health = evaluate_current_health(collect_health_check_inputs(self._process_context.tables))
-        yield _build_gauge(
-            "serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)]
-        )
+        yield _build_gauge("serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)])
         causes = {impairment.name for impairment in health.impairments}
         yield _build_gauge(
             "impaired",
@@ -455,10 +383,7 @@ class NodePrometheusCollector(Collector):
 
     def _process_metrics(self) -> Iterator[Metric]:
         reload_state = self._process_context.config_reload_state
-        rows = [
-            ({"process": row.role}, row)
-            for row in self._process_context.tables.process_table.occupied_rows()
-        ]
+        rows = [({"process": row.role}, row) for row in self._process_context.tables.process_table.occupied_rows()]
         yield _build_gauge(
             "process_starts",
             "Number of starts of the process; above 1, it has been restarted.",
@@ -483,9 +408,7 @@ class NodePrometheusCollector(Collector):
         )
         committed_revision_number = reload_state.committed_revision_number
         yield _build_gauge(
-            "configuration_edition",
-            "Current configuration revision.",
-            [({}, committed_revision_number)],
+            "configuration_edition", "Current configuration revision.", [({}, committed_revision_number)]
         )
 
     def _worker_metrics(self) -> Iterator[Metric]:
@@ -501,30 +424,19 @@ class NodePrometheusCollector(Collector):
             calls[worker_table.generation(slot)] += worker_table.active_calls(slot)
         for name, description, counts in (
             ("workers", "Active workers, by generation.", generations),
-            (
-                "draining_calls",
-                "Calls still in progress on draining workers, by generation.",
-                calls,
-            ),
+            ("draining_calls", "Calls still in progress on draining workers, by generation.", calls),
         ):
             yield _build_gauge(
-                name,
-                description,
-                [({"generation": str(item)}, value) for item, value in counts.items()],
+                name, description, [({"generation": str(item)}, value) for item, value in counts.items()]
             )
 
     def _dialog_profile_metrics(self) -> Iterator[Metric]:
-        table, settings = (
-            self._process_context.tables.dialog_profiles,
-            self._process_context.config.dialog,
-        )
+        table, settings = (self._process_context.tables.dialog_profiles, self._process_context.config.dialog)
         if table is None:
             return
         sizes = {name.encode(): 0 for name in (*settings.profiles, *settings.profiles_no_value)}
         # a single scan covers all profiles
-        for key, local_count, peer_count in table.dialog_counts_by_key_prefix(
-            b"", int(time.time())
-        ):
+        for key, local_count, peer_count in table.dialog_counts_by_key_prefix(b"", int(time.time())):
             name = key.partition(b"\0")[0]
             sizes[name] = sizes.get(name, 0) + local_count + peer_count
         samples = [({"profile": name.decode()}, size) for name, size in sizes.items()]
@@ -545,37 +457,22 @@ class NodePrometheusCollector(Collector):
         status = orjson.loads(text)
         age_s = max(0.0, time.time() - status["at"] / 1_000)
         yield _build_gauge(
-            "cluster_report_age_seconds",
-            "Time since the clusterer process last updated its status.",
-            [({}, age_s)],
+            "cluster_report_age_seconds", "Time since the clusterer process last updated its status.", [({}, age_s)]
         )
-        rows = [
-            ({"cluster": str(item["status"]["cluster_id"])}, item["status"])
-            for item in status["clusters"]
-        ]
+        rows = [({"cluster": str(item["status"]["cluster_id"])}, item["status"]) for item in status["clusters"]]
         yield from _build_gauge_families("cluster", _CLUSTER_METRICS, rows)
-        peers = [
-            ({**label, "node": str(peer["node_id"])}, peer)
-            for label, row in rows
-            for peer in row["peers"]
-        ]
+        peers = [({**label, "node": str(peer["node_id"])}, peer) for label, row in rows for peer in row["peers"]]
         yield from _build_gauge_families("peer", _PEER_METRICS, peers)
 
 
 def _build_gauge_families(
-    group: str,
-    definitions: tuple[_GaugeDefinition, ...],
-    rows: list[tuple[dict[str, str], _StatusRow]],
+    group: str, definitions: tuple[_GaugeDefinition, ...], rows: list[tuple[dict[str, str], _StatusRow]]
 ) -> Iterator[Metric]:
     for name, help_text, value_of in definitions:
-        yield _build_gauge(
-            f"{group}_{name}", help_text, [(label, value_of(row)) for label, row in rows]
-        )
+        yield _build_gauge(f"{group}_{name}", help_text, [(label, value_of(row)) for label, row in rows])
 
 
-def _build_gauge(
-    name: str, help_text: str, samples: Iterable[tuple[dict[str, str], _MetricSampleValue]]
-) -> Metric:
+def _build_gauge(name: str, help_text: str, samples: Iterable[tuple[dict[str, str], _MetricSampleValue]]) -> Metric:
     family = Metric(f"{_METRIC_NAME_PREFIX}_{name}", help_text, "gauge")
     for labels, value in samples:
         if value is not None:
@@ -607,10 +504,7 @@ class MetricsEndpoint(HttpEndpoint):
     metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
     """
 
-    log_messages_for_bind_result = (
-        "metrics endpoint listening",
-        "metrics endpoint cannot listen",
-    )
+    log_messages_for_bind_result = ("metrics endpoint listening", "metrics endpoint cannot listen")
     max_connections = 16
     response_timeout_s = 5.0
 
@@ -635,16 +529,12 @@ class MetricsEndpoint(HttpEndpoint):
         a read-only method that its path allows.
         """
         if request.method not in _ALLOWED_HTTP_METHODS_BY_PATH.get(request_path(request), ()):
-            raise HttpRejection(
-                HTTPStatus.NOT_FOUND, "Only GET /metrics, /health and /live are available here."
-            )
+            raise HttpRejection(HTTPStatus.NOT_FOUND, "Only GET /metrics, /health and /live are available here.")
         if request_path(request) == _METRICS_PATH:
             host = dict(request.headers).get(b"host", b"")
             check_host_header(host, own_host_names(self._process_context.config))
 
-    async def handle_request(
-        self, path: bytes, body: bytes = b"", method: bytes = b"GET"
-    ) -> HttpResponse:
+    async def handle_request(self, path: bytes, body: bytes = b"", method: bytes = b"GET") -> HttpResponse:
         """Respond to a request for `/metrics`, `/health` or `/live`.
 
         `/health` returns 200 if the node is ready for traffic, and `/live` returns 200 unless its
@@ -659,13 +549,9 @@ class MetricsEndpoint(HttpEndpoint):
         now = self._clock()
         if now - self._rendered_at >= METRICS_CACHE_TTL_S:
             try:
-                self._cached_metrics = bytes(
-                    await self._run_in_child_process(self._collector.render_text)
-                )
+                self._cached_metrics = bytes(await self._run_in_child_process(self._collector.render_text))
             except (OSError, TimeoutError) as error:
                 self._log.error("metrics failed", error=repr(error))
-                return HttpResponse(
-                    HTTPStatus.INTERNAL_SERVER_ERROR, b"Internal error: see the log.\n"
-                )
+                return HttpResponse(HTTPStatus.INTERNAL_SERVER_ERROR, b"Internal error: see the log.\n")
             self._rendered_at = self._clock()
         return HttpResponse(HTTPStatus.OK, self._cached_metrics, CONTENT_TYPE)

@@ -21,11 +21,7 @@ from proxy.limits import counters
 from workers.control.child_processes import CommandResponseBody, ForkedProcessRunner
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
-from workers.control.connections import (
-    BufferedSocketStream,
-    ReadLimitExceeded,
-    ServerWithConnectionLimit,
-)
+from workers.control.connections import BufferedSocketStream, ReadLimitExceeded, ServerWithConnectionLimit
 from workers.runtime.child import ChildProcessContext
 from workers.system.wakeups import EventfdWakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
@@ -75,9 +71,7 @@ async def _serve(process_context: ChildProcessContext) -> None:
             process_context.heartbeat()
             endpoint.connections.listen(listener)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(
-                    stop_event.wait(), process_context.max_idle_between_heartbeats_s
-                )
+                await asyncio.wait_for(stop_event.wait(), process_context.max_idle_between_heartbeats_s)
             for _, task in http_servers:
                 if task.done():
                     task.result()  # re-raise, so that the restarted process listens again
@@ -87,9 +81,7 @@ async def _serve(process_context: ChildProcessContext) -> None:
         for _, task in http_servers:
             task.cancel()
         connection_servers = [endpoint.connections, *(http.connections for http, _ in http_servers)]
-        await asyncio.gather(
-            *(item.shutdown_gracefully(SHUTDOWN_GRACE_S) for item in connection_servers)
-        )
+        await asyncio.gather(*(item.shutdown_gracefully(SHUTDOWN_GRACE_S) for item in connection_servers))
 
 
 def _serve_http(
@@ -101,17 +93,12 @@ def _serve_http(
     `endpoint` is the JSON-RPC server that executes the commands received over HTTP.
     """
     http_endpoints: list[HttpEndpoint] = []
-    metrics, command_address = (
-        process_context.config.metrics.listen,
-        process_context.config.control.http,
-    )
+    metrics, command_address = (process_context.config.metrics.listen, process_context.config.control.http)
     if metrics is not None:
         # import prometheus-client and h11 only if they are needed
         from workers.control.metrics import MetricsEndpoint
 
-        http_endpoints.append(
-            MetricsEndpoint(process_context, metrics, endpoint.child_process_runner)
-        )
+        http_endpoints.append(MetricsEndpoint(process_context, metrics, endpoint.child_process_runner))
     if command_address is not None:
         from workers.control.http_commands import HttpCommandEndpoint
 
@@ -129,9 +116,7 @@ def _serve_http(
                 endpoint.child_process_runner,
             )
         )
-    endpoint.child_process_runner.servers_to_close_in_child += [
-        item.connections for item in http_endpoints
-    ]
+    endpoint.child_process_runner.servers_to_close_in_child += [item.connections for item in http_endpoints]
     loop = asyncio.get_running_loop()
     return [(item, loop.create_task(item.serve())) for item in http_endpoints]
 
@@ -165,9 +150,7 @@ class JsonRpcServer:
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
         self._log = process_context.log
-        self._counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.commands = CommandRegistry(process_context)
         self.connections = ServerWithConnectionLimit(
             CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, process_context.log
@@ -193,9 +176,7 @@ class JsonRpcServer:
                 async with asyncio.timeout(CONNECTION_IDLE_TIMEOUT_S):
                     line = await stream.read_until(b"\n", MAX_JSON_RPC_LINE_BYTES)
             except ReadLimitExceeded:
-                await stream.send(
-                    _encode_line(_error_response(None, _INVALID_REQUEST, "Request too long"))
-                )
+                await stream.send(_encode_line(_error_response(None, _INVALID_REQUEST, "Request too long")))
                 return
             self.connections.mark_recently_used(stream)
             if response := await self.handle_request_line(line):
@@ -207,15 +188,11 @@ class JsonRpcServer:
         if self._can_run_without_fork(line):
             return self._execute_line(line)
         try:
-            return await self.child_process_runner.run_in_child_process(
-                partial(self._execute_line, line)
-            )
+            return await self.child_process_runner.run_in_child_process(partial(self._execute_line, line))
         except (OSError, TimeoutError) as error:
             reason = str(error) or "timed out"
             self._log.error("command failed", asked=line[:_MAX_LOGGED_REQUEST_BYTES], error=reason)
-            return _encode_line(
-                _error_response(_request_id(line), INTERNAL_ERROR, f"Internal error: {reason}")
-            )
+            return _encode_line(_error_response(_request_id(line), INTERNAL_ERROR, f"Internal error: {reason}"))
 
     def _can_run_without_fork(self, line: bytes) -> bool:
         """Return True if the JSON-RPC request in `line` is cheap enough to handle in the control
@@ -245,18 +222,14 @@ class JsonRpcServer:
             return _encode_line(_error_response(None, _INVALID_REQUEST, "Invalid Request"))
         if len(request) > MAX_BATCH_REQUESTS:
             return _encode_line(
-                _error_response(
-                    None, _INVALID_REQUEST, f"More than {MAX_BATCH_REQUESTS} requests in one batch"
-                )
+                _error_response(None, _INVALID_REQUEST, f"More than {MAX_BATCH_REQUESTS} requests in one batch")
             )
         responses: list[bytes] = []
         size = 0
         for item in request:
             if size > MAX_RESPONSE_BYTES:
                 return _encode_line(
-                    _error_response(
-                        None, SERVER_ERROR, "Response too long: send the requests separately"
-                    )
+                    _error_response(None, SERVER_ERROR, "Response too long: send the requests separately")
                 )
             if response := self._execute_request(item):
                 responses.append(response.rstrip())
@@ -272,18 +245,14 @@ class JsonRpcServer:
             result = self.commands.call(request["method"], request.get("params", {}))
             response = _encode_line({"jsonrpc": "2.0", "result": result, "id": request_id})
         except CommandError as error:
-            response = _encode_line(
-                _error_response(request_id, error.code, str(error), error.advice)
-            )
+            response = _encode_line(_error_response(request_id, error.code, str(error), error.advice))
         except SipherdError as error:
             if isinstance(error, TableFull):
                 self._counters.add(counters.LOCATION_TABLE_FULL_ERRORS)
             response = _encode_line(_error_response(request_id, SERVER_ERROR, str(error)))
         except Exception as error:  # noqa: BLE001 - a command's fault is its caller's answer
             self._log.error("command failed", method=request["method"], error=repr(error))
-            response = _encode_line(
-                _error_response(request_id, INTERNAL_ERROR, f"Internal error: {error!r}")
-            )
+            response = _encode_line(_error_response(request_id, INTERNAL_ERROR, f"Internal error: {error!r}"))
         self._process_context.waker_for_table_change_readers.wake_readers()
         return response if "id" in request else b""
 

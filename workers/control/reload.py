@@ -28,9 +28,7 @@ def reload_server(directory: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> Reloa
         pid = supervisor_pid(directory)
         if not pid:
             raise ServerNotRunning(f"no server is running in {directory}")
-        page = SharedByteString.from_shared_memory(
-            Arena.open_shared(str(directory / RELOAD_STATE_FILE))
-        )
+        page = SharedByteString.from_shared_memory(Arena.open_shared(str(directory / RELOAD_STATE_FILE)))
         previous = ReloadOutcome.read(page)
         os.kill(pid, signal.SIGHUP)
     except PermissionError:
@@ -39,16 +37,13 @@ def reload_server(directory: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> Reloa
         ) from None
     except ShmError:  # the server is an older version without this page
         raise SipherdError(
-            f"the running server is too old to report reload results: use `kill -HUP {pid}` and "
-            "check its log"
+            f"the running server is too old to report reload results: use `kill -HUP {pid}` and check its log"
         ) from None
     deadline = time.monotonic() + timeout_s
     while (outcome := ReloadOutcome.read(page)).ended <= previous.begun:
         if not is_runtime_dir_in_use(directory):
             raise ServerNotRunning("the server has exited")
         if time.monotonic() >= deadline:
-            raise ServerNotResponding(
-                f"the server has not responded for {timeout_s:.0f} s: check its log"
-            )
+            raise ServerNotResponding(f"the server has not responded for {timeout_s:.0f} s: check its log")
         time.sleep(_RELOAD_RESULT_POLL_INTERVAL_S)
     return outcome

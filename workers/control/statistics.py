@@ -30,8 +30,7 @@ _KIB: Final = 1_024
 # Statistics computed on demand from tables and settings, with their descriptions.
 COMPUTED_STATISTICS: Final = {
     "core:timestamp": "Seconds since the server started.",
-    "core:slow_messages": "Messages that took more than 100 ms from arrival until the resulting "
-    "messages were sent.",
+    "core:slow_messages": "Messages that took more than 100 ms from arrival until the resulting messages were sent.",
     "dns:dns_total_queries": "Alias of `sipherd:dns_queries`.",
     "usrloc:registered_users": "Registered AoRs. A sudden drop is worth investigating.",
     "usrloc:location-users": "Alias of `usrloc:registered_users`.",
@@ -90,9 +89,7 @@ class NodeStatistics:
     def select_values(self, selectors: list[str]) -> dict[str, int]:
         """Return the statistics that match `selectors`: "all", "group:", "group:name" or "name"."""
         all_values = {**self.read_node_wide_statistics(), **self._read_pkmem_statistics(selectors)}
-        return {
-            name: value for name, value in all_values.items() if _matches_selector(name, selectors)
-        }
+        return {name: value for name, value in all_values.items() if _matches_selector(name, selectors)}
 
     def metric_type_by_statistic(self, selectors: list[str]) -> dict[str, str]:
         """Return the OpenSIPS type of each selected statistic: "incremental" for a counter and
@@ -101,18 +98,14 @@ class NodeStatistics:
         Each selector is "all", "group:", "group:name" or "name".
         """
         return {
-            name: _STAT_TYPE_INCREMENTAL
-            if is_monotonic_counter(name)
-            else _STAT_TYPE_NON_INCREMENTAL
+            name: _STAT_TYPE_INCREMENTAL if is_monotonic_counter(name) else _STAT_TYPE_NON_INCREMENTAL
             for name in self.select_values(selectors)
         }
 
     def reset(self, selectors: list[str]) -> bool:
         """Reset the matching counters to zero. Return False if no statistic matches."""
         columns = [
-            column
-            for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()
-            if _matches_selector(name, selectors)
+            column for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items() if _matches_selector(name, selectors)
         ]
         for column in columns:
             if column not in counters.SHM_COLUMNS_OF_GAUGES:
@@ -130,20 +123,16 @@ class NodeStatistics:
             for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()
         }
         policy_values = {
-            f"{_POLICY_COUNTER_PREFIX}{name}": value
-            for name, value in self._policy_counters().values().items()
+            f"{_POLICY_COUNTER_PREFIX}{name}": value for name, value in self._policy_counters().values().items()
         }
         values = {**counter_values, **self._computed_statistic_values(), **policy_values}
         group_order = list(dict.fromkeys(name.partition(":")[0] for name in values))
-        return dict(
-            sorted(values.items(), key=lambda item: group_order.index(item[0].partition(":")[0]))
-        )
+        return dict(sorted(values.items(), key=lambda item: group_order.index(item[0].partition(":")[0])))
 
     def _policy_counters(self) -> PolicyCounters:
         """Return the custom statistics counters that the routing policy increments."""
         return PolicyCounters(
-            self._process_context.tables.policy_counters,
-            self._process_context.config.metrics.counters,
+            self._process_context.tables.policy_counters, self._process_context.config.metrics.counters
         )
 
     def _computed_statistic_values(self) -> dict[str, int]:
@@ -176,14 +165,10 @@ class NodeStatistics:
 
         It is the sum of the latency histogram buckets above that threshold.
         """
-        first_bucket = (
-            measures.HISTOGRAM_BUCKET_BOUNDS_US.index(measures.SLOW_OPERATION_THRESHOLD_US) + 1
-        )
+        first_bucket = measures.HISTOGRAM_BUCKET_BOUNDS_US.index(measures.SLOW_OPERATION_THRESHOLD_US) + 1
         return sum(
             self._process_table.counter_total(
-                measures.BASE_COLUMN_OF_PROCESSING_TIMES
-                + kind * measures.SHM_COLUMNS_PER_HISTOGRAM
-                + bucket
+                measures.BASE_COLUMN_OF_PROCESSING_TIMES + kind * measures.SHM_COLUMNS_PER_HISTOGRAM + bucket
             )
             for kind in range(measures.PROCESSING_TIME_HISTOGRAM_COUNT)
             for bucket in range(first_bucket, measures.HISTOGRAM_BUCKET_COUNT)
@@ -210,10 +195,7 @@ class NodeStatistics:
         """
         process_context = self._process_context
         active_slots = process_context.tables.worker_table.active_slots()
-        return sum(
-            get_worker_inbox(process_context, worker_index).used_bytes
-            for worker_index in active_slots
-        )
+        return sum(get_worker_inbox(process_context, worker_index).used_bytes for worker_index in active_slots)
 
     def _dialog_gauges(self) -> dict[str, int]:
         """Return the current numbers of dialogs and subscriptions, and the dialog table's capacity.
@@ -250,9 +232,7 @@ class NodeStatistics:
 
 def _matches_selector(name: str, selectors: list[str]) -> bool:
     group, _, rest = name.partition(":")
-    return any(
-        selector in {_ALL_STATISTICS_SELECTOR, f"{group}:", name, rest} for selector in selectors
-    )
+    return any(selector in {_ALL_STATISTICS_SELECTOR, f"{group}:", name, rest} for selector in selectors)
 
 
 def is_monotonic_counter(name: str) -> bool:
@@ -265,14 +245,8 @@ def is_monotonic_counter(name: str) -> bool:
 
 def read_private_memory_stats(pid: int) -> dict[str, int]:
     """Return a process's memory use under the OpenSIPS pkmem names, or {} if it has exited."""
-    lines = (
-        line.partition(":") for line in read_proc_file(Path(f"/proc/{pid}/status")).splitlines()
-    )
-    sizes = {
-        name: int(size.split()[0]) * _KIB
-        for name, _, size in lines
-        if name.startswith(("Vm", "Rss"))
-    }
+    lines = (line.partition(":") for line in read_proc_file(Path(f"/proc/{pid}/status")).splitlines())
+    sizes = {name: int(size.split()[0]) * _KIB for name, _, size in lines if name.startswith(("Vm", "Rss"))}
     if "VmData" not in sizes:  # a zombie keeps its PID until the supervisor reaps it
         return {}
     try:

@@ -58,11 +58,7 @@ MAX_TRACED_CALLS_SHOWN: Final = 20
 MAX_PHONES_SHOWN: Final = 500
 MAX_GATEWAYS_SHOWN: Final = 100
 # CSS class by phone state; any other state is "bad"
-_STATE_CSS_CLASSES: Final = {
-    PHONE_STATE_REACHABLE: "good",
-    PHONE_STATE_PUSH_ONLY: "wait",
-    PHONE_STATE_OFFLINE: "dim",
-}
+_STATE_CSS_CLASSES: Final = {PHONE_STATE_REACHABLE: "good", PHONE_STATE_PUSH_ONLY: "wait", PHONE_STATE_OFFLINE: "dim"}
 _PHONE_REACHABILITY_LABELS: Final = {
     PHONE_STATE_REACHABLE: "online",
     PHONE_STATE_PUSH_ONLY: "reachable by push",
@@ -74,10 +70,7 @@ class StatusPage:
     """Renders the HTML status page for one HTTP request, from the server's current state."""
 
     def __init__(
-        self,
-        process_context: ChildProcessContext,
-        commands: CommandRegistry,
-        health: HealthCheckResult,
+        self, process_context: ChildProcessContext, commands: CommandRegistry, health: HealthCheckResult
     ) -> None:
         self._process_context = process_context
         self._management_commands = commands
@@ -87,9 +80,7 @@ class StatusPage:
         self._history_commands = HistoryCommands(process_context)
         self._event_history = self._history_commands.open_event_history()
         self._now_unix_s = int(time.time())
-        self._gateways_rejecting_calls = _find_gateways_rejecting_calls(
-            self._event_history, self._now_unix_s * 1_000
-        )
+        self._gateways_rejecting_calls = _find_gateways_rejecting_calls(self._event_history, self._now_unix_s * 1_000)
 
     def render(self, fields: Mapping[str, str]) -> bytes:
         """Render the status page as HTML.
@@ -158,9 +149,7 @@ class StatusPage:
     # -- Overview ---------------------------------------------------------------------------------
 
     def _render_overview(self, gateways: list[dict[str, Any]]) -> str:
-        samples = load_metric_samples(
-            self._process_context.config.node.runtime_dir / DAILY_STATS_FILE
-        )
+        samples = load_metric_samples(self._process_context.config.node.runtime_dir / DAILY_STATS_FILE)
         return "\n".join(
             (
                 markup.render_events("Recent failures", self._recent_failure_rows()),
@@ -180,27 +169,16 @@ class StatusPage:
         others there were. A row is (time, description, is_failure).
         """
         failures = list(
-            islice(
-                self._event_history.newest_events_in_category(EventCategory.FAILURES),
-                MAX_EVENTS_SCANNED,
-            )
+            islice(self._event_history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED)
         )
-        failures = [
-            item
-            for item in failures
-            if item.last_occurrence_ms > (self._now_unix_s - DAY_S) * 1_000
-        ]
+        failures = [item for item in failures if item.last_occurrence_ms > (self._now_unix_s - DAY_S) * 1_000]
         events_by_cause: dict[object, list[HistoryEvent]] = {}
         for event in sorted(failures, key=lambda item: item.last_occurrence_ms, reverse=True):
             user = b"" if event.kind == EventKind.CALL and event.rejected_by else event.user
             cause = (event.kind, event.code, event.rejected_by, event.phrase, user)
             events_by_cause.setdefault(cause, []).append(event)
         for first, *history_events in islice(events_by_cause.values(), MAX_FAILURES_SHOWN):
-            similar = (
-                f" <span class=dim>({len(history_events)} more similar)</span>"
-                if history_events
-                else ""
-            )
+            similar = f" <span class=dim>({len(history_events)} more similar)</span>" if history_events else ""
             time_cell, description, is_failure = self._event_row(first, b"")
             yield time_cell, description + similar, is_failure
 
@@ -212,16 +190,12 @@ class StatusPage:
         time_cell = format_clock_time(event.last_occurrence_ms // 1_000)
         if event.call_id and event.call_id != search_term:
             time_cell = render_search_link(bytes_to_json_safe_str(event.call_id), time_cell)
-        description = describe_history_event(
-            self._event_history, event, search_term, HTML_FORMATTER
-        )
+        description = describe_history_event(self._event_history, event, search_term, HTML_FORMATTER)
         return time_cell, description, event.category == EventCategory.FAILURES
 
     def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
         rows = []
-        for gateway in sorted(gateways, key=lambda gateway: self._gateway_state(gateway) == "up")[
-            :MAX_GATEWAYS_SHOWN
-        ]:
+        for gateway in sorted(gateways, key=lambda gateway: self._gateway_state(gateway) == "up")[:MAX_GATEWAYS_SHOWN]:
             name, state = gateway["name"], self._gateway_state(gateway)
             calls = f"{gateway['calls']} of {gateway['most_calls'] or 'unlimited'}"
             ratio = f"{100 * gateway['answered'] // gateway['tried']} %" if gateway["tried"] else ""
@@ -231,15 +205,7 @@ class StatusPage:
                 # disabling asks for confirmation first
                 method = "get" if gateway["enabled"] else "post"
                 button = markup.render_button_form(label, method, gateway=name, to=new_status)
-            rows.append(
-                (
-                    render_search_link(name),
-                    render_colored_state(state, state == "up"),
-                    calls,
-                    ratio,
-                    button,
-                )
-            )
+            rows.append((render_search_link(name), render_colored_state(state, state == "up"), calls, ratio, button))
         hidden_count = len(gateways) - len(rows)
         footer = f"<p class=dim>{hidden_count} more.</p>" if hidden_count > 0 else ""
         return render_table("Gateways", ("Name", "State", "Calls", "Answered", ""), rows) + footer
@@ -256,15 +222,9 @@ class StatusPage:
         for profile in self._run_command("list_all_profiles").get("Profiles", []):
             name = profile["name"]
             values = self._run_command("profile_get_values", name).get("", [])
-            top_values = sorted(values, key=lambda item: -int(item["count"]))[
-                :MAX_PROFILE_VALUES_SHOWN
-            ]
+            top_values = sorted(values, key=lambda item: -int(item["count"]))[:MAX_PROFILE_VALUES_SHOWN]
             rows += [
-                (
-                    escape_html(name),
-                    render_search_link(item["value"]) if item["value"] else "",
-                    str(item["count"]),
-                )
+                (escape_html(name), render_search_link(item["value"]) if item["value"] else "", str(item["count"]))
                 for item in top_values
             ]
         return render_table("Calls by profile", ("Profile", "Value", "Calls"), rows)
@@ -319,10 +279,7 @@ class StatusPage:
     def _render_search_results(self, query: str, gateways: list[dict[str, Any]]) -> str:
         names = self._history_commands.resolve_search_term(query)
         if len(names) > 1:
-            rows = [
-                (render_search_link(bytes_to_json_safe_str(name)),)
-                for name in names[:MAX_EVENTS_SHOWN]
-            ]
+            rows = [(render_search_link(bytes_to_json_safe_str(name)),) for name in names[:MAX_EVENTS_SHOWN]]
             return render_table("Multiple matches", ("Number",), rows)
         subject = bytes_to_json_safe_str(names[0]) if names else query
         dialogs = self._run_command("dlg_find", subject).get("Dialogs", [])
@@ -334,18 +291,13 @@ class StatusPage:
         ladder = markup.render_ladder_diagram(self._traced_messages(subject.encode()))
         phone = self._run_command("ul_show_contact", "location", subject)
         contacts = [self._render_contact(item) for item in phone.get("Contacts", [])]
-        is_phone = not (
-            gateway
-            or ladder
-            or any(bytes_to_json_safe_str(item.call_id) == subject for item in events)
-        )
+        is_phone = not (gateway or ladder or any(bytes_to_json_safe_str(item.call_id) == subject for item in events))
         notice = "<p>No phone is registered under this name.</p>" if is_phone else ""
         oldest_ms = self._event_history.oldest_event_ms()
         event_rows = [self._event_row(item, subject.encode()) for item in events]
         return "".join(
             [
-                self._render_gateways(gateway)
-                or f"<h2>{escape_html(phone.get('AOR', subject))}</h2>",
+                self._render_gateways(gateway) or f"<h2>{escape_html(phone.get('AOR', subject))}</h2>",
                 "".join(contacts) or notice,
                 render_table("Active calls", ("Since", "Call", ""), calls),
                 "" if ladder else self._render_traced_calls(subject.encode()),
@@ -375,24 +327,12 @@ class StatusPage:
             invites = TracedMessageStore.open_shared(str(path)).initial_invites()
         rows: list[HtmlTableRow] = []
         for traced, invite in invites:
-            caller, callee = (
-                extract_user_at_host(invite.from_uri),
-                extract_user_at_host(invite.to_uri),
-            )
+            caller, callee = (extract_user_at_host(invite.from_uri), extract_user_at_host(invite.to_uri))
             call = HistoryEvent(EventKind.CALL, 0, caller, callee, traced.source, traced.call_id)
-            if len(rows) < MAX_TRACED_CALLS_SHOWN and (
-                not search_term or call.matches_search(search_term)
-            ):
+            if len(rows) < MAX_TRACED_CALLS_SHOWN and (not search_term or call.matches_search(search_term)):
                 clock_time = format_clock_time(traced.timestamp_us // 1_000_000)
-                parties = " → ".join(
-                    render_search_link(bytes_to_json_safe_str(item)) for item in (caller, callee)
-                )
-                rows.append(
-                    (
-                        render_search_link(bytes_to_json_safe_str(traced.call_id), clock_time),
-                        parties,
-                    )
-                )
+                parties = " → ".join(render_search_link(bytes_to_json_safe_str(item)) for item in (caller, callee))
+                rows.append((render_search_link(bytes_to_json_safe_str(traced.call_id), clock_time), parties))
         return render_table("Traced calls", ("Time", "Call"), rows)
 
     def _gateway_events(self, name: bytes, state_events: list[HistoryEvent]) -> list[HistoryEvent]:
@@ -405,9 +345,7 @@ class StatusPage:
         calls = [
             item
             for category in categories
-            for item in islice(
-                self._event_history.newest_events_in_category(category), MAX_EVENTS_SCANNED
-            )
+            for item in islice(self._event_history.newest_events_in_category(category), MAX_EVENTS_SCANNED)
             if item.kind == EventKind.CALL and name in item.gateways.split()
         ]
         # remove duplicates but keep the order of simultaneous events
@@ -434,25 +372,13 @@ class StatusPage:
         )
         caller, callee = (str(call[field]).partition(":")[2] for field in ("from_uri", "to_uri"))
         parties = (str(call["account"]) or caller, callee)
-        button = (
-            markup.render_button_form("End", "get", q=query, end=call["ID"])
-            if self._shows_action_buttons
-            else ""
-        )
-        return (
-            render_search_link(call["callid"], since),
-            " → ".join(map(render_search_link, parties)),
-            button,
-        )
+        button = markup.render_button_form("End", "get", q=query, end=call["ID"]) if self._shows_action_buttons else ""
+        return (render_search_link(call["callid"], since), " → ".join(map(render_search_link, parties)), button)
 
 
-def _find_gateways_rejecting_calls(
-    history: CallAndRegistrationHistory, now_ms: int
-) -> dict[str, str]:
+def _find_gateways_rejecting_calls(history: CallAndRegistrationHistory, now_ms: int) -> dict[str, str]:
     """Return the gateways that have rejected all their recent calls, each with a description."""
-    recent_calls = list(
-        islice(history.newest_events_in_category(EventCategory.GATEWAY_CALLS), MAX_EVENTS_SCANNED)
-    )
+    recent_calls = list(islice(history.newest_events_in_category(EventCategory.GATEWAY_CALLS), MAX_EVENTS_SCANNED))
     since_ms = now_ms - HOUR_MS
     if len(recent_calls) == MAX_EVENTS_SCANNED:  # the scan does not reach older successful calls
         since_ms = max(since_ms, recent_calls[-1].at_ms)
@@ -471,8 +397,7 @@ def _find_gateways_rejecting_calls(
                 if event.category == EventCategory.FAILURES:
                     failures.setdefault(name, event)
     return {
-        name.decode(): f"rejected the last {count} calls"
-        + _format_sip_status_suffix(failures.get(name))
+        name.decode(): f"rejected the last {count} calls" + _format_sip_status_suffix(failures.get(name))
         for name, count in rejections.items()
         if count >= _GATEWAY_REJECTIONS_BEFORE_ALERT
     }
@@ -513,9 +438,7 @@ def _render_confirmation_prompt(fields: Mapping[str, str]) -> str:
         label, hidden_fields = "Disable", {"gateway": name, "to": fields.get("to", "0")}
     cancel_link = render_search_link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
     return (
-        f"<h2>{escape_html(prompt)}</h2>"
-        f"{markup.render_button_form(label, 'post', **hidden_fields)}<p>"
-        f"{cancel_link}</p>"
+        f"<h2>{escape_html(prompt)}</h2>{markup.render_button_form(label, 'post', **hidden_fields)}<p>{cancel_link}</p>"
     )
 
 

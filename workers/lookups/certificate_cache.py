@@ -25,9 +25,7 @@ _MAX_WAITERS_PER_DOWNLOAD: Final = 10_000
 # Longer than a call waits by default, so that later calls benefit from a slow download.
 DOWNLOAD_TIMEOUT_S: Final = 5.0
 
-CertificateDownloader = Callable[
-    [str, Collection[str]], Awaitable[bytes]
-]  # (URL, exempt repositories)
+CertificateDownloader = Callable[[str, Collection[str]], Awaitable[bytes]]  # (URL, exempt repositories)
 CertificateCallback = Callable[[CertificateResult], None]
 
 
@@ -38,11 +36,7 @@ class CertificateCache:
     """
 
     def __init__(
-        self,
-        settings: StirSettings,
-        download: CertificateDownloader,
-        counters: Counters,
-        log: EventLog,
+        self, settings: StirSettings, download: CertificateDownloader, counters: Counters, log: EventLog
     ) -> None:
         self._settings = settings
         self._trust_store = TrustStore(settings)
@@ -105,11 +99,7 @@ class CertificateCache:
             result = _build_fetch_failure_result(str(error))
         finally:
             waiters = self._waiters_by_url.pop(url)
-        cache = (
-            self._valid_results_by_url
-            if result.status == STATUS_VERIFIED
-            else self._failed_results_by_url
-        )
+        cache = self._valid_results_by_url if result.status == STATUS_VERIFIED else self._failed_results_by_url
         cache[url] = result
         cache.move_to_end(url)
         if len(cache) > MAX_CACHED_CERTIFICATES:

@@ -18,12 +18,7 @@ import aiohttp
 from aiohttp.connector import Connection
 from yarl import URL
 
-from workers.lookups.certificate_urls import (
-    CertificateUrl,
-    FetchError,
-    is_public_address,
-    parse_certificate_url,
-)
+from workers.lookups.certificate_urls import CertificateUrl, FetchError, is_public_address, parse_certificate_url
 
 _MAX_CERTIFICATE_BYTES: Final = 65_536
 _MAX_ADDRESSES_PER_HOST: Final = 4
@@ -48,9 +43,7 @@ async def download_certificate(
         addresses = await resolve_host(parsed.host)
     except (OSError, UnicodeError):
         raise FetchError("the host name cannot be resolved") from None
-    allowed = [
-        item for item in addresses if parsed.is_configured_repository or is_public_address(item)
-    ]
+    allowed = [item for item in addresses if parsed.is_configured_repository or is_public_address(item)]
     if not allowed:
         raise FetchError("the host has only private or special-purpose addresses")
     for address in allowed[:_MAX_ADDRESSES_PER_HOST]:
@@ -94,9 +87,7 @@ class CertificateRepositoryClient:
     def __init__(self) -> None:
         self._dns_threads = ThreadPoolExecutor(_DNS_THREADS)
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(
-                limit=0, force_close=True, ssl=ssl.create_default_context()
-            ),
+            connector=aiohttp.TCPConnector(limit=0, force_close=True, ssl=ssl.create_default_context()),
             headers={"User-Agent": "sipherd", "Accept-Encoding": "identity"},
             response_class=_QuickCloseHttpResponse,
             auto_decompress=False,

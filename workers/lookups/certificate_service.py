@@ -20,13 +20,9 @@ class CertificateService:
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
         self._client = CertificateRepositoryClient()
-        download = partial(
-            download_certificate, resolve_host=self._client.resolve, http_get=self._client.get
-        )
+        download = partial(download_certificate, resolve_host=self._client.resolve, http_get=self._client.get)
         counters = process_context.tables.process_table.counters(process_context.process_table_row)
-        self._cache = CertificateCache(
-            process_context.config.stir, download, counters, process_context.log
-        )
+        self._cache = CertificateCache(process_context.config.stir, download, counters, process_context.log)
 
     def get(self, url: str, waiter: CertificateCallback) -> None:
         """Get the STIR/SHAKEN certificate at `url` and pass the validation result to the callback

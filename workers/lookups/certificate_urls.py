@@ -27,8 +27,7 @@ _SPECIAL_PURPOSE_NETWORKS: Final = tuple(map(ip_network, (
 # fmt: on
 # A strict grammar instead of `urlsplit`, so that no other parser can see another host in the URL.
 _URL_PATTERN: Final = re.compile(
-    r"(https?)://([a-z0-9_.-]{1,253}|\[[0-9a-f:.]{2,45}\])(?::([0-9]{1,5}))?(/[!-~]*)?",
-    re.IGNORECASE | re.ASCII,
+    r"(https?)://([a-z0-9_.-]{1,253}|\[[0-9a-f:.]{2,45}\])(?::([0-9]{1,5}))?(/[!-~]*)?", re.IGNORECASE | re.ASCII
 )
 
 

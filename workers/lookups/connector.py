@@ -38,9 +38,7 @@ class AddressCachingTcpConnector:
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if uses_tls:
-                sock = _tls_context().wrap_socket(
-                    sock, server_hostname=host.rstrip("."), do_handshake_on_connect=False
-                )
+                sock = _tls_context().wrap_socket(sock, server_hostname=host.rstrip("."), do_handshake_on_connect=False)
                 await _complete_handshake(sock)
         except BaseException:
             sock.close()
@@ -66,22 +64,16 @@ class AddressCachingTcpConnector:
 async def _resolve(host: str, port: int) -> list[SocketAddress]:
     """Return a host's addresses, alternating between IPv6 and IPv4 (RFC 8305 §4)."""
     try:
-        address_infos = socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
-        )
+        address_infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:  # a name, which is resolved in a thread
-        address_infos = await asyncio.get_running_loop().getaddrinfo(
-            host, port, type=socket.SOCK_STREAM
-        )
+        address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     by_family: dict[int, list[SocketAddress]] = {}
     for family, _, _, _, address in address_infos:
         by_family.setdefault(family, []).append((family, address))
     return [item for item in chain(*zip_longest(*by_family.values())) if item is not None]
 
 
-async def connect_to_first_reachable_address(
-    addresses: Sequence[SocketAddress],
-) -> tuple[socket.socket, SocketAddress]:
+async def connect_to_first_reachable_address(addresses: Sequence[SocketAddress]) -> tuple[socket.socket, SocketAddress]:
     """Connect to one of `addresses`, and return the socket and the address that succeeded.
 
     The addresses are tried in order. The next attempt starts when the previous attempt fails or is
@@ -146,11 +138,7 @@ async def _wait_until_ready(
         if not ready.done():
             ready.set_result(sock)
 
-    watch, unwatch = (
-        (loop.add_writer, loop.remove_writer)
-        if is_writing
-        else (loop.add_reader, loop.remove_reader)
-    )
+    watch, unwatch = (loop.add_writer, loop.remove_writer) if is_writing else (loop.add_reader, loop.remove_reader)
     timer = None if timeout_s is None else loop.call_later(timeout_s, on_ready, None)
     try:
         for sock in sockets:

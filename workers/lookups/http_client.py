@@ -31,9 +31,7 @@ _MIN_TIMEOUT_CHECK_INTERVAL_S: Final = 0.01  # requests that expire within this 
 READ_CHUNK_BYTES: Final = 65_536
 _COMMON_HEADERS: Final = "User-Agent: sipherd\r\nAccept: */*\r\nAccept-Encoding: identity\r\n"
 _URL_PATTERN: Final = re.compile(r"(?is)(https?://[^/?#]*)([^#]*)")
-_UNSAFE_URL_CHAR_PATTERN: Final = re.compile(
-    r"[^A-Za-z0-9%/?:@!$&'()*+,;=._~-]|%(?![0-9A-Fa-f]{2})"
-)
+_UNSAFE_URL_CHAR_PATTERN: Final = re.compile(r"[^A-Za-z0-9%/?:@!$&'()*+,;=._~-]|%(?![0-9A-Fa-f]{2})")
 _WOULD_BLOCK_ERRORS: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 # Called with the status and the body; or with 0, b"" and a TimeoutError, OSError or ValueError.
@@ -53,12 +51,7 @@ class PendingHttpRequest:
     """One HTTP request in progress, with its deadline and the callback for its response."""
 
     def __init__(
-        self,
-        origin: HttpOrigin,
-        request: bytes,
-        callback: ResponseCallback,
-        deadline: float,
-        may_retry: bool,
+        self, origin: HttpOrigin, request: bytes, callback: ResponseCallback, deadline: float, may_retry: bool
     ) -> None:
         self.origin = origin
         self.request = request
@@ -211,9 +204,7 @@ class HttpClient:
         except ValueError as error:
             callback(0, b"", error)
             return
-        exchange = PendingHttpRequest(
-            origin, request, callback, time.monotonic() + seconds, may_retry
-        )
+        exchange = PendingHttpRequest(origin, request, callback, time.monotonic() + seconds, may_retry)
         self._active_exchanges.add(exchange)
         if exchange.deadline < self._timeout_check_at:
             self._schedule_timeout_check(exchange.deadline)
@@ -255,9 +246,7 @@ class HttpClient:
         self._timer, self._timeout_check_at = None, inf
         # even if all have expired, because a callback may raise an exception
         if self._active_exchanges:
-            self._schedule_timeout_check(
-                now + _MIN_TIMEOUT_CHECK_INTERVAL_S if expired else earliest
-            )
+            self._schedule_timeout_check(now + _MIN_TIMEOUT_CHECK_INTERVAL_S if expired else earliest)
         for exchange in expired:
             exchange.abort()
             self.complete_request(exchange, 0, b"", TimeoutError())

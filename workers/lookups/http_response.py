@@ -8,9 +8,7 @@ from typing import Final
 MAX_HEAD_BYTES: Final = 65_536  # also the limit of a chunk's size line and of the trailer section
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 _STATUS_LINE_PATTERN: Final = re.compile(rb"HTTP/1\.([01]) ([1-9]\d\d)[ \r\n]")
-_FRAMING_HEADER_PATTERN: Final = re.compile(
-    rb"\n(content-length|transfer-encoding|connection):([^\n]*)"
-)
+_FRAMING_HEADER_PATTERN: Final = re.compile(rb"\n(content-length|transfer-encoding|connection):([^\n]*)")
 _CHUNK_SIZE_PATTERN: Final = re.compile(rb"([0-9a-fA-F]{1,8})[ \t]*(?:;.*)?\r?")
 _STATUSES_WITHOUT_BODY: Final = (204, 304)
 # What the parser expects next.
@@ -74,11 +72,7 @@ class HttpResponseParser:
             if end is not None:
                 self._parse_head(self._consume_bytes(end.end()))
             return end is not None
-        if self._parser_state in (
-            _STATE_READING_BODY,
-            _STATE_READING_BODY_UNTIL_CLOSE,
-            _STATE_READING_CHUNK_DATA,
-        ):
+        if self._parser_state in (_STATE_READING_BODY, _STATE_READING_BODY_UNTIL_CLOSE, _STATE_READING_CHUNK_DATA):
             return self._parse_body_bytes()
         line_end = self._unparsed.find(b"\n")
         if line_end >= 0:
@@ -120,18 +114,14 @@ class HttpResponseParser:
             self._remaining_bytes = self.max_body_bytes + 1
 
     def _parse_body_bytes(self) -> bool:
-        data = self._consume_bytes(
-            min(self._remaining_bytes, self.max_body_bytes + 1 - len(self.body))
-        )
+        data = self._consume_bytes(min(self._remaining_bytes, self.max_body_bytes + 1 - len(self.body)))
         self.body += data
         self._remaining_bytes -= len(data)
         if len(self.body) > self.max_body_bytes:
             self._parser_state, self.is_connection_reusable = _STATE_COMPLETE, False
         elif not self._remaining_bytes:
             self._parser_state = (
-                _STATE_READING_CHUNK_END
-                if self._parser_state == _STATE_READING_CHUNK_DATA
-                else _STATE_COMPLETE
+                _STATE_READING_CHUNK_END if self._parser_state == _STATE_READING_CHUNK_DATA else _STATE_COMPLETE
             )
         return len(data) > 0
 
@@ -145,14 +135,10 @@ class HttpResponseParser:
             self._parser_state = _STATE_COMPLETE if is_empty else _STATE_READING_TRAILERS
         elif self._parser_state == _STATE_READING_CHUNK_END and is_empty:
             self._parser_state = _STATE_READING_CHUNK_SIZE
-        elif self._parser_state == _STATE_READING_CHUNK_SIZE and (
-            match := _CHUNK_SIZE_PATTERN.fullmatch(line)
-        ):
+        elif self._parser_state == _STATE_READING_CHUNK_SIZE and (match := _CHUNK_SIZE_PATTERN.fullmatch(line)):
             size = int(match[1], 16)
             self._parser_state, self._remaining_bytes = (
-                (_STATE_READING_CHUNK_DATA, size)
-                if size
-                else (_STATE_READING_TRAILERS, MAX_HEAD_BYTES)
+                (_STATE_READING_CHUNK_DATA, size) if size else (_STATE_READING_TRAILERS, MAX_HEAD_BYTES)
             )
         else:
             raise ValueError("the response has an invalid chunk")

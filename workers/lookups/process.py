@@ -86,10 +86,7 @@ class HttpLookupService:
 
     async def serve(self) -> int:
         """Run the main loop: process the mailbox and send heartbeats until stopped."""
-        if (
-            self.process_context.config.push.apple_key
-            or self.process_context.config.push.google_account
-        ):
+        if self.process_context.config.push.apple_key or self.process_context.config.push.google_account:
             from workers.lookups.push_services import PushServiceClient
 
             self.push_client = PushServiceClient(self.process_context.config.push)
@@ -98,9 +95,7 @@ class HttpLookupService:
         loop = asyncio.get_running_loop()
         webhook: set[asyncio.Task[None]] = set()
         if self.process_context.config.webhook.url:
-            webhook.add(
-                asyncio.create_task(WebhookSender(self.process_context).deliver_events_forever())
-            )
+            webhook.add(asyncio.create_task(WebhookSender(self.process_context).deliver_events_forever()))
         loop.set_exception_handler(self.process_context.log.on_asyncio_exception)
         for fd in (self.process_context.stop_fd, self.process_context.supervisor_liveness_fd):
             loop.add_reader(fd, self.stop_event.set)
@@ -178,10 +173,7 @@ class HttpLookupService:
             task = asyncio.create_task(self.send_push_and_report_result(query))
             self.push_tasks.add(task)
             task.add_done_callback(self.push_tasks.discard)
-        elif (
-            query.url != PUSH_NOTIFICATION_URL_MARKER
-            and self.active_lookup_count < self.settings.at_once
-        ):
+        elif query.url != PUSH_NOTIFICATION_URL_MARKER and self.active_lookup_count < self.settings.at_once:
             self.active_lookup_count += 1
             self.client.request(
                 query.url,
@@ -194,9 +186,7 @@ class HttpLookupService:
         else:
             self.send_result(query, 0, LOOKUP_LIMIT_EXCEEDED)
 
-    def _on_lookup_response(
-        self, query: HttpLookupRequest, status: int, body: bytes, error: Exception | None
-    ) -> None:
+    def _on_lookup_response(self, query: HttpLookupRequest, status: int, body: bytes, error: Exception | None) -> None:
         """Send the outcome of a policy's HTTP request to its worker."""
         self.active_lookup_count -= 1
         if error is not None:
@@ -250,9 +240,7 @@ class HttpLookupService:
             "HTTP request failed", host=url_host_for_log(query.url), error=type(error).__name__
         )
 
-    def send_result(
-        self, query: HttpLookupRequest, status: int, failure: int, body: bytes = b""
-    ) -> None:
+    def send_result(self, query: HttpLookupRequest, status: int, failure: int, body: bytes = b"") -> None:
         """Send the result of an HTTP request to the worker that asked for it. `status` is the HTTP
         status, and `failure` is an error code if there was no usable response. If the worker's
         inbox is full, delivery is retried for a while.
@@ -270,14 +258,9 @@ class HttpLookupService:
         Failures caused by the phone's device token, such as an unknown token, are not logged.
         """
         provider, now = orjson.loads(query.body or b"")["provider"], time.monotonic()
-        if (
-            status not in _PUSH_TOKEN_ERROR_STATUSES
-            and now >= self.next_warning_at_by_push_service.get(provider, 0.0)
-        ):
+        if status not in _PUSH_TOKEN_ERROR_STATUSES and now >= self.next_warning_at_by_push_service.get(provider, 0.0):
             self.next_warning_at_by_push_service[provider] = now + PUSH_FAILURE_WARNING_INTERVAL_S
-            self.process_context.log.warning(
-                "push failed", service=provider, code=status, reason=reason
-            )
+            self.process_context.log.warning("push failed", service=provider, code=status, reason=reason)
 
     def _resend_undelivered_results(self) -> None:
         """Resend the lookup results that did not fit into their workers' inboxes.
@@ -287,6 +270,4 @@ class HttpLookupService:
         self.result_sender.retry_pending(time.monotonic())
         self.is_result_resend_scheduled = len(self.result_sender.pending_messages) > 0
         if self.is_result_resend_scheduled:
-            asyncio.get_running_loop().call_later(
-                _RESULT_RESEND_INTERVAL_S, self._resend_undelivered_results
-            )
+            asyncio.get_running_loop().call_later(_RESULT_RESEND_INTERVAL_S, self._resend_undelivered_results)

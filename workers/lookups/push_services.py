@@ -20,12 +20,7 @@ from workers.lookups.unknown_tokens import (
     VOIP_TOKEN_NOT_ALLOWED_STATUS,
     is_device_token_unknown,
 )
-from workers.settings.push import (
-    APNS_PROVIDERS,
-    APPLE_KEY_FILE_NAME_PATTERN,
-    FCM_PROVIDERS,
-    PushSettings,
-)
+from workers.settings.push import APNS_PROVIDERS, APPLE_KEY_FILE_NAME_PATTERN, FCM_PROVIDERS, PushSettings
 
 PUSH_SERVICE_URLS: Final = {
     "apns": "https://api.push.apple.com",
@@ -39,9 +34,7 @@ _AUTH_TOKEN_RETRY_DELAY_S: Final = 2.0  # retry delay after failing to obtain an
 AUTH_TOKEN_LIFETIME_S: Final = 2_400
 # the app belongs to another team, for which the key is not valid
 _APNS_TEAM_ID_MISMATCH_STATUS: Final = 403
-_APNS_PN_PARAM_PATTERN: Final = re.compile(
-    r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)"
-)  # team ID and bundle ID
+_APNS_PN_PARAM_PATTERN: Final = re.compile(r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)")  # team ID and bundle ID
 
 # Connections are multiplexed and kept open: Apple treats frequent reconnects as an attack.
 _HTTP_CONNECTION_POOL_LIMITS: Final = httpx2.Limits(max_connections=16, keepalive_expiry=None)
@@ -57,10 +50,7 @@ _TCP_KEEPALIVE_SOCKET_OPTIONS: Final = (
 def _create_http2_client() -> httpx2.AsyncClient:
     """Create an HTTP/2 client with long-lived connections."""
     transport = httpx2.AsyncHTTPTransport(
-        http1=False,
-        http2=True,
-        limits=_HTTP_CONNECTION_POOL_LIMITS,
-        socket_options=_TCP_KEEPALIVE_SOCKET_OPTIONS,
+        http1=False, http2=True, limits=_HTTP_CONNECTION_POOL_LIMITS, socket_options=_TCP_KEEPALIVE_SOCKET_OPTIONS
     )
     return httpx2.AsyncClient(transport=transport)
 
@@ -85,9 +75,7 @@ class PushAuthToken:
         """
         async with self.renewal_lock:
             now = time.time()
-            max_age_s = (
-                self.renewal_backoff_s if rejected_token == self.token else AUTH_TOKEN_LIFETIME_S
-            )
+            max_age_s = self.renewal_backoff_s if rejected_token == self.token else AUTH_TOKEN_LIFETIME_S
             if time.monotonic() < self.retry_renewal_at:
                 raise ConnectionError("authentication at the push service failed")
             if not 0 <= now - self.created_at < max_age_s:  # the clock may have been set back
@@ -97,9 +85,7 @@ class PushAuthToken:
                     self.retry_renewal_at = time.monotonic() + _AUTH_TOKEN_RETRY_DELAY_S
                     raise
                 self.renewal_backoff_s = (
-                    min(max(1.0, 2 * self.renewal_backoff_s), AUTH_TOKEN_LIFETIME_S)
-                    if rejected_token
-                    else 0.0
+                    min(max(1.0, 2 * self.renewal_backoff_s), AUTH_TOKEN_LIFETIME_S) if rejected_token else 0.0
                 )
             return self.token
 
@@ -110,16 +96,12 @@ class PushServiceClient:
     service's URL.
     """
 
-    def __init__(
-        self, settings: PushSettings, base_url_by_provider: dict[str, str] = PUSH_SERVICE_URLS
-    ) -> None:
+    def __init__(self, settings: PushSettings, base_url_by_provider: dict[str, str] = PUSH_SERVICE_URLS) -> None:
         self.base_url_by_provider = base_url_by_provider
         self.apns_signing_key, self.apple_key_id = "", ""
         self.google_account: dict[str, str] = {}
         self.apple_team_id = settings.apple_team
-        self.apns_auth_token = PushAuthToken(
-            lambda now: self._create_apns_token(self.apple_team_id, now)
-        )
+        self.apns_auth_token = PushAuthToken(lambda now: self._create_apns_token(self.apple_team_id, now))
         self.fcm_auth_token = PushAuthToken(self._fetch_fcm_token)
         if settings.apple_key is not None:
             self.apns_signing_key = settings.apple_key.read_text()
@@ -176,9 +158,7 @@ class PushServiceClient:
         caller = push.get("name") or push.get("caller") or "Anonymous"
         text = {"loc-key": "IC_MSG" if is_call else "IM_MSG", "loc-args": [caller]}
         body = {
-            "aps": {"call-id": push["call_id"], **text}
-            if is_voip
-            else {"alert": text, "sound": "default"},
+            "aps": {"call-id": push["call_id"], **text} if is_voip else {"alert": text, "sound": "default"},
             **_call_details_for_push_payload(push),
         }
         if self.apple_team_id:
@@ -194,9 +174,7 @@ class PushServiceClient:
     async def _create_apns_token(self, team: str, now: int) -> str:
         """Return the APNs Authorization value: a JWT signed with the configured key."""
         claims = {"iss": team, "iat": now}
-        return "bearer " + jwt.encode(
-            claims, self.apns_signing_key, "ES256", headers={"kid": self.apple_key_id}
-        )
+        return "bearer " + jwt.encode(claims, self.apns_signing_key, "ES256", headers={"kid": self.apple_key_id})
 
     async def _send_fcm(self, push: dict[str, str]) -> int:
         """Send a push through FCM as a data message and return the HTTP status."""
@@ -212,17 +190,9 @@ class PushServiceClient:
     async def _fetch_fcm_token(self, now: int) -> str:
         """Fetch an OAuth access token for the Google service account."""
         uri, email = self.google_account["token_uri"], self.google_account["client_email"]
-        claims = {
-            "iss": email,
-            "scope": _FCM_OAUTH_SCOPE,
-            "aud": uri,
-            "iat": now,
-            "exp": now + 3_600,
-        }
+        claims = {"iss": email, "scope": _FCM_OAUTH_SCOPE, "aud": uri, "iat": now, "exp": now + 3_600}
         assertion = jwt.encode(claims, self.google_account["private_key"], "RS256")
-        response = await self.client.post(
-            uri, data={"grant_type": _JWT_BEARER_GRANT_TYPE, "assertion": assertion}
-        )
+        response = await self.client.post(uri, data={"grant_type": _JWT_BEARER_GRANT_TYPE, "assertion": assertion})
         response.raise_for_status()
         return f"Bearer {response.json()['access_token']}"
 
@@ -234,11 +204,7 @@ def _call_details_for_push_payload(push: dict[str, str]) -> dict[str, str]:
 
 
 async def _post_push(
-    client: httpx2.AsyncClient,
-    auth_token: PushAuthToken,
-    url: str,
-    headers: dict[str, str],
-    body: object,
+    client: httpx2.AsyncClient, auth_token: PushAuthToken, url: str, headers: dict[str, str], body: object
 ) -> int:
     """POST to a push service, retrying once on a broken connection or a rejected auth token."""
     token, content = await auth_token.get(), orjson.dumps(body)

@@ -46,9 +46,7 @@ class WebhookSender:
     def __init__(self, process_context: ChildProcessContext) -> None:
         self.process_context = process_context
         self.outbox_path = process_context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
-        self.counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self.counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.outbox: EventOutbox | None = None
         self.outbox_file_inode = 0
         self.batch_size = process_context.config.webhook.batch  # current batch size
@@ -88,10 +86,7 @@ class WebhookSender:
         except FileNotFoundError:
             return False
         if self.outbox is None or inode != self.outbox_file_inode:
-            self.outbox, self.outbox_file_inode = (
-                EventOutbox.open_shared(str(self.outbox_path)),
-                inode,
-            )
+            self.outbox, self.outbox_file_inode = (EventOutbox.open_shared(str(self.outbox_path)), inode)
         self.counters.set(WEBHOOK_EVENTS_QUEUED, self.outbox.pending_event_count)
         return True
 
@@ -104,9 +99,7 @@ class WebhookSender:
         status = await self._post_batch(session, batch)
         if status in _INVALID_EVENT_HTTP_STATUSES and len(batch) > 1:
             self.batch_size = len(batch) // 2  # bisect to find the rejected event
-        elif status in _INVALID_EVENT_HTTP_STATUSES and await self._is_event_invalid(
-            session, batch
-        ):
+        elif status in _INVALID_EVENT_HTTP_STATUSES and await self._is_event_invalid(session, batch):
             self.outbox.last_delivered_sequence = batch[0].sequence_number
             self.counters.add(WEBHOOK_EVENTS_DROPPED)
             self.process_context.log.error("webhook rejected event", id=batch[0].id, code=status)
@@ -115,16 +108,12 @@ class WebhookSender:
             self.counters.add(WEBHOOK_EVENTS_DELIVERED, len(batch))
             self.batch_size = min(2 * self.batch_size, self.process_context.config.webhook.batch)
             if self.backoff_s:
-                self.process_context.log.notice(
-                    "webhook recovered", waiting=self.outbox.pending_event_count
-                )
+                self.process_context.log.notice("webhook recovered", waiting=self.outbox.pending_event_count)
             self.backoff_s = 0.0
         else:
             self.counters.add(WEBHOOK_FAILURES)
             if not self.backoff_s:
-                self.process_context.log.warning(
-                    "webhook delivery failed", code=status or "no answer"
-                )
+                self.process_context.log.warning("webhook delivery failed", code=status or "no answer")
             self.backoff_s = min(max(MIN_RETRY_BACKOFF_S, 2 * self.backoff_s), _MAX_RETRY_BACKOFF_S)
             self.retry_at = time.monotonic() + self.backoff_s
         return True
@@ -133,9 +122,7 @@ class WebhookSender:
         """Return the oldest undelivered events in `outbox`, as many as fit into one POST. Events
         that were overwritten in the full outbox before delivery are logged and counted as dropped.
         """
-        events = outbox.pending_events(
-            min(self.batch_size, self.process_context.config.webhook.batch)
-        )
+        events = outbox.pending_events(min(self.batch_size, self.process_context.config.webhook.batch))
         if events and (lost := events[0].sequence_number - outbox.last_delivered_sequence - 1):
             outbox.last_delivered_sequence += lost
             self.counters.add(WEBHOOK_EVENTS_DROPPED, lost)
@@ -147,9 +134,7 @@ class WebhookSender:
                 return events[:index]
         return events
 
-    async def _is_event_invalid(
-        self, session: ClientSession, rejected_event: list[UndeliveredEvent]
-    ) -> bool:
+    async def _is_event_invalid(self, session: ClientSession, rejected_event: list[UndeliveredEvent]) -> bool:
         """Find out whether the webhook server rejected an event because it is invalid; True if so.
 
         The server might instead be broken and reject everything. To test that, later events are
@@ -168,9 +153,7 @@ class WebhookSender:
                 and 200 <= await self._post_batch(session, [probe_event]) < 300
             ):
                 self.accepted_probe_events = [probe_event]
-                return (
-                    await self._post_batch(session, rejected_event) in _INVALID_EVENT_HTTP_STATUSES
-                )
+                return await self._post_batch(session, rejected_event) in _INVALID_EVENT_HTTP_STATUSES
         return False
 
     async def _post_batch(self, session: ClientSession, batch: list[UndeliveredEvent]) -> int:
@@ -181,9 +164,7 @@ class WebhookSender:
         body = _build_webhook_body(batch)
         headers = build_webhook_headers(body, settings.secret, int(time.time()))
         try:
-            async with session.post(
-                settings.url, data=body, headers=headers, allow_redirects=False
-            ) as response:
+            async with session.post(settings.url, data=body, headers=headers, allow_redirects=False) as response:
                 return response.status
         except (ClientError, OSError, ValueError) as error:
             self.process_context.log.debug("webhook unreachable", error=type(error).__name__)
@@ -196,8 +177,7 @@ def _build_webhook_body(batch: list[UndeliveredEvent]) -> bytes:
     The fields `id` and `number` (the sequence number) are added to each event.
     """
     events = (
-        b'{"id":"%b","number":%d,%b'
-        % (pending_event.id, pending_event.sequence_number, pending_event.text[1:])
+        b'{"id":"%b","number":%d,%b' % (pending_event.id, pending_event.sequence_number, pending_event.text[1:])
         for pending_event in batch
     )
     return b'{"events":[%b]}' % b",".join(events)
@@ -212,8 +192,6 @@ def build_webhook_headers(body: bytes, secret: str, now: int) -> dict[str, str]:
     name = "msg_" + hashlib.sha256(body).hexdigest()[:32]
     headers = {"webhook-id": name, "webhook-timestamp": str(now)}
     if secret:
-        signature = hmac.digest(
-            decode_webhook_secret(secret), b"%b.%d.%b" % (name.encode(), now, body), "sha256"
-        )
+        signature = hmac.digest(decode_webhook_secret(secret), b"%b.%d.%b" % (name.encode(), now, body), "sha256")
         headers["webhook-signature"] = "v1," + base64.b64encode(signature).decode()
     return headers

@@ -30,11 +30,7 @@ from proxy.subscriptions.subscriptions import watched_aor
 from proxy.subscriptions.user_calls import UserCallIndex
 from proxy.versions.hlc import HybridClock
 from workers.runtime.dialogs import create_subscription_store
-from workers.runtime.internal_messages import (
-    InternalMessage,
-    broadcast_to_workers,
-    send_to_worker_owning_call,
-)
+from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers, send_to_worker_owning_call
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.tables.users import DOMAIN_CACHED_TABLE_ID
@@ -62,9 +58,7 @@ def run(process_context: ChildProcessContext) -> int:
     assert dialogs is not None
     wakeup_fd = process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_NOTIFIER]
     return run_periodic_loop(
-        process_context,
-        NotifierProcess(process_context, subscriptions, dialogs).run_iteration,
-        wakeup_fd,
+        process_context, NotifierProcess(process_context, subscriptions, dialogs).run_iteration, wakeup_fd
     )
 
 
@@ -75,17 +69,13 @@ class NotifierProcess:
     which decides which subscribers to notify.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, subscriptions: Subscriptions, calls: DialogTable
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, subscriptions: Subscriptions, calls: DialogTable) -> None:
         self._process_context = process_context
         self._subscriptions = subscriptions
         self._dialog_table = calls
         self._cluster_state = process_context.tables.cluster_state
         self._table_change_reader = TableChangeLogReader(process_context.tables.change_ring)
-        self._counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._notifier: Notifier | None = None  # None while there are no subscriptions
         self._is_call_index_complete = False  # the call index is complete
         self._next_sibling_exit_check_at = 0.0
@@ -109,9 +99,7 @@ class NotifierProcess:
         self.tick(now, wall_ms)
         previous_position = self._last_seen_table_change_position
         self._last_seen_table_change_position = ring.head_position
-        is_busy = (
-            self._notifier is not None or self._last_seen_table_change_position != previous_position
-        )
+        is_busy = self._notifier is not None or self._last_seen_table_change_position != previous_position
         if is_busy or not ring.request_reader_wakeup(
             CHANGE_LOG_READER_ID_FOR_NOTIFIER, self._last_seen_table_change_position
         ):
@@ -133,28 +121,21 @@ class NotifierProcess:
             if self._notifier is None:
                 self._notifier, self._is_call_index_complete = self._create_notifier(), False
             was_complete, self._is_call_index_complete = self._is_call_index_complete, False
-            if not (
-                was_complete
-                and self._pass_table_changes_to_notifier(self._notifier, now, wall_ms // 1_000)
-            ):
+            if not (was_complete and self._pass_table_changes_to_notifier(self._notifier, now, wall_ms // 1_000)):
                 self._rebuild_call_index(self._notifier, now, wall_ms // 1_000)
             self._is_call_index_complete = True
             if self._must_ping_existing_dialogs:
                 self._notifier.schedule_liveness_check_of_calls()
                 self._must_ping_existing_dialogs = False
             self._notifier.tick(now, wall_ms)
-            self._publish_watchers_at_subscription_limit(
-                self._notifier.watchers_at_subscription_limit()
-            )
+            self._publish_watchers_at_subscription_limit(self._notifier.watchers_at_subscription_limit())
         except LockTimeout:  # the next iteration continues
             self._counters.add(LOCK_TIMEOUTS, 1)
 
     def _create_notifier(self) -> Notifier:
         domains = build_registrar_rules(self._process_context).domains
         if self._process_context.tables.domain_and_address_rows is not None:
-            domain_rows = self._process_context.tables.domain_and_address_rows.read_rows(
-                DOMAIN_CACHED_TABLE_ID
-            )
+            domain_rows = self._process_context.tables.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID)
             domains.load_rows(domain_rows[1] if domain_rows else ())
         calls = UserCallIndex(self._dialog_table, self._process_context.tables.location, domains)
         callbacks = (
@@ -164,9 +145,7 @@ class NotifierProcess:
             self._get_subscription_expiry_cutoffs,
         )
         shows_callers = self._process_context.config.dialog.lamps_show_callers
-        return Notifier(
-            self._subscriptions, calls, *callbacks, shows_callers, self._is_phone_reachable
-        )
+        return Notifier(self._subscriptions, calls, *callbacks, shows_callers, self._is_phone_reachable)
 
     def _is_phone_reachable(self, phone: Target) -> bool:
         """Return True if a phone may still be reachable.
@@ -176,18 +155,12 @@ class NotifierProcess:
         here.
         """
         streams = self._process_context.stream_tables
-        if (
-            streams is None
-            or phone.push_notification_data
-            or phone.origin != self._process_context.config.node.id
-        ):
+        if streams is None or phone.push_notification_data or phone.origin != self._process_context.config.node.id:
             return True
         address = parse_hostport_with_uri_params(phone.received)
         if address is None or not address.flow or streams.flow_tables.is_open(address.flow):
             return True
-        return phone.fallback_outbound_flow is not None and self._is_phone_reachable(
-            phone.fallback_outbound_flow
-        )
+        return phone.fallback_outbound_flow is not None and self._is_phone_reachable(phone.fallback_outbound_flow)
 
     def _check_if_notifies_must_be_resent(self, now: float) -> None:
         """Check whether BLF subscribers must be notified again although no dialog or subscription
@@ -196,10 +169,7 @@ class NotifierProcess:
         The causes are a change of the domains or BLF settings, the exit of a process, and a sharing
         tag failover. NOTIFYs may have been lost or become outdated in each case.
         """
-        config, row_lists = (
-            self._process_context.config,
-            self._process_context.tables.domain_and_address_rows,
-        )
+        config, row_lists = (self._process_context.config, self._process_context.tables.domain_and_address_rows)
         generation = 0 if row_lists is None else row_lists.table_version(DOMAIN_CACHED_TABLE_ID)
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
         live_pids = {row.pid for row in self._process_context.tables.process_table.occupied_rows()}
@@ -209,9 +179,7 @@ class NotifierProcess:
         elif self._notifier is not None and (
             tags != self._sharing_tag_change_count or self._live_sibling_pids - live_pids
         ):
-            self._notifier.resend_possibly_lost_notifies(
-                now, tags != self._sharing_tag_change_count
-            )
+            self._notifier.resend_possibly_lost_notifies(now, tags != self._sharing_tag_change_count)
         self._must_ping_existing_dialogs |= tags != self._sharing_tag_change_count
         if live_pids - self._live_sibling_pids:
             self._watchers_at_subscription_limit = None
@@ -244,23 +212,17 @@ class NotifierProcess:
         were lost, in which case the tables must be rescanned.
         """
         ring = self._table_change_reader.ring
-        changed: dict[int, set[bytes]] = {
-            followed_table: set() for followed_table in _TABLES_WATCHED_FOR_CHANGES
-        }
+        changed: dict[int, set[bytes]] = {followed_table: set() for followed_table in _TABLES_WATCHED_FOR_CHANGES}
         for _ in range(_MAX_TABLE_CHANGES_PER_ITERATION):
             state = self._table_change_reader.read_next_entry(int(now * 1_000))
             if state == ENTRY_NOT_YET_WRITTEN:
                 break
-            if state == ENTRY_OVERWRITTEN or (
-                state != ENTRY_RECORD_CHANGED and ring.last_read_table_id in changed
-            ):
+            if state == ENTRY_OVERWRITTEN or (state != ENTRY_RECORD_CHANGED and ring.last_read_table_id in changed):
                 return False
             if ring.last_read_table_id in changed:
                 changed[ring.last_read_table_id].add(ring.last_read_key)
         for key in changed[DIALOGS_TABLE_ID]:
-            notifier.on_call_change(
-                notifier.calls_by_user.update_call(key, self._dialog_table.read(key)), now
-            )
+            notifier.on_call_change(notifier.calls_by_user.update_call(key, self._dialog_table.read(key)), now)
         for key in changed[SUBSCRIPTIONS_TABLE_ID]:
             notifier.on_subscription_change(watched_aor(key), now)
         for aor in changed[LOCATION_TABLE_ID]:
@@ -275,34 +237,23 @@ class NotifierProcess:
         if watchers != self._watchers_at_subscription_limit:
             self._watchers_at_subscription_limit = watchers
             names = encode_pairs([(b"", name) for name in watchers])
-            broadcast_to_workers(
-                self._process_context, InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT, names
-            )
+            broadcast_to_workers(self._process_context, InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT, names)
 
     def _is_responsible_for_watcher(self, watcher: Binding) -> bool:
-        return (
-            self._cluster_state is None
-            or self._cluster_state.is_this_node_responsible_for_record(
-                watcher.sharing_tag, watcher.origin_node
-            )
+        return self._cluster_state is None or self._cluster_state.is_this_node_responsible_for_record(
+            watcher.sharing_tag, watcher.origin_node
         )
 
     def _ask_worker_to_send_notify(self, notification: Notification) -> bool:
         call_id, message = notification.watcher.call_id, notification.encode()
-        return send_to_worker_owning_call(
-            self._process_context, call_id, InternalMessage.SEND_DIALOG_NOTIFY, message
-        )
+        return send_to_worker_owning_call(self._process_context, call_id, InternalMessage.SEND_DIALOG_NOTIFY, message)
 
     def _ask_worker_to_ping_dialog(self, key: bytes) -> bool:
         call_id = key.partition(b"\0")[0]
-        return send_to_worker_owning_call(
-            self._process_context, call_id, InternalMessage.PING_DIALOG, key
-        )
+        return send_to_worker_owning_call(self._process_context, call_id, InternalMessage.PING_DIALOG, key)
 
     def _get_subscription_expiry_cutoffs(self, wall_s: int) -> BindingExpiryCutoffs:
         if self._cluster_state is None:
             return expiry_cutoffs_without_cluster(self._subscriptions.node_id, wall_s)
-        node, grace, tombstone_cutoff = self._cluster_state.expiry_cutoffs(
-            self._subscriptions.sharing_tag
-        )
+        node, grace, tombstone_cutoff = self._cluster_state.expiry_cutoffs(self._subscriptions.sharing_tag)
         return BindingExpiryCutoffs(node, wall_s, grace, tombstone_cutoff)

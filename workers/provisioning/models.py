@@ -35,9 +35,7 @@ _IP_ADDRESS_REGEX: Final = (
 EMPTY_ROUTE_PREFIX_IN_URL: Final = "-"
 _PRINTABLE_REGEX: Final = r"^[^\x00-\x1f\x7f]*$"
 
-UserId = Annotated[
-    str, Field(pattern=rf'^[^\x00-\x20\x7f"\\@]{{1,64}}@{HOST_REGEX}$', max_length=129)
-]
+UserId = Annotated[str, Field(pattern=rf'^[^\x00-\x20\x7f"\\@]{{1,64}}@{HOST_REGEX}$', max_length=129)]
 DomainId = Annotated[str, Field(pattern=f"^{HOST_REGEX}$", max_length=64)]
 GatewayId = Annotated[str, Field(pattern=f"^{_GATEWAY_NAME_REGEX}$")]
 AddressGroupId = Annotated[str, Field(pattern="^(?:0|[1-9][0-9]{0,4})$")]
@@ -76,9 +74,7 @@ class RequestBody(BaseModel):
 class User(RequestBody):
     """A subscriber's credentials. A new user needs `password` or `ha1`."""
 
-    password: Annotated[
-        str, Field(min_length=1, max_length=MAX_PASSWORD_BYTES, pattern=_PRINTABLE_REGEX)
-    ] = Field(
+    password: Annotated[str, Field(min_length=1, max_length=MAX_PASSWORD_BYTES, pattern=_PRINTABLE_REGEX)] = Field(
         default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
     )
     """The SIP password, at most 256 bytes of UTF-8. If omitted, the credentials are kept."""
@@ -109,9 +105,9 @@ class Domain(RequestBody):
 class Address(RequestBody):
     """A trusted source address or network."""
 
-    ip: Annotated[
-        str, Field(pattern=f"^{_IP_ADDRESS_REGEX}(?:/[0-9]{{1,3}})?$"), AfterValidator(_validate_ip)
-    ] = Field(examples=["192.0.2.0/24"])
+    ip: Annotated[str, Field(pattern=f"^{_IP_ADDRESS_REGEX}(?:/[0-9]{{1,3}})?$"), AfterValidator(_validate_ip)] = Field(
+        examples=["192.0.2.0/24"]
+    )
     """An IPv4 or IPv6 address, or a network in CIDR notation."""
 
     port: int = Field(0, ge=0, le=65_535)
@@ -136,9 +132,9 @@ class AddressGroup(RequestBody):
 class Gateway(RequestBody):
     """A carrier or PBX that routes send calls to."""
 
-    address: Annotated[
-        str, Field(pattern=r"^[\x21-\x7e]+$", max_length=128), AfterValidator(validate_sip_uri)
-    ] = Field(examples=["sip:192.0.2.50:5060"])
+    address: Annotated[str, Field(pattern=r"^[\x21-\x7e]+$", max_length=128), AfterValidator(validate_sip_uri)] = Field(
+        examples=["sip:192.0.2.50:5060"]
+    )
     """Its SIP URI. `sip:` may be omitted."""
 
     enabled: bool = True
@@ -185,9 +181,7 @@ class Rule(RequestBody):
     priority: int = Field(0, ge=-_MAX_INTEGER_VALUE, le=_MAX_INTEGER_VALUE)
     """Among the rules that apply at the time of the call, the highest priority wins."""
 
-    timerec: Annotated[PrintableText, AfterValidator(_validate_time_recurrence)] = Field(
-        "", max_length=255
-    )
+    timerec: Annotated[PrintableText, AfterValidator(_validate_time_recurrence)] = Field("", max_length=255)
     """When the rule applies, as an OpenSIPS time recurrence. Empty means always."""
 
     attrs: PrintableText = Field("", max_length=255)

@@ -24,13 +24,9 @@ FieldPath = tuple[str | int, ...]
 class ApiProblem(Exception):
     """A rejected request. `errors` holds the path of each invalid field and the reason."""
 
-    def __init__(
-        self, status: HTTPStatus, detail: str = "", errors: Iterable[tuple[FieldPath, str]] = ()
-    ) -> None:
+    def __init__(self, status: HTTPStatus, detail: str = "", errors: Iterable[tuple[FieldPath, str]] = ()) -> None:
         self.status = status
-        self.errors = [(_format_field_path(path), reason) for path, reason in errors][
-            :_MAX_INVALID_FIELDS_REPORTED
-        ]
+        self.errors = [(_format_field_path(path), reason) for path, reason in errors][:_MAX_INVALID_FIELDS_REPORTED]
         super().__init__(detail or "; ".join(map(": ".join, self.errors)) or status.phrase)
 
     def to_problem_json(self) -> dict[str, Any]:
@@ -63,10 +59,7 @@ def problem_from_validation_error(error: ValidationError) -> ApiProblem:
     values are left out, because they may be passwords.
     """
     errors = [
-        (
-            item["loc"],
-            _REASON_BY_ERROR_TYPE.get(item["type"]) or item["msg"].removeprefix("Value error, "),
-        )
+        (item["loc"], _REASON_BY_ERROR_TYPE.get(item["type"]) or item["msg"].removeprefix("Value error, "))
         for item in error.errors(include_input=False)
     ]
     return ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors)

@@ -51,9 +51,7 @@ class CsvFileReader:
     def __init__(self, data: bytes, columns: Sequence[str], encoding: str | None = None) -> None:
         self.warnings: list[str] = []
         self._lines = io.StringIO(self._decode(data, encoding), newline=None).readlines()
-        self._columns_by_normalized_name = {
-            _NON_ALPHANUMERIC_PATTERN.sub("", name): name for name in columns
-        }
+        self._columns_by_normalized_name = {_NON_ALPHANUMERIC_PATTERN.sub("", name): name for name in columns}
         self._header_index, self._delimiter, self._header = self._find_header(columns[0])
         self._column_positions = self._locate_columns()
 
@@ -73,9 +71,7 @@ class CsvFileReader:
         # "a, b, c": if the header has a space after each delimiter, so have the rows
         has_padding = all(cell.startswith(" ") for cell in header[1:]) and header[0][:1] != " "
         lines = islice(self._lines, first_line - 1, None)
-        reader = csv.reader(
-            lines, delimiter=self._delimiter, skipinitialspace=has_padding, strict=True
-        )
+        reader = csv.reader(lines, delimiter=self._delimiter, skipinitialspace=has_padding, strict=True)
         named_columns = {index for index, cell in enumerate(header) if cell.strip()}
         # A blank header cell on the left is a row index; on the right it is a trailing delimiter.
         width, stripped_header = max(named_columns) + 1, [cell.strip() for cell in header]
@@ -86,10 +82,7 @@ class CsvFileReader:
                 is_comment = "".join(stripped[:1]).startswith("#") and not any(stripped[1:])
                 if any(stripped) and not is_comment and stripped != stripped_header:
                     row += [""] * (width - len(row))
-                    cells = {
-                        name: _unescape(row[position])
-                        for name, position in self._column_positions.items()
-                    }
+                    cells = {name: _unescape(row[position]) for name, position in self._column_positions.items()}
                     yield CsvRow(line, cells, any(stripped[width:]))
                 line = first_line + reader.line_num
         except csv.Error as error:
@@ -126,9 +119,7 @@ class CsvFileReader:
                     known_columns = {self._column_of(cell) for cell in cells} - {""}
                     if required in known_columns and len(known_columns) > 1:
                         return index, delimiter, cells
-        other_columns = ", ".join(
-            name for name in self._columns_by_normalized_name.values() if name != required
-        )
+        other_columns = ", ".join(name for name in self._columns_by_normalized_name.values() if name != required)
         raise SipherdError(f"no header found; it needs {required} and any of {other_columns}")
 
     def _locate_columns(self) -> dict[str, int]:
@@ -148,9 +139,7 @@ class CsvFileReader:
 
     def _column_of(self, cell: str) -> str:
         """Return the column that a header cell names, ignoring case and punctuation, or ""."""
-        return self._columns_by_normalized_name.get(
-            _NON_ALPHANUMERIC_PATTERN.sub("", cell.lower()), ""
-        )
+        return self._columns_by_normalized_name.get(_NON_ALPHANUMERIC_PATTERN.sub("", cell.lower()), "")
 
 
 def _unescape(cell: str) -> str:

@@ -55,9 +55,7 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
 
     table_name: ClassVar[str]
 
-    def __init__(
-        self, connection: Connection, config: Config, changed_records: ChangedRecords
-    ) -> None:
+    def __init__(self, connection: Connection, config: Config, changed_records: ChangedRecords) -> None:
         self.connection = connection
         self.config = config
         self.changed_records = changed_records

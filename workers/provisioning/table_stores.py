@@ -25,20 +25,8 @@ from proxy.registrar.domains import normalize_domain
 from proxy.shm.database_table_cache import pack_rows
 from proxy.storage import schema
 from proxy.storage.queries import encode_column_value
-from workers.provisioning.models import (
-    EMPTY_ROUTE_PREFIX_IN_URL,
-    AddressGroup,
-    Domain,
-    Gateway,
-    Route,
-    Rule,
-)
-from workers.provisioning.problems import (
-    ApiProblem,
-    FieldPath,
-    make_http_409_error,
-    make_invalid_value_error,
-)
+from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, AddressGroup, Domain, Gateway, Route, Rule
+from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import (
     ApiWriteOperation,
     BodyT,
@@ -105,17 +93,13 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
         """Return the database rows of an API record and remove them from this object's cache. The
         caller then overwrites or deletes those rows.
         """
-        return sorted(
-            self._rows_by_record_id.pop(record_id, []), key=lambda row: row[self.primary_key_column]
-        )
+        return sorted(self._rows_by_record_id.pop(record_id, []), key=lambda row: row[self.primary_key_column])
 
     def get(self, record_id: str) -> RecordJson | None:
         """Return the record with this id, or None if it does not exist."""
         if record_id not in self._rows_by_record_id:
             return None
-        rows = sorted(
-            self._rows_by_record_id[record_id], key=lambda row: row[self.primary_key_column]
-        )
+        rows = sorted(self._rows_by_record_id[record_id], key=lambda row: row[self.primary_key_column])
         return {"id": record_id, **self.rows_to_record(rows)}
 
     def list_records(self, after: str, limit: int) -> RecordPage:
@@ -134,8 +118,7 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
         new_rows: list[Row] = []
         for entry in entries:
             rows = [
-                self._adapt_row_to_table_columns(row, entry.location_in_batch)
-                for row in self.record_to_rows(entry)
+                self._adapt_row_to_table_columns(row, entry.location_in_batch) for row in self.record_to_rows(entry)
             ]
             old_rows = self.pop_cached_rows_by_record_id(entry.id)
             pairs = zip(old_rows, rows, strict=False)
@@ -182,13 +165,9 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
         position in the request body, for the error message.
         """
         for name in row.keys() - self._columns:
-            default = getattr(
-                schema.METADATA.tables[self.table_name].c[name].server_default, "arg", ""
-            )
+            default = getattr(schema.METADATA.tables[self.table_name].c[name].server_default, "arg", "")
             if str(row[name]) != default:
-                raise make_http_409_error(
-                    (*path, name), f"table {self.table_name} has no column {name}"
-                )
+                raise make_http_409_error((*path, name), f"table {self.table_name} has no column {name}")
         return {name: value for name, value in row.items() if name in self._columns}
 
     def _check_rows_fit_in_shared_memory(self) -> None:
@@ -196,14 +175,9 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
         it (`[storage] list_bytes`).
         """
         rows = _read_rows(self.connection, self.table_name)
-        fields = [
-            [encode_column_value(row.get(name)) for name in self.columns_copied_to_shared_memory]
-            for row in rows
-        ]
+        fields = [[encode_column_value(row.get(name)) for name in self.columns_copied_to_shared_memory] for row in rows]
         if len(pack_rows(fields)) > self.config.storage.list_bytes:
-            raise make_http_409_error(
-                (), f"table {self.table_name} would exceed [storage] list_bytes"
-            )
+            raise make_http_409_error((), f"table {self.table_name} would exceed [storage] list_bytes")
 
 
 class DomainStore(SqlTableRepository[Domain]):
@@ -311,8 +285,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
         mode = read_text_column(row, "probe_mode")
         return {
             "address": read_text_column(row, "address"),
-            "enabled": read_text_column(row, "state")
-            != str(gateway_rows.OPENSIPS_GATEWAY_STATE_INACTIVE),
+            "enabled": read_text_column(row, "state") != str(gateway_rows.OPENSIPS_GATEWAY_STATE_INACTIVE),
             "strip": row.get("strip") or 0,
             "prefix": read_text_column(row, "pri_prefix"),
             "probe": _GATEWAY_PROBE_MODES[int(mode)] if mode in ("0", "1") else "always",
@@ -326,8 +299,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
         body = entry.body
         if len(body.address) > _MAX_URI_CHARS:
             raise make_invalid_value_error(
-                (*entry.location_in_batch, "address"),
-                f"exceeds {_MAX_URI_CHARS} characters with sip:",
+                (*entry.location_in_batch, "address"), f"exceeds {_MAX_URI_CHARS} characters with sip:"
             )
         row = body.model_dump(include={"address", "strip", "socket", "attrs", "description"})
         return [
@@ -345,20 +317,14 @@ class GatewayStore(SqlTableRepository[Gateway]):
         added_ids = {entry.id for entry in entries} - self._rows_by_record_id.keys()
         if added_ids:
             names = {*added_ids, *self._rows_by_record_id, *_carrier_names(self.connection)}
-            names.update(
-                name for gateway in self.config.gateways.values() for name in gateway.members
-            )
+            names.update(name for gateway in self.config.gateways.values() for name in gateway.members)
             if len(names) > MAX_GATEWAYS:
-                raise make_http_409_error(
-                    (), f"a node supports at most {MAX_GATEWAYS:,} gateways and carriers"
-                )
+                raise make_http_409_error((), f"a node supports at most {MAX_GATEWAYS:,} gateways and carriers")
         return super().put(entries)
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete a gateway, unless a route or a carrier uses it."""
-        if record_id in self._rows_by_record_id and (
-            user := self._referrer_description_by_gateway.get(record_id)
-        ):
+        if record_id in self._rows_by_record_id and (user := self._referrer_description_by_gateway.get(record_id)):
             raise make_http_409_error(error_field_path, f"gateway {record_id} is used by {user}")
         return super().delete(record_id, error_field_path)
 
@@ -411,17 +377,12 @@ class RouteStore(SqlTableRepository[Route]):
         """Convert the `dr_rules` rows of one route to the fields of its API response."""
         rules = [
             {
-                "gateways": [
-                    {"name": name, "weight": weight} for name, weight in _split_gwlist(row)
-                ],
+                "gateways": [{"name": name, "weight": weight} for name, weight in _split_gwlist(row)],
                 "order": "weight"
                 if read_text_column(row, "sort_alg").upper() == SORT_ALGORITHM_BY_WEIGHT
                 else "listed",
                 "priority": _rule_priority(row),
-                **{
-                    name: read_text_column(row, name)
-                    for name in ("timerec", "attrs", "description")
-                },
+                **{name: read_text_column(row, name) for name in ("timerec", "attrs", "description")},
             }
             for row in rows
         ]
@@ -434,9 +395,7 @@ class RouteStore(SqlTableRepository[Route]):
             {
                 "groupid": group,
                 "prefix": "" if prefix == EMPTY_ROUTE_PREFIX_IN_URL else prefix,
-                "gwlist": self._format_gwlist(
-                    rule, (*entry.location_in_batch, "rules", index, "gateways")
-                ),
+                "gwlist": self._format_gwlist(rule, (*entry.location_in_batch, "rules", index, "gateways")),
                 "sort_alg": SORT_ALGORITHM_BY_WEIGHT if rule.order == "weight" else "N",
                 **rule.model_dump(include={"priority", "timerec", "attrs", "description"}),
             }
@@ -446,19 +405,13 @@ class RouteStore(SqlTableRepository[Route]):
     def _format_gwlist(self, rule: Rule, path: FieldPath) -> str:
         for index, destination in enumerate(rule.gateways):
             if destination.name not in self._gateway_and_carrier_names:
-                raise make_http_409_error(
-                    (*path, index, "name"), f"gateway {destination.name} does not exist"
-                )
+                raise make_http_409_error((*path, index, "name"), f"gateway {destination.name} does not exist")
         gwlist = ",".join(
-            destination.name
-            if destination.weight == 1
-            else f"{destination.name}={destination.weight}"
+            destination.name if destination.weight == 1 else f"{destination.name}={destination.weight}"
             for destination in rule.gateways
         )
         if len(gwlist) > _MAX_GWLIST_CHARS:
-            raise make_invalid_value_error(
-                path, f"the names and weights exceed {_MAX_GWLIST_CHARS} characters"
-            )
+            raise make_invalid_value_error(path, f"the names and weights exceed {_MAX_GWLIST_CHARS} characters")
         return gwlist
 
     @cached_property
@@ -490,10 +443,7 @@ def _split_gwlist(row: Row) -> WeightedDestinationNames:
 
 
 def _carrier_names(connection: Connection) -> set[str]:
-    return {
-        f"#{read_text_column(row, 'carrierid')}"
-        for row in _read_rows_if_table_exists(connection, "dr_carriers")
-    }
+    return {f"#{read_text_column(row, 'carrierid')}" for row in _read_rows_if_table_exists(connection, "dr_carriers")}
 
 
 def _read_rows_if_table_exists(connection: Connection, name: str) -> Iterable[Row]:

@@ -71,9 +71,7 @@ class UserImport:
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
         self._config, self._progress = config, _TerminalProgressLine()
         self._configured_domains = subscribers.local_domains(config)
-        self._served_domains = Domains(
-            own_domain.encode() for own_domain in self._configured_domains
-        )
+        self._served_domains = Domains(own_domain.encode() for own_domain in self._configured_domains)
         self._users_without_domain: set[str] = set()  # existing users whose row has an empty domain
         # the lines that each warning applies to
         self._line_numbers_by_warning: dict[str, list[int]] = {}
@@ -99,12 +97,9 @@ class UserImport:
             more_lines = f" and {len(lines) - 1:,} more" if lines[1:] else ""
             warnings.append(f"line {lines[0]}{more_lines}: {warning}")
         counts = Counter(domain for _, domain in self._users if domain)
-        unserved = [
-            item for item in counts if not self._served_domains.is_local_host(item.encode())
-        ]
+        unserved = [item for item in counts if not self._served_domains.is_local_host(item.encode())]
         warnings += [
-            f"domain {item} is not served (users: {counts[item]:,}); "
-            "add it to [node] domains or to the table domain"
+            f"domain {item} is not served (users: {counts[item]:,}); add it to [node] domains or to the table domain"
             for item in unserved[:_MAX_REPORTED_PROBLEMS]
         ]
         if omitted := len(unserved[_MAX_REPORTED_PROBLEMS:]):
@@ -132,9 +127,7 @@ class UserImport:
             run_in_db_transaction(url, transaction)
         except InvalidSubscriberError as error:
             user = users[error.position_in_batch]
-            raise SipherdError(
-                f"line {self._line_number_by_user[user.name, user.domain]}: {error}"
-            ) from None
+            raise SipherdError(f"line {self._line_number_by_user[user.name, user.domain]}: {error}") from None
         finally:
             self._progress.clear()
         return dict(zip(self._users, outcomes, strict=True))
@@ -169,9 +162,7 @@ class UserImport:
     def _add_user_record(self, record: CsvRow) -> None:
         # The messages quote no cell: if the columns are shifted, any cell may be a password.
         if record.has_extra_cells:
-            raise SipherdError(
-                "more cells than the header; quote values that contain the delimiter"
-            )
+            raise SipherdError("more cells than the header; quote values that contain the delimiter")
         for column in ("username", "password"):
             if _SCIENTIFIC_NOTATION_PATTERN.fullmatch(record.cells.get(column, "").strip()):
                 raise SipherdError(
@@ -187,9 +178,7 @@ class UserImport:
             self._add_warning("the username contains <, which looks like markup", record)
         user = self._parse_credentials(record, *key)
         if self._users.setdefault(key, user) != user:
-            raise SipherdError(
-                f"line {self._line_number_by_user[key]} has the same user with other credentials"
-            )
+            raise SipherdError(f"line {self._line_number_by_user[key]} has the same user with other credentials")
         self._line_number_by_user.setdefault(key, record.line_number)
 
     def _parse_username_and_domain(self, record: CsvRow) -> tuple[str, str]:
@@ -199,9 +188,7 @@ class UserImport:
         if not domain and name in self._users_without_domain:
             return name, ""
         local_part, at_sign, own_domain = name.rpartition("@")
-        if at_sign and (
-            not domain or _normalize_domain_text(own_domain) == _normalize_domain_text(domain)
-        ):
+        if at_sign and (not domain or _normalize_domain_text(own_domain) == _normalize_domain_text(domain)):
             name, domain = local_part, own_domain
         if not domain:
             domain = self._configured_domains[0]
@@ -212,9 +199,7 @@ class UserImport:
         if "@" in name:
             raise SipherdError("the username includes another domain than the column domain")
         if max(len(name), len(domain)) > MAX_NAME_CHARS:
-            raise SipherdError(
-                f"the username or domain is too long: {MAX_NAME_CHARS} characters fit"
-            )
+            raise SipherdError(f"the username or domain is too long: {MAX_NAME_CHARS} characters fit")
         try:
             return subscribers.parse_user_at_domain(f"{name}@{domain}", self._configured_domains)
         except SipherdError:
@@ -235,25 +220,19 @@ class UserImport:
             if password != password.strip():
                 self._add_warning("the password starts or ends with a space, which is kept", record)
             realm = auth.realm or domain or self._configured_domains[0]
-            return subscribers.build_password_update(
-                name, domain, realm, password, auth.calculate_ha1
-            )
+            return subscribers.build_password_update(name, domain, realm, password, auth.calculate_ha1)
         hashes = {
             column: value
             for column in DIGEST_HEX_LENGTH_BY_COLUMN
             if (value := record.cells.get(column, "").strip().lower())
         }
         if hashes == {"ha1": _NO_CREDENTIALS_CELL_VALUE}:
-            return SubscriberUpdate(
-                name, domain, dict.fromkeys(("password", *DIGEST_HEX_LENGTH_BY_COLUMN), "")
-            )
+            return SubscriberUpdate(name, domain, dict.fromkeys(("password", *DIGEST_HEX_LENGTH_BY_COLUMN), ""))
         if not hashes:
             raise SipherdError("the password is empty and there is no ha1")
         for column, value in hashes.items():
             if not _is_hash(column, value):
-                raise SipherdError(
-                    f"{column} must have {DIGEST_HEX_LENGTH_BY_COLUMN[column]} hexadecimal digits"
-                )
+                raise SipherdError(f"{column} must have {DIGEST_HEX_LENGTH_BY_COLUMN[column]} hexadecimal digits")
         return SubscriberUpdate(name, domain, hashes)
 
     def _add_warning(self, text: str, record: CsvRow) -> None:
@@ -275,9 +254,7 @@ def export_users(url: str, config: Config) -> str:
 
     run_in_db_transaction(url, read_users)
     users.sort(key=lambda cells: (cells["domain"], cells["username"]))
-    used_columns = {"username", "domain", "password" if config.auth.calculate_ha1 else "ha1"}.union(
-        *users
-    )
+    used_columns = {"username", "domain", "password" if config.auth.calculate_ha1 else "ha1"}.union(*users)
     header = [column for column in _USER_CSV_COLUMNS if column in used_columns]
     file = io.StringIO()
     write_csv(file, [header])
@@ -300,18 +277,11 @@ def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, st
     credentials = hashes or {"ha1": _NO_CREDENTIALS_CELL_VALUE}
     if row.get("password") and (calculate_ha1 or not hashes):
         credentials = {"password": row["password"]}
-    return {
-        "username": row["username"],
-        "domain": _normalize_domain_text(row["domain"]),
-        **credentials,
-    }
+    return {"username": row["username"], "domain": _normalize_domain_text(row["domain"]), **credentials}
 
 
 def _is_hash(column: str, value: str) -> bool:
-    return (
-        len(value) == DIGEST_HEX_LENGTH_BY_COLUMN[column]
-        and _HEX_PATTERN.fullmatch(value) is not None
-    )
+    return len(value) == DIGEST_HEX_LENGTH_BY_COLUMN[column] and _HEX_PATTERN.fullmatch(value) is not None
 
 
 def _normalize_domain_text(domain: str) -> str:

@@ -14,39 +14,21 @@ from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
 from workers.provisioning.problems import FieldPath, make_http_409_error, make_invalid_value_error
-from workers.provisioning.store import (
-    ApiWriteOperation,
-    ProvisioningRecordStore,
-    RecordJson,
-    RecordPage,
-)
+from workers.provisioning.store import ApiWriteOperation, ProvisioningRecordStore, RecordJson, RecordPage
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition
-from workers.storage.subscribers import (
-    InvalidSubscriberError,
-    SubscriberUpdate,
-    SubscriberWriteResult,
-)
+from workers.storage.subscribers import InvalidSubscriberError, SubscriberUpdate, SubscriberWriteResult
 
-DIGEST_ALGORITHM_BY_COLUMN: Final = {
-    "ha1": "MD5",
-    "ha1_sha256": "SHA-256",
-    "ha1_sha512t256": "SHA-512-256",
-}
-_subscriber_table_columns, _dbaliases_table_columns = (
-    schema.subscriber_table.c,
-    schema.dbaliases_table.c,
-)
+DIGEST_ALGORITHM_BY_COLUMN: Final = {"ha1": "MD5", "ha1_sha256": "SHA-256", "ha1_sha512t256": "SHA-512-256"}
+_subscriber_table_columns, _dbaliases_table_columns = (schema.subscriber_table.c, schema.dbaliases_table.c)
 
 Row = Mapping[Any, Any]
 
 
 def _canonical_user(record_id: str, config: Config) -> str:
     try:
-        name, domain = subscribers.parse_user_at_domain(
-            record_id, subscribers.local_domains(config)
-        )
+        name, domain = subscribers.parse_user_at_domain(record_id, subscribers.local_domains(config))
     except SipherdError as error:
         raise ValueError(str(error)) from None
     if len(domain) > subscribers.MAX_NAME_CHARS:
@@ -115,17 +97,11 @@ class UserStore(ProvisioningRecordStore[User]):
         """
         users = [self._build_user_write(entry) for entry in entries]
         try:
-            outcomes = subscribers.write_users(
-                self.connection, users, self.config.auth.calculate_ha1
-            )
+            outcomes = subscribers.write_users(self.connection, users, self.config.auth.calculate_ha1)
         except InvalidSubscriberError as error:
             problem = make_invalid_value_error if error.field == "password" else make_http_409_error
-            raise problem(
-                (*entries[error.position_in_batch].location_in_batch, error.field), str(error)
-            ) from None
-        self.changed_records.changed_users_and_aliases.update(
-            (user.name, user.domain) for user in users
-        )
+            raise problem((*entries[error.position_in_batch].location_in_batch, error.field), str(error)) from None
+        self.changed_records.changed_users_and_aliases.update((user.name, user.domain) for user in users)
         return outcomes.count(SubscriberWriteResult.ADDED)
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
@@ -148,9 +124,7 @@ class UserStore(ProvisioningRecordStore[User]):
         name, domain = _split_user_id(entry.id)
         body, auth = entry.body, self.config.auth
         if body.password and body.ha1:
-            raise make_invalid_value_error(
-                (*entry.location_in_batch, "ha1"), "give either password or ha1, not both"
-            )
+            raise make_invalid_value_error((*entry.location_in_batch, "ha1"), "give either password or ha1, not both")
         if not body.password:
             return SubscriberUpdate(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
         try:
@@ -158,9 +132,7 @@ class UserStore(ProvisioningRecordStore[User]):
                 name, domain, auth.realm or domain, body.password, auth.calculate_ha1
             )
         except SipherdError as error:
-            raise make_invalid_value_error(
-                (*entry.location_in_batch, "password"), str(error)
-            ) from None
+            raise make_invalid_value_error((*entry.location_in_batch, "password"), str(error)) from None
 
     def _render(self, row: Row) -> RecordJson:
         record_id = _format_user_id(row["username"], row["domain"])
@@ -211,9 +183,7 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         if self.get(record_id) is None:
             return False
         ids = [row["id"] for row in self._matching_rows(record_id)]
-        self.connection.execute(
-            delete(schema.dbaliases_table).where(_dbaliases_table_columns.id.in_(ids))
-        )
+        self.connection.execute(delete(schema.dbaliases_table).where(_dbaliases_table_columns.id.in_(ids)))
         return True
 
     def _put_one(self, entry: ApiWriteOperation[Alias]) -> bool:
@@ -223,15 +193,11 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         except ValueError as error:
             raise make_invalid_value_error((*entry.location_in_batch, "user"), str(error)) from None
         if subscribers.find_user(self.connection, username, domain) is None:
-            raise make_http_409_error(
-                (*entry.location_in_batch, "user"), f"user {username}@{domain} does not exist"
-            )
+            raise make_http_409_error((*entry.location_in_batch, "user"), f"user {username}@{domain} does not exist")
         alias_username, alias_domain = _split_user_id(entry.id)
         rows = self._matching_rows(entry.id)
         if other_case_rows := [row for row in rows if row["alias_username"] != alias_username]:
-            reason = (
-                f"the database cannot distinguish it from {self._render(other_case_rows[0])['id']}"
-            )
+            reason = f"the database cannot distinguish it from {self._render(other_case_rows[0])['id']}"
             raise make_http_409_error((*entry.location_in_batch, "id"), reason)
         values = {"username": username, "domain": domain}
         if rows:

@@ -60,10 +60,7 @@ class SourceBanManager:
         """Ban an address on all nodes. Return False if it is trusted or the ban was not added."""
         source = parse_source_key(address)
         if not 0 < seconds <= _MAX_BAN_DURATION_S:
-            raise ValueError(
-                "ban duration must be positive and at most "
-                f"{_MAX_BAN_DURATION_S} seconds, not {seconds}"
-            )
+            raise ValueError(f"ban duration must be positive and at most {_MAX_BAN_DURATION_S} seconds, not {seconds}")
         if source in self._trusted_networks:
             return False
         now_ms, shared, name = monotonic_ms(), self._cluster_ban_table, format_source_key(source)
@@ -71,16 +68,12 @@ class SourceBanManager:
             is_known = shared.get(name) is not None
             shared.set(name, reason, seconds)
             if is_known:  # already banned, e.g. from a blocklist that is reread periodically
-                return self._flood_source_table.insert_and_ban(
-                    source, now_ms + int(1_000 * seconds), now_ms
-                )
+                return self._flood_source_table.insert_and_ban(source, now_ms + int(1_000 * seconds), now_ms)
         return self._ban(source, seconds, now_ms, reason=reason)
 
     def unban(self, source: int) -> bool:
         """Remove the ban on a source. Return False if the source was not banned."""
-        is_shared = self._cluster_ban_table is not None and self._cluster_ban_table.remove(
-            format_source_key(source)
-        )
+        is_shared = self._cluster_ban_table is not None and self._cluster_ban_table.remove(format_source_key(source))
         return self._flood_source_table.lift_ban(source, monotonic_ms()) or is_shared
 
     def count_wrong_password(self, address: str) -> None:
@@ -120,9 +113,7 @@ def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager
     if sources is None:
         return None
     counters = process_context.tables.process_table.counters(process_context.process_table_row)
-    table_context = KeyValueTableContext(
-        process_context.config.node.id, HybridClock(), wall_ms, counters
-    )
+    table_context = KeyValueTableContext(process_context.config.node.id, HybridClock(), wall_ms, counters)
     return SourceBanManager(
         sources,
         TrustedNetworks(settings.trusted),

@@ -129,14 +129,11 @@ class ChildProcessContext:
         self.waker_for_table_change_readers = ChangeLogNotifier(
             self.tables.change_ring, getattr(self, "eventfds_of_change_readers", [])
         )
-        self._config_reload_applier = ConfigReloadApplier(
-            self.config_reload_state, self.process_table_row
-        )
+        self._config_reload_applier = ConfigReloadApplier(self.config_reload_state, self.process_table_row)
         self.reload_prepare_callback = _prepare_noop_reload
         self._heartbeat_disabled = False
         count_lost = partial(
-            self.tables.process_table.counters(self.process_table_row).add,
-            CALL_AND_REGISTRATION_EVENTS_LOST,
+            self.tables.process_table.counters(self.process_table_row).add, CALL_AND_REGISTRATION_EVENTS_LOST
         )
         self.log.set_event_history_queue(self.tables.history_event_inbox, count_lost)
 
@@ -203,19 +200,11 @@ class ChildProcessSpec:
 
         If the supervisor calls this before forking, the children share the imported code with it.
         """
-        return (
-            import_entry_point(self.entry_point)
-            if isinstance(self.entry_point, str)
-            else self.entry_point
-        )
+        return import_entry_point(self.entry_point) if isinstance(self.entry_point, str) else self.entry_point
 
     def process_title(self, index: int) -> str:
         """Return the process title of child `index`, as shown by `ps`."""
-        return (
-            self.role
-            if self.process_count == 1 and not self.reads_sip_udp_sockets
-            else f"{self.role} {index + 1}"
-        )
+        return self.role if self.process_count == 1 and not self.reads_sip_udp_sockets else f"{self.role} {index + 1}"
 
 
 def import_entry_point(module: str, name: str = "run") -> Callable[[ChildProcessContext], int]:
@@ -249,9 +238,7 @@ def run_child_entry_point(process_context: ChildProcessContext, spec: ChildProce
         process_context.log.error("shared file unusable", reason=error)
         return ExitCode.CRASHED if process_context.is_ready else ExitCode.SHM_CORRUPT
     except SipherdError as error:
-        process_context.log.error(
-            "stopped by an error" if process_context.is_ready else "cannot start", reason=error
-        )
+        process_context.log.error("stopped by an error" if process_context.is_ready else "cannot start", reason=error)
         return ExitCode.CRASHED if process_context.is_ready else ExitCode.BOOT_FAILED
     except Exception as error:  # noqa: BLE001 - the one place that may: it ends the process
         trace = "".join(traceback.format_tb(error.__traceback__))
@@ -299,12 +286,9 @@ class ConfigReloadApplier:
             self._context_with_new_config = self._reload_commit_callback = None
         if not self._is_reload_in_progress:
             return
-        is_settled = (
-            reload_state.last_committed_or_aborted_revision == self._last_seen_revision_number
-        )
+        is_settled = reload_state.last_committed_or_aborted_revision == self._last_seen_revision_number
         self._is_reload_in_progress = (
-            not is_settled
-            or reload_state.committed_revision_number == self._last_seen_revision_number
+            not is_settled or reload_state.committed_revision_number == self._last_seen_revision_number
         )
         if self._is_reload_in_progress and self._reload_commit_callback is None:
             self._prepare_for_new_config(process_context)
@@ -318,37 +302,26 @@ class ConfigReloadApplier:
             if self._context_with_new_config is None:
                 revision = self._config_reload_state.load_revision()
                 self._context_with_new_config = copy.copy(process_context)
-                (
-                    self._context_with_new_config.config,
-                    self._context_with_new_config.policy_bytecode,
-                ) = (
+                (self._context_with_new_config.config, self._context_with_new_config.policy_bytecode) = (
                     revision.config,
                     revision.policy_bytecode,
                 )
-            self._reload_commit_callback = process_context.reload_prepare_callback(
-                self._context_with_new_config
-            )
+            self._reload_commit_callback = process_context.reload_prepare_callback(self._context_with_new_config)
         except Exception as error:  # noqa: BLE001 - after any error, the old revision stays in use
             process_context.log.error("cannot apply configuration", error=repr(error))
             self._is_reload_in_progress = False
         if self._reload_commit_callback is not None or not self._is_reload_in_progress:
             self._config_reload_state.report_readiness_for_revision(
-                self._process_table_row,
-                self._last_seen_revision_number,
-                self._is_reload_in_progress,
+                self._process_table_row, self._last_seen_revision_number, self._is_reload_in_progress
             )
 
-    def _apply_new_config(
-        self, process_context: ChildProcessContext, commit: ReloadCommitCallback
-    ) -> None:
+    def _apply_new_config(self, process_context: ChildProcessContext, commit: ReloadCommitCallback) -> None:
         assert self._context_with_new_config is not None
         process_context.config = self._context_with_new_config.config
         process_context.policy_bytecode = self._context_with_new_config.policy_bytecode
         commit()
         self._is_reload_in_progress = False
-        self._config_reload_state.set_active_revision(
-            self._process_table_row, self._last_seen_revision_number
-        )
+        self._config_reload_state.set_active_revision(self._process_table_row, self._last_seen_revision_number)
 
 
 def _prepare_noop_reload(process_context: ChildProcessContext) -> ReloadCommitCallback:

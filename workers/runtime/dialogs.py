@@ -30,9 +30,7 @@ from workers.tables.dialogs import make_dialog_timer_settings
 _EARLY_DIALOG_TIME_BEYOND_TIMER_C_S: Final = 120
 
 
-def create_dialog_tracker(
-    process_context: ChildProcessContext, clock: HybridClock
-) -> DialogTracker | None:
+def create_dialog_tracker(process_context: ChildProcessContext, clock: HybridClock) -> DialogTracker | None:
     """Create the dialog tracker for a process, or return None if dialog tracking is off."""
     table, profile_table = process_context.tables.dialogs, process_context.tables.dialog_profiles
     if table is None or profile_table is None:
@@ -41,18 +39,12 @@ def create_dialog_tracker(
     settings = process_context.config.dialog
     rules = dialog_tracking_settings_from_config(process_context)
     uses_quotas = gateway_quota_cluster_id(process_context.config) > 0
-    profiles = DialogProfiles(
-        profile_table, settings.profiles, settings.profiles_no_value, uses_quotas
-    )
+    profiles = DialogProfiles(profile_table, settings.profiles, settings.profiles_no_value, uses_quotas)
     counters = process_context.tables.process_table.counters(process_context.process_table_row)
-    return DialogTracker(
-        DialogStore(table, profiles, rules, clock, counters, process_context.tables.cluster_state)
-    )
+    return DialogTracker(DialogStore(table, profiles, rules, clock, counters, process_context.tables.cluster_state))
 
 
-def create_subscription_store(
-    process_context: ChildProcessContext, clock: HybridClock
-) -> Subscriptions:
+def create_subscription_store(process_context: ChildProcessContext, clock: HybridClock) -> Subscriptions:
     """Create the store of subscriptions to the dialog event package (BLF).
 
     Call this only if dialog tracking is on, because the shared table does not exist otherwise.
@@ -62,23 +54,15 @@ def create_subscription_store(
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
-def dialog_tracking_settings_from_config(
-    process_context: ChildProcessContext,
-) -> DialogTrackingSettings:
+def dialog_tracking_settings_from_config(process_context: ChildProcessContext) -> DialogTrackingSettings:
     """Build the `DialogTrackingSettings` from the configuration of this process."""
     config = process_context.config
     nodes = config.is_data_kind_replicated("dialogs"), config.cluster.anycast
-    return build_dialog_tracking_settings(
-        config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes
-    )
+    return build_dialog_tracking_settings(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
 
 
 def build_dialog_tracking_settings(
-    settings: DialogSettings,
-    node: int,
-    timer_c: int,
-    replicated: bool = False,
-    anycast: bool = False,
+    settings: DialogSettings, node: int, timer_c: int, replicated: bool = False, anycast: bool = False
 ) -> DialogTrackingSettings:
     """Convert the `[dialog]` settings to the `DialogTrackingSettings` that the dialog tracker uses.
     `node` is this node's ID and `timer_c` is Timer C in seconds. `replicated` says whether the
@@ -110,9 +94,7 @@ class DialogStateLogger:
         The logger is attached to `tracker` only while debug logging is enabled. Called once a
         second.
         """
-        tracker.store.on_dialog_state_change = (
-            self._on_state_changed if self._log.is_level_enabled("debug") else None
-        )
+        tracker.store.on_dialog_state_change = self._on_state_changed if self._log.is_level_enabled("debug") else None
 
     def _on_state_changed(self, key: bytes, old_state: int, payload: bytes) -> None:
         """Log a dialog state change at debug level."""
@@ -129,34 +111,22 @@ class DialogStateLogger:
         )
 
 
-def enable_dialog_tracking(
-    process_context: ChildProcessContext, worker: WorkerContext
-) -> DialogStateLogger:
+def enable_dialog_tracking(process_context: ChildProcessContext, worker: WorkerContext) -> DialogStateLogger:
     """Enable dialog tracking in a worker and register its internal message handlers."""
     tracker = create_dialog_tracker(process_context, worker.record_version_clock)
     set_dialog_tracker(worker, tracker)
     if tracker is not None:
         bridges = enable_bridging(worker, tracker)
         own_requests = bridges.in_dialog_sender
-        worker.internal_message_handlers[int(InternalMessage.BRIDGED_LEG_WORK_DUE)] = (
-            bridges.on_worker_message
-        )
+        worker.internal_message_handlers[int(InternalMessage.BRIDGED_LEG_WORK_DUE)] = bridges.on_worker_message
         worker.internal_message_handlers[int(InternalMessage.DIALOG_TIMER_EXPIRED)] = (
             own_requests.send_due_requests_for_dialog
         )
-        worker.internal_message_handlers[int(InternalMessage.PING_DIALOG)] = (
-            own_requests.probe_dialog
-        )
-        worker.internal_message_handlers[int(InternalMessage.CALL_PICKUP)] = partial(
-            add_pickup_branch, worker
-        )
-        subscriptions = tracker.subscriptions = create_subscription_store(
-            process_context, worker.record_version_clock
-        )
+        worker.internal_message_handlers[int(InternalMessage.PING_DIALOG)] = own_requests.probe_dialog
+        worker.internal_message_handlers[int(InternalMessage.CALL_PICKUP)] = partial(add_pickup_branch, worker)
+        subscriptions = tracker.subscriptions = create_subscription_store(process_context, worker.record_version_clock)
         notify_sender = NotifySender(worker, subscriptions)
-        worker.internal_message_handlers[int(InternalMessage.SEND_DIALOG_NOTIFY)] = (
-            notify_sender.send_or_queue_notify
-        )
+        worker.internal_message_handlers[int(InternalMessage.SEND_DIALOG_NOTIFY)] = notify_sender.send_or_queue_notify
         worker.internal_message_handlers[int(InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT)] = (
             notify_sender.set_watchers_at_subscription_limit
         )

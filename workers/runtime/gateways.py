@@ -16,11 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.cluster.gateway_states import (
-    RECORD_KIND_ADMIN_STATE,
-    GatewayStateRecord,
-    GatewayStateStore,
-)
+from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, GatewayStateRecord, GatewayStateStore
 from proxy.errors import ShmError, TableFull
 from proxy.gateways.gateway import REGISTRATION_FIELDS, Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
@@ -37,14 +33,9 @@ if TYPE_CHECKING:
 
 DISPATCHER_TABLE: Final = "dispatcher"  # table whose priority only sets the failover order
 DR_GATEWAYS_TABLE: Final = "dr_gateways"  # table whose gateways are selected by routing rules
-TABLES_WITH_ONE_GATEWAY_SET: Final = {
-    DR_GATEWAYS_TABLE,
-    "registrant",
-}  # tables that form a single gateway set
+TABLES_WITH_ONE_GATEWAY_SET: Final = {DR_GATEWAYS_TABLE, "registrant"}  # tables that form a single gateway set
 # Fields that have the same name in `GatewaySettings` and `GatewayEntry`.
-_SETTINGS_COPIED_TO_GATEWAY_ENTRY: Final = settings.GatewaySettings.model_fields.keys() & {
-    *GatewayEntry._fields
-}
+_SETTINGS_COPIED_TO_GATEWAY_ENTRY: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayEntry._fields}
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,19 +79,14 @@ class GatewayDefinitionSource:
         self.data_from_database: dict[str, Any] = {}
         self.gateway_sets: GatewaySetsByName = {}
 
-    def reload_if_changed(
-        self, configured_gateway_sets: Mapping[str, settings.GatewaySetSettings]
-    ) -> bool:
+    def reload_if_changed(self, configured_gateway_sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
         """Rebuild the gateway sets if the configuration or the gateway data loaded from the
         database has changed. Return True if they were rebuilt.
         """
         generation = self._gateway_table.db_gateway_list_version
         if _has_same_gateways(configured_gateway_sets, self._configured_sets):
             self._configured_sets = configured_gateway_sets
-        if (
-            configured_gateway_sets is self._configured_sets
-            and generation == self._gateway_snapshot_generation
-        ):
+        if configured_gateway_sets is self._configured_sets and generation == self._gateway_snapshot_generation:
             return False
         if generation != self._gateway_snapshot_generation:
             try:
@@ -113,9 +99,7 @@ class GatewayDefinitionSource:
                 self._gateway_snapshot_generation = generation
                 self.data_from_database = orjson.loads(self.route_snapshot.encoded_metadata)
         self._configured_sets = configured_gateway_sets
-        self.gateway_sets = build_gateway_set_definitions(
-            configured_gateway_sets, self.data_from_database
-        )
+        self.gateway_sets = build_gateway_set_definitions(configured_gateway_sets, self.data_from_database)
         return True
 
     @property
@@ -126,19 +110,15 @@ class GatewayDefinitionSource:
         disable it like a gateway.
         """
         table_data = self.data_from_database.get("carriers", {})
-        return [
-            build_carrier_entry(name, Carrier(*item).enabled) for name, item in table_data.items()
-        ]
+        return [build_carrier_entry(name, Carrier(*item).enabled) for name, item in table_data.items()]
 
 
 def _has_same_gateways(
-    sets: Mapping[str, settings.GatewaySetSettings],
-    previous_sets: Mapping[str, settings.GatewaySetSettings] | None,
+    sets: Mapping[str, settings.GatewaySetSettings], previous_sets: Mapping[str, settings.GatewaySetSettings] | None
 ) -> bool:
     """Return True if two configurations have the same gateways in the same order."""
     return sets is previous_sets or (
-        sets == previous_sets
-        and all([*item.members] == [*previous_sets[n].members] for n, item in sets.items())
+        sets == previous_sets and all([*item.members] == [*previous_sets[n].members] for n, item in sets.items())
     )
 
 
@@ -153,9 +133,7 @@ def build_gateway_set_definitions(
     groups: GatewaySetsByName = {}
     extra_fields = table_data.get("later", {})
     has_tables = any(gateway_set.table for gateway_set in sets.values())
-    configured_gateways = [
-        item for gateway_set in sets.values() if has_tables for item in gateway_set.members.items()
-    ]
+    configured_gateways = [item for gateway_set in sets.values() if has_tables for item in gateway_set.members.items()]
     accounts = {
         name: carrier_account_settings(gateway_entry_from_settings(name, member))
         for name, member in configured_gateways
@@ -163,25 +141,16 @@ def build_gateway_set_definitions(
     for section_name, gateway_set in sets.items():
         options = (gateway_set.order, gateway_set.probe, gateway_set.keep_uri)
         if not gateway_set.table:
-            members = [
-                gateway_entry_from_settings(name, member)
-                for name, member in gateway_set.members.items()
-            ]
+            members = [gateway_entry_from_settings(name, member) for name, member in gateway_set.members.items()]
             groups[section_name] = GatewaySetDefinition(*options, members=members)
             continue
         rows_by_set_id = table_data.get("groups", {}).get(section_name, {})
         if table_data and gateway_set.table in TABLES_WITH_ONE_GATEWAY_SET:
             rows_by_set_id = rows_by_set_id or {0: []}  # an empty table still yields a set
         for set_id, rows in rows_by_set_id.items():
-            name = (
-                section_name
-                if gateway_set.table in TABLES_WITH_ONE_GATEWAY_SET
-                else f"{section_name}:{set_id}"
-            )
+            name = section_name if gateway_set.table in TABLES_WITH_ONE_GATEWAY_SET else f"{section_name}:{set_id}"
             members = [
-                entry._replace(
-                    **{**extra_fields.get(entry.name, {}), **accounts.get(entry.name, {})}
-                )
+                entry._replace(**{**extra_fields.get(entry.name, {}), **accounts.get(entry.name, {})})
                 for entry in (GatewayEntry(*row) for row in rows)
             ]
             if gateway_set.table == DISPATCHER_TABLE:
@@ -202,9 +171,7 @@ def carrier_account_settings(gateway: GatewayEntry) -> dict[str, Any]:
     return {item: getattr(gateway, item) for item in (*account_fields, *extension_names)}
 
 
-def gateway_entry_from_settings(
-    name: str, gateway_settings: settings.GatewaySettings
-) -> GatewayEntry:
+def gateway_entry_from_settings(name: str, gateway_settings: settings.GatewaySettings) -> GatewayEntry:
     """Convert the settings of the gateway `name` in a `[gateways]` section to a `GatewayEntry`, the
     gateway definition used at run time.
     """
@@ -212,18 +179,15 @@ def gateway_entry_from_settings(
     default_aor = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
     aor = gateway_settings.aor or (f"sip:{user}" if "@" in user else default_aor)
     entry = GatewayEntry(
-        name,
-        **{field: getattr(gateway_settings, field) for field in _SETTINGS_COPIED_TO_GATEWAY_ENTRY},
+        name, **{field: getattr(gateway_settings, field) for field in _SETTINGS_COPIED_TO_GATEWAY_ENTRY}
     )
     return entry._replace(
         socket="" if gateway_settings.listener is None else str(gateway_settings.listener),
         register=gateway_settings.register_seconds,
-        registrar=gateway_settings.registrar
-        or ("" if aor == default_aor else _aor_domain_uri(aor)),
+        registrar=gateway_settings.registrar or ("" if aor == default_aor else _aor_domain_uri(aor)),
         aor=aor,
         sources=tuple(map(str, gateway_settings.sources)),
-        contact=gateway_settings.contact
-        or _build_register_contact(aor, gateway_settings.our_name, uri),
+        contact=gateway_settings.contact or _build_register_contact(aor, gateway_settings.our_name, uri),
     )
 
 
@@ -262,22 +226,16 @@ def unique_gateway_entries(gateway_sets: GatewaySetsByName) -> Iterator[GatewayE
 
 
 def build_gateways(
-    definitions: GatewayDefinitionSource,
-    shared_state: GatewayTable,
-    random_float: Callable[[], float] = random.random,
+    definitions: GatewayDefinitionSource, shared_state: GatewayTable, random_float: Callable[[], float] = random.random
 ) -> Gateways:
     """Build the `Gateways` object through which a worker's policy routes requests to gateway sets.
     `definitions` provides the definitions, `shared_state` holds the gateways' shared state, and
     `random_float` supplies random numbers for gateway selection.
     """
-    from proxy.features.gateways.failover import (
-        Gateways,  # imports all of routing, which only workers load
-    )
+    from proxy.features.gateways.failover import Gateways  # imports all of routing, which only workers load
 
     now = int(time.time())
-    gateway_cache: dict[
-        tuple[GatewayEntry, bool], Gateway
-    ] = {}  # the same gateway may have a prefix in one set only
+    gateway_cache: dict[tuple[GatewayEntry, bool], Gateway] = {}  # the same gateway may have a prefix in one set only
     sets = {}
     router = None
     for set_name, group in definitions.gateway_sets.items():
@@ -289,14 +247,10 @@ def build_gateways(
                     row = shared_state.find_or_allocate_row(entry.name.encode(), now)
                 except TableFull:
                     continue
-                gateway = gateway_cache[entry, group.keeps_request_uri] = Gateway(
-                    entry, row, group.keeps_request_uri
-                )
+                gateway = gateway_cache[entry, group.keeps_request_uri] = Gateway(entry, row, group.keeps_request_uri)
             members.append(gateway)
         is_dispatcher_set = group.database_table == DISPATCHER_TABLE
-        sets[set_name] = GatewaySet(
-            members, SELECTION_ORDERS_BY_NAME[group.selection_order], is_dispatcher_set
-        )
+        sets[set_name] = GatewaySet(members, SELECTION_ORDERS_BY_NAME[group.selection_order], is_dispatcher_set)
         if group.database_table == DR_GATEWAYS_TABLE and definitions.route_snapshot is not None:
             router = build_router_from_dr_rules(
                 definitions.route_snapshot, definitions.data_from_database, members, shared_state
@@ -334,21 +288,13 @@ def build_router_from_dr_rules(
     now, rows = int(time.time()), {}
     for name in carriers:
         with suppress(TableFull):
-            rows[name] = gateway_state_table.find_or_allocate_row(
-                build_carrier_entry(name, True).name.encode(), now
-            )
+            rows[name] = gateway_state_table.find_or_allocate_row(build_carrier_entry(name, True).name.encode(), now)
 
     def is_enabled(name: str) -> bool:
-        return (
-            not gateway_state_table.is_disabled(rows[name])
-            if name in rows
-            else carriers[name].enabled
-        )
+        return not gateway_state_table.is_disabled(rows[name]) if name in rows else carriers[name].enabled
 
     gateways = {item.name: item for item in gateway_set}
-    return DynamicRouter(
-        route_table, gateways, carriers, table_data["users"], decode_routing_rules, is_enabled
-    )
+    return DynamicRouter(route_table, gateways, carriers, table_data["users"], decode_routing_rules, is_enabled)
 
 
 def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
@@ -372,12 +318,8 @@ def treat_advertised_hosts_as_local(worker: WorkerContext, gateway_sets: Gateway
     The names come from the gateways' `our_name` setting.
     """
     members = (entry for group in gateway_sets.values() for entry in group.members)
-    worker.server_identity.add_host_names(
-        {member.our_name.encode() for member in members if member.our_name}
-    )
-    worker.registrar.rules.domains.add_hosts(
-        [host for host, _ in worker.server_identity.advertised_name_by_hostport]
-    )
+    worker.server_identity.add_host_names({member.our_name.encode() for member in members if member.our_name})
+    worker.registrar.rules.domains.add_hosts([host for host, _ in worker.server_identity.advertised_name_by_hostport])
 
 
 def sync_gateway_disabled_flags(
@@ -397,21 +339,14 @@ def is_gateway_enabled(entry: GatewayEntry, state_store: GatewayStateStore | Non
 
     A command's override lasts until the `enabled` value in the definition changes.
     """
-    override = (
-        None
-        if state_store is None
-        else state_store.get(RECORD_KIND_ADMIN_STATE, entry.name.encode())
-    )
+    override = None if state_store is None else state_store.get(RECORD_KIND_ADMIN_STATE, entry.name.encode())
     if override is None or len(override.payload) != 2 or override.payload[1] != entry.enabled:
         return entry.enabled
     return override.payload[0] != 0
 
 
 def find_outdated_admin_state_overrides(
-    definitions: GatewayDefinitionSource,
-    state_store: GatewayStateStore,
-    previous: set[GatewayStateRecord],
-    now_ms: int,
+    definitions: GatewayDefinitionSource, state_store: GatewayStateStore, previous: set[GatewayStateRecord], now_ms: int
 ) -> set[GatewayStateRecord]:
     """Return the outdated overrides that an operator has set to enable or disable gateways.
 
@@ -427,11 +362,7 @@ def find_outdated_admin_state_overrides(
         if len(item.payload) == 2
     }
     outdated = set()
-    for entry in (
-        (*unique_gateway_entries(definitions.gateway_sets), *definitions.carriers)
-        if commands
-        else ()
-    ):
+    for entry in (*unique_gateway_entries(definitions.gateway_sets), *definitions.carriers) if commands else ():
         command = commands.get(entry.name.encode())
         if command is not None and command.payload[1] != entry.enabled:
             outdated.add(command)
@@ -451,8 +382,5 @@ def override_gateway_admin_state(
         state_store.remove_state(RECORD_KIND_ADMIN_STATE, gateway.name.encode(), now_ms)
     else:
         state_store.write_state(
-            RECORD_KIND_ADMIN_STATE,
-            gateway.name.encode(),
-            bytes((enabled, gateway.enabled)),
-            now_ms,
+            RECORD_KIND_ADMIN_STATE, gateway.name.encode(), bytes((enabled, gateway.enabled)), now_ms
         )

@@ -63,11 +63,7 @@ def list_health_problems(
     reasons = dict(storage_status.get(STATUS_KEY_FOR_HEALTH_PROBLEMS, {}))
     if conditions is not None and (errno := read_health_indicator(conditions, CDR_FILE_ERRNO_KEY)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
-    return tuple(
-        NodeHealthProblem(name, reasons[name])
-        for name in SEVERITY_BY_HEALTH_PROBLEM
-        if name in reasons
-    )
+    return tuple(NodeHealthProblem(name, reasons[name]) for name in SEVERITY_BY_HEALTH_PROBLEM if name in reasons)
 
 
 def worst_severity(health_problems: Iterable[NodeHealthProblem]) -> HealthProblemSeverity:

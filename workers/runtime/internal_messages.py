@@ -70,9 +70,7 @@ class InternalMessage(enum.IntEnum):
     PING_DIALOG = 15  # ping both legs of the dialog with this key
 
 
-def send_internal_message(
-    process_context: ChildProcessContext, worker: int, message: int, data: bytes
-) -> bool:
+def send_internal_message(process_context: ChildProcessContext, worker: int, message: int, data: bytes) -> bool:
     """Send a message to another process of this node. Return False if it could not be queued.
 
     Args:
@@ -89,15 +87,10 @@ def send_internal_message(
     return is_queued
 
 
-def _push_message(
-    process_context: ChildProcessContext, worker: int, message: int, data: bytes
-) -> bool:
+def _push_message(process_context: ChildProcessContext, worker: int, message: int, data: bytes) -> bool:
     data = message.to_bytes(1, "little") + data
     if worker == CLUSTERER_PSEUDO_WORKER_INDEX:
-        return (
-            process_context.clusterer_mailbox is not None
-            and process_context.clusterer_mailbox.put(data)
-        )
+        return process_context.clusterer_mailbox is not None and process_context.clusterer_mailbox.put(data)
     return enqueue_message_and_wake_reader(
         get_worker_inbox(process_context, worker), process_context.inbox_eventfds[worker], data
     )
@@ -122,23 +115,19 @@ def get_worker_inbox(process_context: ChildProcessContext, worker_index: int) ->
     inbox = inboxes[worker_index]
     if inbox is None:
         directory = process_context.config.node.runtime_dir
-        inbox = inboxes[worker_index] = InterProcessQueue.open_as_sender(
-            str(directory / inbox_file_name(worker_index))
-        )
+        inbox = inboxes[worker_index] = InterProcessQueue.open_as_sender(str(directory / inbox_file_name(worker_index)))
     return inbox
 
 
-def get_call_ids_of_draining_worker(
-    process_context: ChildProcessContext, worker_index: int
-) -> CallIdsOfDrainingWorker:
+def get_call_ids_of_draining_worker(process_context: ChildProcessContext, worker_index: int) -> CallIdsOfDrainingWorker:
     """Return the shared-memory set of calls that a draining worker still owns. The file is mapped
     on first use.
     """
     calls = process_context.tables.calls_of_draining_workers[worker_index]
     if calls is None:
         path = process_context.config.node.runtime_dir / draining_calls_file_name(worker_index)
-        calls = process_context.tables.calls_of_draining_workers[worker_index] = (
-            CallIdsOfDrainingWorker.open_shared(str(path))
+        calls = process_context.tables.calls_of_draining_workers[worker_index] = CallIdsOfDrainingWorker.open_shared(
+            str(path)
         )
     return calls
 
@@ -160,10 +149,7 @@ def send_to_worker_owning_call(
 ) -> bool:
     """Send an internal message to the worker that owns a Call-ID; False if its inbox is full."""
     return send_internal_message(
-        process_context,
-        worker_index_for_call(process_context, hash_call_id(call_id)),
-        message_type,
-        payload,
+        process_context, worker_index_for_call(process_context, hash_call_id(call_id)), message_type, payload
     )
 
 
@@ -187,12 +173,8 @@ class RetryingInboxSender:
     def send(self, worker: int, message_type: int, data: bytes) -> None:
         """Send a message to a worker, or queue it if that fails or older messages are queued."""
         with self._lock:
-            if self.pending_messages or not _push_message(
-                self.process_context, worker, message_type, data
-            ):
-                self.pending_messages.append(
-                    (time.monotonic() + _MESSAGE_RETRY_TIMEOUT_S, worker, message_type, data)
-                )
+            if self.pending_messages or not _push_message(self.process_context, worker, message_type, data):
+                self.pending_messages.append((time.monotonic() + _MESSAGE_RETRY_TIMEOUT_S, worker, message_type, data))
                 if len(self.pending_messages) > MAX_MESSAGES_AWAITING_RETRY:
                     self.pending_messages.popleft()
                     count_lost_message(self.process_context)
@@ -205,8 +187,6 @@ class RetryingInboxSender:
                 deadline, worker, message, data = self.pending_messages.popleft()
                 if deadline <= now:
                     count_lost_message(self.process_context)
-                elif worker in blocked_workers or not _push_message(
-                    self.process_context, worker, message, data
-                ):
+                elif worker in blocked_workers or not _push_message(self.process_context, worker, message, data):
                     blocked_workers.add(worker)
                     self.pending_messages.append((deadline, worker, message, data))

@@ -36,9 +36,7 @@ class SharedLogLevels:
         """Set the log level of the process in this process table row, or of all processes if
         `process_table_row` is None.
         """
-        for index in (
-            range(MAX_PROCESS_TABLE_ROWS) if process_table_row is None else (process_table_row,)
-        ):
+        for index in range(MAX_PROCESS_TABLE_ROWS) if process_table_row is None else (process_table_row,):
             self.levels[index] = level + _ADDED_TO_MAKE_LEVEL_UNSIGNED
 
     def get_level(self, process_table_row: int) -> int:

@@ -34,13 +34,7 @@ MAX_EVENT_NAMES_IN_RATE_LIMITER: Final = 1_024
 _PIPE_CAPACITY_BYTES: Final = 1 << 20
 MAX_UNWRITTEN_LOG_BYTES: Final = 1 << 20
 # Disk full or out of memory: probably temporary, and the lines from that period matter most.
-_TRANSIENT_WRITE_ERRNOS: Final = {
-    errno.ENOSPC,
-    errno.EDQUOT,
-    errno.EIO,
-    errno.ENOMEM,
-    errno.ENOBUFS,
-}
+_TRANSIENT_WRITE_ERRNOS: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.ENOBUFS}
 
 LogLineWriter = Callable[[bytes], bool]
 
@@ -92,9 +86,7 @@ class Log:
     rate-limited per event.
     """
 
-    def __init__(
-        self, settings: LoggerSettings, log_levels: SharedLogLevels, write: LogLineWriter
-    ) -> None:
+    def __init__(self, settings: LoggerSettings, log_levels: SharedLogLevels, write: LogLineWriter) -> None:
         self.settings = settings
         self.dropped_line_count = 0  # lines that found the pipe full
         self._reported_dropped_line_count = 0
@@ -107,9 +99,7 @@ class Log:
 
     # -- event history ----------------------------------------------------------------------------
 
-    def set_event_history_queue(
-        self, queue: InterProcessQueue | None, on_event_lost: Callable[[], object]
-    ) -> None:
+    def set_event_history_queue(self, queue: InterProcessQueue | None, on_event_lost: Callable[[], object]) -> None:
         """Set the shared-memory queue to which `add_to_event_history` sends events.
 
         None disables the event history. `on_event_lost` is called for each event that cannot be
@@ -132,9 +122,7 @@ class Log:
 
     def is_level_enabled(self, level: str) -> bool:
         """Return True if lines of `level` are logged; check before building a costly line."""
-        return self._log_level_by_process[
-            self.settings.row_in_log_level_table
-        ] >= log_level_threshold(level)
+        return self._log_level_by_process[self.settings.row_in_log_level_table] >= log_level_threshold(level)
 
     def debug(self, event: str, **fields: object) -> None:
         """Log at debug level: details for developers."""
@@ -180,9 +168,7 @@ class Log:
         if unreported := self.dropped_line_count - self._reported_dropped_line_count:
             fields["dropped_lines"] = unreported
         render = format_json_log_line if self.settings.uses_json_format else format_text_log_line
-        line = render(
-            datetime.now(UTC), level, f"{self.settings.process_name}[{self._pid}]", event, fields
-        )
+        line = render(datetime.now(UTC), level, f"{self.settings.process_name}[{self._pid}]", event, fields)
         if self._line_writer(line):
             self._reported_dropped_line_count += unreported
         else:
@@ -193,11 +179,7 @@ def format_text_log_line(
     timestamp: datetime, level: str, process_label: str, event: str, fields: dict[str, object]
 ) -> bytes:
     """Format a human-readable log line: time, level, process, event, key=value."""
-    parts = [
-        timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
-        level,
-        f"{process_label}:",
-    ]
+    parts = [timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z"), level, f"{process_label}:"]
     parts.append(_escape_unprintable(event))
     parts.extend(f"{key}={_quote_if_needed(_to_text(value))}" for key, value in fields.items())
     return _truncate_line(" ".join(parts).encode("utf-8", "backslashreplace"))
@@ -218,8 +200,7 @@ def format_json_log_line(
     # shorten the values, because truncated JSON is invalid
     for format_value in (_json_value, _truncate_value, _replace_with_ellipsis):
         extra_fields = {
-            f"{key}_" if key in common_fields else key: format_value(value)
-            for key, value in fields.items()
+            f"{key}_" if key in common_fields else key: format_value(value) for key, value in fields.items()
         }
         text = terminal_safe_json(orjson.dumps(common_fields | extra_fields))
         if len(text) < MAX_LINE_BYTES:

@@ -38,9 +38,7 @@ class IpcMailbox:
 
         `size` is its capacity in bytes and must be a power of two.
         """
-        return cls(
-            InterProcessQueue.create(None, size), os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        )
+        return cls(InterProcessQueue.create(None, size), os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
 
     @classmethod
     def from_inherited_fds(cls, fds: tuple[int, ...], name: str) -> IpcMailbox:

@@ -24,9 +24,7 @@ TABLE_DATA_KEY_FOR_RTPENGINE_ROWS: Final = "engines"
 MediaRelaySets = dict[int, list[GatewayEntry]]
 
 
-def build_media_relay_sets(
-    settings: MediaSettings, table_data: Mapping[str, Any]
-) -> MediaRelaySets:
+def build_media_relay_sets(settings: MediaSettings, table_data: Mapping[str, Any]) -> MediaRelaySets:
     """Return the media relays from the configuration and the database, by set number.
 
     Each entry's `uri` is the relay's ng protocol address.
@@ -48,9 +46,7 @@ def iter_media_relays(sets: MediaRelaySets) -> Iterator[GatewayEntry]:
     return (entry for members in sets.values() for entry in members)
 
 
-def wrap_media_relays_as_gateways(
-    sets: MediaRelaySets, table: GatewayTable
-) -> dict[int, list[Gateway]]:
+def wrap_media_relays_as_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int, list[Gateway]]:
     """Build a `Gateway` object for each media relay and return them by relay set. Relays are
     modelled as gateways so that they can be disabled in the same way. Each object refers to the
     relay's state in shared memory.
@@ -77,44 +73,27 @@ def is_relay_enabled(set_number: int, entry: GatewayEntry, state_store: GatewayS
     return is_gateway_enabled(entry, state_store) if override is None else override.payload == b"\1"
 
 
-def is_relay_enabled_in_any_set(
-    sets: MediaRelaySets, entry: GatewayEntry, state_store: GatewayStateStore
-) -> bool:
+def is_relay_enabled_in_any_set(sets: MediaRelaySets, entry: GatewayEntry, state_store: GatewayStateStore) -> bool:
     """Return True if a media relay is enabled in at least one set."""
-    return any(
-        entry in sets[number] and is_relay_enabled(number, entry, state_store) for number in sets
-    )
+    return any(entry in sets[number] and is_relay_enabled(number, entry, state_store) for number in sets)
 
 
 def set_relay_enabled(
-    set_number: int,
-    media_relay: GatewayEntry,
-    enabled: bool,
-    state_store: GatewayStateStore,
-    now_ms: int,
+    set_number: int, media_relay: GatewayEntry, enabled: bool, state_store: GatewayStateStore, now_ms: int
 ) -> None:
     """Enable or disable a media relay in one set, cluster-wide."""
     state_store.write_state(
-        RECORD_KIND_ADMIN_STATE,
-        _relay_override_key(set_number, media_relay),
-        bytes((enabled,)),
-        now_ms,
+        RECORD_KIND_ADMIN_STATE, _relay_override_key(set_number, media_relay), bytes((enabled,)), now_ms
     )
 
 
 def set_relay_enabled_in_all_sets(
-    sets: MediaRelaySets,
-    entry: GatewayEntry,
-    enabled: bool,
-    state_store: GatewayStateStore,
-    now_ms: int,
+    sets: MediaRelaySets, entry: GatewayEntry, enabled: bool, state_store: GatewayStateStore, now_ms: int
 ) -> None:
     """Enable or disable a media relay in all sets, clearing any per-set overrides."""
     override_gateway_admin_state(entry, enabled, state_store, now_ms)
     for set_id in sets:
-        state_store.remove_state(
-            RECORD_KIND_ADMIN_STATE, _relay_override_key(set_id, entry), now_ms
-        )
+        state_store.remove_state(RECORD_KIND_ADMIN_STATE, _relay_override_key(set_id, entry), now_ms)
 
 
 def _relay_override_key(set_number: int, entry: GatewayEntry) -> bytes:

@@ -13,9 +13,7 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
 
-def run_periodic_loop(
-    process_context: ChildProcessContext, tick: Callable[[float, int], int], *eventfds: int
-) -> int:
+def run_periodic_loop(process_context: ChildProcessContext, tick: Callable[[float, int], int], *eventfds: int) -> int:
     """Call `tick` repeatedly until the process is told to stop; return the exit code.
 
     `tick` gets the monotonic time in seconds and the wall time in ms, and returns the ms until its
@@ -29,12 +27,7 @@ def run_periodic_loop(
         process_context.heartbeat()
         wait_ms = tick(time.monotonic(), time.time_ns() // 1_000_000)
         process_context.waker_for_table_change_readers.wake_readers()
-        ready = [
-            fd
-            for fd, _ in poll.poll(
-                min(wait_ms, int(1_000 * process_context.max_idle_between_heartbeats_s))
-            )
-        ]
+        ready = [fd for fd, _ in poll.poll(min(wait_ms, int(1_000 * process_context.max_idle_between_heartbeats_s)))]
         if ready == [wakeup.fileno()]:
             wakeup.clear_wakeup()
         elif ready:

@@ -26,33 +26,16 @@ from proxy.gateways.route_table import RouteTable
 
 TimePredicate = Callable[[datetime], bool]
 
-_RRULE_FREQUENCIES: Final[dict[str, Any]] = {
-    "DAILY": DAILY,
-    "WEEKLY": WEEKLY,
-    "MONTHLY": MONTHLY,
-    "YEARLY": YEARLY,
-}
-_WEEKDAY_NUMBERS: Final = {
-    name: number for number, name in enumerate(("MO", "TU", "WE", "TH", "FR", "SA", "SU"))
-}
-_DURATION_PATTERN: Final = re.compile(
-    r"(?:P(?:(\d+)W)?(?:(\d+)D)?T?)?(?:(\d+)H)?(?:(\d+)M)?(?:(\d+)S)?", re.IGNORECASE
-)
+_RRULE_FREQUENCIES: Final[dict[str, Any]] = {"DAILY": DAILY, "WEEKLY": WEEKLY, "MONTHLY": MONTHLY, "YEARLY": YEARLY}
+_WEEKDAY_NUMBERS: Final = {name: number for number, name in enumerate(("MO", "TU", "WE", "TH", "FR", "SA", "SU"))}
+_DURATION_PATTERN: Final = re.compile(r"(?:P(?:(\d+)W)?(?:(\d+)D)?T?)?(?:(\d+)H)?(?:(\d+)M)?(?:(\d+)S)?", re.IGNORECASE)
 _MIDNIGHT: Final[dict[str, Any]] = {"hour": 0, "minute": 0, "second": 0}
 # Offsets to the start and the end of a period, and its maximum length in days.
 _CALENDAR_PERIOD_BOUNDS: Final = {
     DAILY: (relativedelta(**_MIDNIGHT), relativedelta(days=1, **_MIDNIGHT), 1),
-    WEEKLY: (
-        relativedelta(weekday=MO(-1), **_MIDNIGHT),
-        relativedelta(days=1, weekday=SU, **_MIDNIGHT),
-        7,
-    ),
+    WEEKLY: (relativedelta(weekday=MO(-1), **_MIDNIGHT), relativedelta(days=1, weekday=SU, **_MIDNIGHT), 7),
     MONTHLY: (relativedelta(day=1, **_MIDNIGHT), relativedelta(months=1, day=1, **_MIDNIGHT), 31),
-    YEARLY: (
-        relativedelta(month=1, day=1, **_MIDNIGHT),
-        relativedelta(years=1, month=1, day=1, **_MIDNIGHT),
-        366,
-    ),
+    YEARLY: (relativedelta(month=1, day=1, **_MIDNIGHT), relativedelta(years=1, month=1, day=1, **_MIDNIGHT), 366),
 }
 _PERIOD_LENGTH_BY_FREQUENCY: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
 # Ordinal of the day, week, month or year that contains a time. Day 1 was a Monday.
@@ -62,10 +45,7 @@ _PERIOD_NUMBER_FUNC_BY_FREQUENCY: Final[dict[Any, Callable[[datetime], int]]] = 
     MONTHLY: lambda moment: 12 * moment.year + moment.month,
     YEARLY: lambda moment: moment.year,
 }
-_MAX_BYDAY_ORDINAL_BY_PERIOD: Final = {
-    "month": 5,
-    "year": 53,
-}  # maximum occurrences of a weekday in each
+_MAX_BYDAY_ORDINAL_BY_PERIOD: Final = {"month": 5, "year": 53}  # maximum occurrences of a weekday in each
 _FAR_FUTURE_LEAP_YEAR: Final = 9968  # a leap year, after which every kind of year still comes
 _DEFAULT_DTSTART: Final = datetime(1970, 1, 1)
 _BYDAY_PATTERN: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
@@ -91,9 +71,7 @@ class RoutingScheduleEvaluator:
         self._last_seen_route_table: RouteTable | None = None
         self._time_condition_predicates: list[TimePredicate] = []
 
-    def update_active_time_conditions(
-        self, rule_provider: RoutingRuleProvider, wall_time: int
-    ) -> None:
+    def update_active_time_conditions(self, rule_provider: RoutingRuleProvider, wall_time: int) -> None:
         """Recompute which time conditions (`timerec`) of the routing rules apply now. Call this
         once a second.
         """
@@ -204,10 +182,7 @@ def _parse_recurrence(text: str) -> TimePredicate:
     if covers_period or (parsed_start is None and period == DAILY):
         rule_start, length = start + start_offset, timedelta(days=7) if period == WEEKLY else None
     latest_occurrence = _make_latest_occurrence_finder(
-        _build_rrule(rule_start, parts[3:]),
-        rule_start,
-        _parse_frequency(parts[3]),
-        _parse_interval(parts[5]),
+        _build_rrule(rule_start, parts[3:]), rule_start, _parse_frequency(parts[3]), _parse_interval(parts[5])
     )
 
     def is_active_at(now: datetime) -> bool:
@@ -289,9 +264,7 @@ def _build_rrule(start: datetime, parts: list[str]) -> rrule:
         rrule_frequency,
         dtstart=start,
         until=_parse_datetime(until, start.tzinfo),
-        byweekday=[_parse_weekday(part, period_name) for part in byday.split(",")]
-        if byday
-        else None,
+        byweekday=[_parse_weekday(part, period_name) for part in byday.split(",")] if byday else None,
         bymonthday=_parse_int_list(bymonthday),
         byyearday=_parse_int_list(byyearday),
         byweekno=_parse_int_list(byweekno),

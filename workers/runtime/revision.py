@@ -67,9 +67,7 @@ class ConfigReloadCoordinator:
         self._mmap = mmap.mmap(self.fd, CONFIG_RELOAD_SHM_BYTES)
         self._header_u32s = memoryview(self._mmap)[:_REVISION_DATA_OFFSET].cast("I")
         if fd is None:
-            self._header_u32s[_INDEX_OF_PROPOSED_REVISION] = self._header_u32s[
-                _INDEX_OF_LAST_DECIDED_REVISION
-            ] = first
+            self._header_u32s[_INDEX_OF_PROPOSED_REVISION] = self._header_u32s[_INDEX_OF_LAST_DECIDED_REVISION] = first
             self._commit(first)
 
     # -- the supervisor ----------------------------------------------------------------------------
@@ -96,9 +94,7 @@ class ConfigReloadCoordinator:
         """
         if should_commit:
             self._commit(self._header_u32s[_INDEX_OF_PROPOSED_REVISION])
-        self._header_u32s[_INDEX_OF_LAST_DECIDED_REVISION] = self._header_u32s[
-            _INDEX_OF_PROPOSED_REVISION
-        ]
+        self._header_u32s[_INDEX_OF_LAST_DECIDED_REVISION] = self._header_u32s[_INDEX_OF_PROPOSED_REVISION]
 
     def _commit(self, revision_number: int) -> None:
         self._header_u32s[_INDEX_OF_COMMITTED_REVISION] = revision_number
@@ -108,9 +104,7 @@ class ConfigReloadCoordinator:
         """Return True if a process can apply the new configuration, False if it cannot, or None if
         it has not responded yet.
         """
-        revision_number, ready = divmod(
-            self._header_u32s[_INDEX_OF_VOTES_BY_PROCESS + process_table_row], 2
-        )
+        revision_number, ready = divmod(self._header_u32s[_INDEX_OF_VOTES_BY_PROCESS + process_table_row], 2)
         return bool(ready) if revision_number == self.proposed_revision_number else None
 
     # -- every process -----------------------------------------------------------------------------
@@ -120,10 +114,7 @@ class ConfigReloadCoordinator:
         memory for a reload.
         """
         return ConfigRevision.from_bytes(
-            self._mmap[
-                _REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET
-                + self._header_u32s[_INDEX_OF_CONFIG_LENGTH]
-            ]
+            self._mmap[_REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET + self._header_u32s[_INDEX_OF_CONFIG_LENGTH]]
         )
 
     @property
@@ -151,14 +142,10 @@ class ConfigReloadCoordinator:
         """Record which configuration revision a process is running."""
         self._header_u32s[_INDEX_OF_REVISIONS_BY_PROCESS + process_table_row] = revision_number
 
-    def report_readiness_for_revision(
-        self, process_table_row: int, revision_number: int, ready: bool
-    ) -> None:
+    def report_readiness_for_revision(self, process_table_row: int, revision_number: int, ready: bool) -> None:
         """Report to the supervisor whether a process can apply a new configuration revision.
 
         `process_table_row` identifies the process, and `revision_number` identifies the
         revision.
         """
-        self._header_u32s[_INDEX_OF_VOTES_BY_PROCESS + process_table_row] = (
-            2 * revision_number + ready
-        )
+        self._header_u32s[_INDEX_OF_VOTES_BY_PROCESS + process_table_row] = 2 * revision_number + ready

@@ -59,9 +59,7 @@ class InFlightStorageQuery:
 STORAGE_UNAVAILABLE_RESULT: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
 
 
-def wait_for_storage_ready(
-    process_context: ChildProcessContext, seconds: float = _STORAGE_READY_TIMEOUT_S
-) -> None:
+def wait_for_storage_ready(process_context: ChildProcessContext, seconds: float = _STORAGE_READY_TIMEOUT_S) -> None:
     """Delay a worker's startup until the storage process is ready to answer queries.
 
     The first authentication could otherwise fail to find its user. If the node has no registrations
@@ -108,9 +106,7 @@ class _StorageQueryRetryTimer(TimerOwner):
     until the query times out.
     """
 
-    def __init__(
-        self, client: StorageClient, message: bytes, result_future: AsyncOperation
-    ) -> None:
+    def __init__(self, client: StorageClient, message: bytes, result_future: AsyncOperation) -> None:
         self.client = client
         self.message = message
         self.result_future = result_future
@@ -131,9 +127,7 @@ class StorageClient:
     still arrive, and a reused ID could match one user's data to the query for another user.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, worker: WorkerContext, first: int = 0
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, worker: WorkerContext, first: int = 0) -> None:
         self.process_context = process_context
         self.worker = worker
         self.query_timeout_s = process_context.config.storage.wait_seconds
@@ -142,9 +136,7 @@ class StorageClient:
         self.in_flight_queries: dict[int, InFlightStorageQuery] = {}
         worker.internal_message_handlers[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
-    def query(
-        self, kind: int, fields: FieldValues, result_future: AsyncOperation, timeout_s: float = 0.0
-    ) -> None:
+    def query(self, kind: int, fields: FieldValues, result_future: AsyncOperation, timeout_s: float = 0.0) -> None:
         """Send a database query to the storage process. `result_future` receives a `StorageResult`,
         or `TIMED_OUT`.
 
@@ -159,9 +151,7 @@ class StorageClient:
         ):
             return
         self.last_query_id = self.last_query_id + 1 & QUERY_ID_MASK
-        message = encode_storage_query(
-            StorageQuery(kind, self.process_context.index, self.last_query_id, fields)
-        )
+        message = encode_storage_query(StorageQuery(kind, self.process_context.index, self.last_query_id, fields))
         self._drop_expired_queries()
         self.in_flight_queries[self.last_query_id] = InFlightStorageQuery(
             result_future, self.worker.now + LATE_QUERY_RESULT_WAIT_S
@@ -173,13 +163,9 @@ class StorageClient:
         start a timer to try again. `result_future` is the future that awaits the result.
         """
         wake_fd = self.process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE]
-        if not enqueue_message_and_wake_reader(
-            self.process_context.tables.storage_query_inbox, wake_fd, message
-        ):
+        if not enqueue_message_and_wake_reader(self.process_context.tables.storage_query_inbox, wake_fd, message):
             retry_timer = _StorageQueryRetryTimer(self, message, result_future)
-            self.worker.transaction_layer.timers.start(
-                self.worker.now, _QUERY_RESEND_DELAY_S, retry_timer, 0
-            )
+            self.worker.transaction_layer.timers.start(self.worker.now, _QUERY_RESEND_DELAY_S, retry_timer, 0)
 
     def on_result_part(self, data: bytes) -> None:
         """Handle one message of a database query's result, which may span several messages. After
@@ -206,8 +192,7 @@ class StorageClient:
             query_id = next(iter(self.in_flight_queries))
             in_flight = self.in_flight_queries[query_id]
             is_still_useful = (
-                self.worker.now < in_flight.expires_at
-                and len(self.in_flight_queries) <= MAX_IN_FLIGHT_QUERIES
+                self.worker.now < in_flight.expires_at and len(self.in_flight_queries) <= MAX_IN_FLIGHT_QUERIES
             )
             if is_still_useful or not in_flight.result_future.is_done:
                 return

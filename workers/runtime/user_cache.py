@@ -22,18 +22,10 @@ from workers.runtime.internal_messages import (
 from workers.runtime.storage_client import mailbox_for_storage_queries
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
-from workers.tables.users import (
-    ADDRESS_CACHED_TABLE_ID,
-    DOMAIN_CACHED_TABLE_ID,
-    AccessControlTables,
-    build_query_cache,
-)
+from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID, AccessControlTables, build_query_cache
 
 _CACHE_ENTRIES_PER_SCAN_BATCH: Final = 500
-CACHED_TABLE_ID_BY_NAME: Final = {
-    "domain": DOMAIN_CACHED_TABLE_ID,
-    "address": ADDRESS_CACHED_TABLE_ID,
-}
+CACHED_TABLE_ID_BY_NAME: Final = {"domain": DOMAIN_CACHED_TABLE_ID, "address": ADDRESS_CACHED_TABLE_ID}
 # How long a peer denies a removed user without asking its own copy of the table `subscriber`.
 # Replication can hold a deletion back for a minute (workers/storage/provisioning.py).
 _REMOVED_USER_NEGATIVE_CACHE_S: Final = 90
@@ -70,9 +62,7 @@ def subscriber_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
     ]
 
 
-def get_subscriber_cache(
-    process_context: ChildProcessContext, tables: AccessControlTables
-) -> UserCache:
+def get_subscriber_cache(process_context: ChildProcessContext, tables: AccessControlTables) -> UserCache:
     """Return the subscriber lookup cache that all workers share."""
     return build_query_cache(process_context.config.auth, tables)
 
@@ -106,9 +96,7 @@ def invalidate_peer_credentials(
     )
 
 
-def apply_credential_invalidation(
-    process_context: ChildProcessContext, invalidation: CacheInvalidationRequest
-) -> None:
+def apply_credential_invalidation(process_context: ChildProcessContext, invalidation: CacheInvalidationRequest) -> None:
     """Remove the credentials that another node has invalidated from this node's cache."""
     tables, config = process_context.tables.access_control_tables, process_context.config
     if tables is None:
@@ -132,10 +120,7 @@ def apply_credential_invalidation(
         for full_name in (b"", user + b"@" + domain):
             key = subscriber_cache_key(user, realm, domain, full_name)
             cache.store_result(
-                key,
-                RESULT_NOT_FOUND,
-                b"",
-                invalidation.issued_at_ms // 1_000 + _REMOVED_USER_NEGATIVE_CACHE_S,
+                key, RESULT_NOT_FOUND, b"", invalidation.issued_at_ms // 1_000 + _REMOVED_USER_NEGATIVE_CACHE_S
             )
 
 
@@ -145,18 +130,11 @@ def _request_cached_table_reload(process_context: ChildProcessContext, table: st
     If both nodes use the same database, this node's copy in memory would otherwise be outdated.
     """
     if table in CACHED_TABLE_ID_BY_NAME:
-        worker = process_context.tables.worker_by_call_id_shard.owning_worker(
-            0
-        )  # any active worker will do
+        worker = process_context.tables.worker_by_call_id_shard.owning_worker(0)  # any active worker will do
         send_internal_message(
-            process_context,
-            worker,
-            InternalMessage.RELOAD_CACHED_TABLE,
-            bytes((CACHED_TABLE_ID_BY_NAME[table],)),
+            process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((CACHED_TABLE_ID_BY_NAME[table],))
         )
-    elif any(
-        gateway.table == DR_GATEWAYS_TABLE for gateway in process_context.config.gateways.values()
-    ):
+    elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in process_context.config.gateways.values()):
         query = StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])
         if not mailbox_for_storage_queries(process_context).put(encode_storage_query(query)):
             count_lost_message(process_context)

@@ -19,9 +19,7 @@ _WORKER_CONFIRMATION_TIMEOUT_S: Final = 5.0
 _SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
 
 
-def refresh_caches_in_all_workers(
-    process_context: ChildProcessContext, message: InternalMessage
-) -> None:
+def refresh_caches_in_all_workers(process_context: ChildProcessContext, message: InternalMessage) -> None:
     """Make all workers use the latest data loaded from the database, and wait until they confirm.
 
     `message` selects the data: either the gateways and routes, or the cached tables such as
@@ -45,9 +43,7 @@ def refresh_caches_in_all_workers(
             waiting &= set(process_context.tables.worker_table.active_slots())
 
 
-def acknowledge_cache_refresh(
-    process_context: ChildProcessContext, requester_address: bytes
-) -> None:
+def acknowledge_cache_refresh(process_context: ChildProcessContext, requester_address: bytes) -> None:
     """Confirm to the requesting process that this worker now uses the latest database tables or
     gateways.
 

@@ -45,19 +45,14 @@ class CertificateError(SipherdError):
 # PEM labels of certificates, and of files often mistaken for certificates (RFC 7468).
 _CERTIFICATE_PEM_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 _ERROR_HINT_BY_WRONG_PEM_LABEL: Final = {
-    "CERTIFICATE REQUEST": "a certificate signing request (CSR): use the certificate that the "
-    "CA issued",
+    "CERTIFICATE REQUEST": "a certificate signing request (CSR): use the certificate that the CA issued",
     "PKCS7": "a PKCS#7 bundle: convert it to PEM with `openssl pkcs7 -print_certs`",
     "PKCS12": "a PKCS#12 bundle: convert it to PEM with `openssl pkcs12 -nodes`",
 }
 _PRIVATE_KEY_PEM_LABEL: Final = "PRIVATE KEY"
 _ENCRYPTED_KEY_PEM_LABEL: Final = "ENCRYPTED PRIVATE KEY"
-_PEM_BLOCK_PATTERN: Final = re.compile(
-    r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL
-)
-_PEM_WHITESPACE_PATTERN: Final = re.compile(
-    r"\\[nr]|\s"
-)  # some tools store PEM on one line, with literal \n
+_PEM_BLOCK_PATTERN: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
+_PEM_WHITESPACE_PATTERN: Final = re.compile(r"\\[nr]|\s")  # some tools store PEM on one line, with literal \n
 _DER_LENGTH_REGEX: Final = rb"(?:[\x00-\x7f]|\x81.|\x82..|\x83...)"
 # leading bytes of DER files, with the matching PEM label
 _DER_FILE_PREFIXES_WITH_PEM_LABELS: Final = [
@@ -101,14 +96,8 @@ def _read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
         try:
             der = b64decode(_PEM_WHITESPACE_PATTERN.sub("", body), validate=True)
         except ValueError:
-            raise CertificateError(
-                f"{path} has a corrupt {label} block: copy the file again."
-            ) from None
-        blocks.append(
-            ("CERTIFICATE", _first_der_element(der))
-            if label in _CERTIFICATE_PEM_LABELS
-            else (label, der)
-        )
+            raise CertificateError(f"{path} has a corrupt {label} block: copy the file again.") from None
+        blocks.append(("CERTIFICATE", _first_der_element(der)) if label in _CERTIFICATE_PEM_LABELS else (label, der))
     if text.count("-----BEGIN ") > len(blocks):
         raise CertificateError(f"{path} is truncated: an END line is missing.")
     return blocks
@@ -158,23 +147,15 @@ class CertificateKeyPair:
         If `key` is None, the key is read from the certificate file.
         """
         chain = _read_certificates(certificate)
-        keys = [
-            block
-            for block in _read_pem_blocks(key or certificate)
-            if _PRIVATE_KEY_PEM_LABEL in block[0]
-        ]
+        keys = [block for block in _read_pem_blocks(key or certificate) if _PRIVATE_KEY_PEM_LABEL in block[0]]
         if not keys and key is None:
-            raise CertificateError(
-                f"{certificate} contains no private key: set key to the key file."
-            )
+            raise CertificateError(f"{certificate} contains no private key: set key to the key file.")
         if not keys:
             raise CertificateError(f"{key} is not a PEM private key.")
         failure = None
         for label, data in keys:
             if label == _ENCRYPTED_KEY_PEM_LABEL:
-                failure = (
-                    f"{key or certificate} is protected by a passphrase: store the key without one."
-                )
+                failure = f"{key or certificate} is protected by a passphrase: store the key without one."
                 continue
             for leaf in chain:
                 others = (item for item in chain if item is not leaf)
@@ -194,9 +175,7 @@ class CertificateKeyPair:
             try:
                 context.load_cert_chain(certificate, key)
             except ssl.SSLError as error:
-                raise CertificateError(
-                    f"{self.certificate_path} {_describe_ssl_error(error)}."
-                ) from None
+                raise CertificateError(f"{self.certificate_path} {_describe_ssl_error(error)}.") from None
 
     def with_sorted_chain(self, issuer_of_leaf: Any) -> CertificateKeyPair:
         """Return a copy whose chain is ordered so that each certificate precedes its issuer, as old
@@ -207,9 +186,7 @@ class CertificateKeyPair:
         """
         unsorted = {item: _subject_and_issuer(item) for item in self.chain[1:]}
         chain = [self.chain[0]]
-        while next_issuer := next(
-            (item for item, names in unsorted.items() if names[0] == issuer_of_leaf), None
-        ):
+        while next_issuer := next((item for item, names in unsorted.items() if names[0] == issuer_of_leaf), None):
             chain.append(next_issuer)
             issuer_of_leaf = unsorted.pop(next_issuer)[1]
         return replace(self, chain=(*chain, *unsorted))
@@ -285,21 +262,14 @@ def _inspect_certificate(pair: CertificateKeyPair) -> _CertificateInfo:
         names = [value for kind, value in subject if kind == "commonName"]
     cipher = client_end.cipher()
     is_rsa = cipher is not None and "ECDSA" not in cipher[0]
-    not_before, not_after = (
-        ssl.cert_time_to_seconds(details[key]) for key in ("notBefore", "notAfter")
-    )
-    return _CertificateInfo(
-        tuple(map(str.lower, names)), not_before, not_after, is_rsa, details["issuer"]
-    )
+    not_before, not_after = (ssl.cert_time_to_seconds(details[key]) for key in ("notBefore", "notAfter"))
+    return _CertificateInfo(tuple(map(str.lower, names)), not_before, not_after, is_rsa, details["issuer"])
 
 
 def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
     """Run a TLS handshake between two contexts in memory and return the client end."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [
-        client.wrap_bio(to_client, to_server),
-        server.wrap_bio(to_server, to_client, server_side=True),
-    ]
+    ends = [client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)]
     waiting = list(ends)
     while waiting:
         for end in list(waiting):
@@ -326,20 +296,13 @@ class TlsContexts:
         self.key_pairs = list(map(CertificateKeyPair.with_sorted_chain, pairs, issuers))
         self.server = None
         if self.key_pairs:
-            default_pairs = (
-                self._key_pairs_for_host_names(*self.certificate_infos[0].host_names)
-                or self.key_pairs[:1]
-            )
+            default_pairs = self._key_pairs_for_host_names(*self.certificate_infos[0].host_names) or self.key_pairs[:1]
             self.server = self._server_context(settings, default_pairs)
         names = dict.fromkeys(name for info in self.certificate_infos for name in info.host_names)
         self.contexts_by_host_name = {
-            name: self._server_context(settings, self._key_pairs_for_host_names(name))
-            for name in names
+            name: self._server_context(settings, self._key_pairs_for_host_names(name)) for name in names
         }
-        if (
-            self.server is not None
-            and len({info.host_names for info in self.certificate_infos}) > 1
-        ):
+        if self.server is not None and len({info.host_names for info in self.certificate_infos}) > 1:
             self.server.sni_callback = self._on_sni
         self.client = _client_context(settings, self.key_pairs)
 
@@ -350,17 +313,13 @@ class TlsContexts:
         pairs_with_info = zip(self.key_pairs, self.certificate_infos, strict=True)
         return [pair for pair, info in pairs_with_info if not {*names}.isdisjoint(info.host_names)]
 
-    def _server_context(
-        self, settings: TlsSettings, pairs: list[CertificateKeyPair]
-    ) -> ssl.SSLContext:
+    def _server_context(self, settings: TlsSettings, pairs: list[CertificateKeyPair]) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         # Resuming with a TLS 1.3 ticket costs as much as a full ECDSA handshake, and issuing a
         # ticket an eighth of that. RSA handshakes cost more, so they get a ticket: one, because a
         # phone has one connection.
         pairs_with_info = zip(self.key_pairs, self.certificate_infos, strict=True)
-        context.num_tickets = int(
-            all(info.is_rsa for pair, info in pairs_with_info if pair in pairs)
-        )
+        context.num_tickets = int(all(info.is_rsa for pair, info in pairs_with_info if pair in pairs))
         _set_ciphers_and_version(context, settings)
         for pair in reversed(pairs):  # the last one loaded of each key type wins
             pair.load_into_context(context)
@@ -390,23 +349,17 @@ class TlsContexts:
     @property
     def days_until_expiry(self) -> int:
         """Whole days until the first certificate expires, or 0 if one has expired."""
-        remaining_s = (
-            min((info.not_after for info in self.certificate_infos), default=0.0) - time.time()
-        )
+        remaining_s = min((info.not_after for info in self.certificate_infos), default=0.0) - time.time()
         return max(int(remaining_s // DAY_S), 0)
 
     def validity_warnings(self, now: float) -> Iterator[str]:
         """Yield warnings for certificates that are not yet valid, expired or about to expire."""
         for pair, info in zip(self.key_pairs, self.certificate_infos, strict=True):
             valid_from, valid_until = (
-                time.strftime("%Y-%m-%d", time.gmtime(timestamp))
-                for timestamp in (info.not_before, info.not_after)
+                time.strftime("%Y-%m-%d", time.gmtime(timestamp)) for timestamp in (info.not_before, info.not_after)
             )
             if now < info.not_before:
-                yield (
-                    f"{pair.certificate_path} is not valid before {valid_from}: "
-                    "clients reject it until then"
-                )
+                yield (f"{pair.certificate_path} is not valid before {valid_from}: clients reject it until then")
             elif now >= info.not_after:
                 yield f"{pair.certificate_path} expired on {valid_until}: clients reject it"
             elif info.not_after - now < _EXPIRY_WARNING_DAYS * DAY_S:
@@ -432,9 +385,7 @@ def _read_ca_certificates(path: Path) -> bytes:
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificates)
     except (ssl.SSLError, ValueError):
-        raise CertificateError(
-            f"{path} has a corrupt CERTIFICATE block: copy the file again."
-        ) from None
+        raise CertificateError(f"{path} has a corrupt CERTIFICATE block: copy the file again.") from None
     return certificates
 
 
@@ -442,7 +393,5 @@ def _set_ciphers_and_version(context: ssl.SSLContext, settings: TlsSettings) -> 
     try:
         context.set_ciphers(settings.ciphers)
     except ssl.SSLError:
-        raise CertificateError(
-            f'ciphers "{settings.ciphers}" matches no cipher that OpenSSL supports.'
-        ) from None
+        raise CertificateError(f'ciphers "{settings.ciphers}" matches no cipher that OpenSSL supports.') from None
     context.minimum_version = _TLS_VERSIONS[settings.minimum_version]

@@ -25,15 +25,11 @@ from workers.settings.value_types import (
 )
 
 CLUSTER_PORT: Final = 5555
-_Z85_ALPHABET: Final = (
-    "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
-)
+_Z85_ALPHABET: Final = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
 _Z85_KEY_LENGTH: Final = 40
 # the last two appear in the OpenSIPS `clusterer` table
 _CLUSTER_URL_SCHEMES: Final = ("tcp://", "bin:", "bins:")
-CLUSTER_URL_HINT: Final = (
-    f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with an IP address, not a host name'
-)
+CLUSTER_URL_HINT: Final = f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with an IP address, not a host name'
 
 DEFAULT_CLUSTER_TIMERS: Final = ClusterTimers()
 _REPLICATED_DATA_NAMES: Final = tuple(each.name for each in REPLICATED_DATA_KINDS)
@@ -87,11 +83,7 @@ def _validate_public_key(value: str) -> str:
 
 def _parse_node_id(value: object) -> int:
     number = int(value) if isinstance(value, str) and value.isdecimal() else value
-    if (
-        isinstance(number, bool)
-        or not isinstance(number, int)
-        or not 0 < number <= bounds.MAX_NODE_ID
-    ):
+    if isinstance(number, bool) or not isinstance(number, int) or not 0 < number <= bounds.MAX_NODE_ID:
         raise ValueError(f"is not a valid node ID: use 1 to {bounds.MAX_NODE_ID}")
     return number
 
@@ -103,24 +95,14 @@ def _validate_replicated_data_name(value: str) -> str:
 
 
 def _validate_sharing_tag_name(value: str) -> str:
-    if (
-        not 0 < len(value.encode()) <= bounds.MAX_SHARING_TAG_BYTES
-        or "/" in value
-        or not value.isascii()
-    ):
-        raise ValueError(
-            f"is not a valid tag name: use 1 to {bounds.MAX_SHARING_TAG_BYTES} "
-            "characters, without /"
-        )
+    if not 0 < len(value.encode()) <= bounds.MAX_SHARING_TAG_BYTES or "/" in value or not value.isascii():
+        raise ValueError(f"is not a valid tag name: use 1 to {bounds.MAX_SHARING_TAG_BYTES} characters, without /")
     return value
 
 
 def _validate_table_name(value: str) -> str:
     if not (value.isascii() and value.isidentifier() and len(value) <= 64):
-        raise ValueError(
-            "is not a valid table name: use up to 64 letters, digits and _, not starting with a "
-            "digit"
-        )
+        raise ValueError("is not a valid table name: use up to 64 letters, digits and _, not starting with a digit")
     return value
 
 
@@ -151,9 +133,7 @@ def _parse_sharing_tag_setting(value: object) -> object:
     if value == "backup":
         return SharingTagSettings()
     if isinstance(value, str):
-        raise ValueError(
-            'must be "backup" or { address = "..." }: a tag cannot be active at startup'
-        )
+        raise ValueError('must be "backup" or { address = "..." }: a tag cannot be active at startup')
     return value
 
 
@@ -168,9 +148,7 @@ PublicKey = Annotated[StrictStr, AfterValidator(_validate_public_key)]
 HomeSiteSipAddress = Annotated[StrictStr, AfterValidator(_normalize_home_site_address)]
 ProvisionedTableName = Annotated[StrictStr, AfterValidator(_validate_table_name)]
 SharingTagName = Annotated[StrictStr, AfterValidator(_validate_sharing_tag_name)]
-ParsedSharingTagSettings = Annotated[
-    SharingTagSettings, BeforeValidator(_parse_sharing_tag_setting)
-]
+ParsedSharingTagSettings = Annotated[SharingTagSettings, BeforeValidator(_parse_sharing_tag_setting)]
 
 
 class ClusterMembershipSettings(SettingsSection):
@@ -187,9 +165,7 @@ class ClusterMembershipSettings(SettingsSection):
     ] = Field(default={})
     """The other nodes: each node ID with that node's `bind` URL."""
 
-    contents: Annotated[
-        tuple[ReplicatedDataName, ...] | None, Field(examples=[_REPLICATED_DATA_NAMES])
-    ] = None
+    contents: Annotated[tuple[ReplicatedDataName, ...] | None, Field(examples=[_REPLICATED_DATA_NAMES])] = None
     """Data to replicate; use the same list on all nodes. If omitted, everything that is enabled:
     location unless the storage mode is `sql-only`, dialogs and profiles only with `[dialog]
     enabled`.
@@ -273,16 +249,12 @@ class ClusterSettings(ClusterMembershipSettings):
     docs/cluster.md#node-list-in-the-database.
     """
 
-    beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = (
-        DEFAULT_CLUSTER_TIMERS.heartbeat_interval_ms
-    )
+    beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = DEFAULT_CLUSTER_TIMERS.heartbeat_interval_ms
     """Heartbeat interval (OpenSIPS' `ping_interval`). It grows by up to 50 % while nothing
     changes.
     """
 
-    silence_ms: Annotated[Milliseconds, Field(ge=100, le=120_000)] = (
-        DEFAULT_CLUSTER_TIMERS.peer_failure_timeout_ms
-    )
+    silence_ms: Annotated[Milliseconds, Field(ge=100, le=120_000)] = DEFAULT_CLUSTER_TIMERS.peer_failure_timeout_ms
     """Time without a heartbeat after which a peer is considered down. At least three times
     `beat_ms`.
     """
@@ -292,9 +264,7 @@ class ClusterSettings(ClusterMembershipSettings):
     )
     """How long a seed node waits for a synchronised peer."""
 
-    repair_seconds: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = (
-        DEFAULT_CLUSTER_TIMERS.resync_interval_ms // 1_000
-    )
+    repair_seconds: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = DEFAULT_CLUSTER_TIMERS.resync_interval_ms // 1_000
     """Interval between two comparisons with a peer whose data differs (anti-entropy repair)."""
 
     max_clock_lead_seconds: Annotated[WholeSeconds, Field(ge=1, le=3_600)] = 60

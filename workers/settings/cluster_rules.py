@@ -49,9 +49,7 @@ def gateway_quota_cluster_id(config: Config) -> int:
     """
     clusters = config.cluster.clusters
     cluster_ids = [
-        cluster.id
-        for cluster in clusters
-        if CLUSTER_CONTENTS_DIALOGS in config.replicated_data_kinds(cluster)
+        cluster.id for cluster in clusters if CLUSTER_CONTENTS_DIALOGS in config.replicated_data_kinds(cluster)
     ]
     return min(clusters_sharing_profile_counts(config) or cluster_ids, default=0)
 
@@ -84,9 +82,7 @@ def build_cluster_protocol_settings(
         peer_failure_timeout_ms=cluster.silence_ms,
         seed_node_snapshot_wait_ms=cluster.seed_fallback_interval * 1_000,
         resync_interval_ms=cluster.repair_seconds * 1_000,
-        max_replicated_record_lifetime_s=_max_record_lifetime_s(
-            config, config.replicated_data_kinds(member)
-        ),
+        max_replicated_record_lifetime_s=_max_record_lifetime_s(config, config.replicated_data_kinds(member)),
     )
     return ClusterProtocolSettings(
         config.node.id,
@@ -106,9 +102,7 @@ def find_cluster_config_errors(config: Config) -> list[SettingProblem]:
     if not cluster.is_clustering_enabled:
         errors = [*_check_sharing_tags(config)]
         if cluster != ClusterSettings.model_construct():
-            message = (
-                f"[cluster] needs bind, this node's own address: {CLUSTER_URL_HINT.split(',')[0]}"
-            )
+            message = f"[cluster] needs bind, this node's own address: {CLUSTER_URL_HINT.split(',')[0]}"
             errors.append((("cluster",), message))
         return errors
     return [
@@ -120,10 +114,7 @@ def find_cluster_config_errors(config: Config) -> list[SettingProblem]:
 
 
 def _check_sharing_tags(config: Config) -> Iterator[SettingProblem]:
-    for section, tag in (
-        ("dialog", config.dialog.sharing_tag),
-        ("location", config.location.sharing_tag),
-    ):
+    for section, tag in (("dialog", config.dialog.sharing_tag), ("location", config.location.sharing_tag)):
         if tag and tag not in config.cluster.sharing_tag_names:
             path = (section, "sharing_tag")
             yield path, f'[{section}] sharing_tag: [cluster] tags has no "{tag}"'
@@ -164,10 +155,7 @@ def _check_encryption_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]
             yield path, "[cluster] has both keys and insecure = true: use only one of them"
         if cluster.provisioned and cluster.bind and not ip_address(cluster.bind.host).is_loopback:
             path = ("cluster", "provisioned")
-            yield (
-                path,
-                "[cluster] provisioned needs keys: user credentials would be sent unencrypted",
-            )
+            yield (path, "[cluster] provisioned needs keys: user credentials would be sent unencrypted")
         return
     if cluster.key_file is None:
         yield (
@@ -187,10 +175,7 @@ def _check_encryption_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]
     unknown = sorted(set(cluster.peer_keys) - node_ids)
     if unknown and not cluster.from_database:
         nodes = ", ".join(map(str, unknown))
-        yield (
-            ("cluster", "peer_keys"),
-            f"[cluster] peer_keys has a key for node {nodes}, which is not a peer",
-        )
+        yield (("cluster", "peer_keys"), f"[cluster] peer_keys has a key for node {nodes}, which is not a peer")
     if len(set(cluster.peer_keys.values())) < len(cluster.peer_keys):
         yield ("cluster", "peer_keys"), "[cluster] peer_keys gives two nodes the same key"
 
@@ -213,19 +198,13 @@ def _check_clusters(config: Config) -> Iterator[SettingProblem]:
             if node == config.node.id:
                 yield (*path, "peers"), f"{name} peers lists node {node}, which is this node"
             elif url == cluster.bind:
-                yield (
-                    (*path, "peers"),
-                    f"{name} peers: node {node} has the same address as this node",
-                )
+                yield ((*path, "peers"), f"{name} peers: node {node} has the same address as this node")
             if urls.setdefault(node, url) != url:
                 yield (*path, "peers"), f"{name} peers: node {node} has two addresses"
         if len(set(member.peers.values())) < len(member.peers):
             yield (*path, "peers"), f"{name} peers gives two nodes the same address"
         if len(member.peers) >= bounds.MAX_CLUSTER_NODES:
-            yield (
-                (*path, "peers"),
-                f"{name} peers: at most {bounds.MAX_CLUSTER_NODES - 1} are allowed",
-            )
+            yield ((*path, "peers"), f"{name} peers: at most {bounds.MAX_CLUSTER_NODES - 1} are allowed")
         yield from _check_data_can_be_replicated(config, member, name, (*path, "contents"))
 
 
@@ -236,20 +215,11 @@ def _check_data_can_be_replicated(
     if CLUSTER_CONTENTS_LOCATION in contents and config.storage.mode == SQL_ONLY:
         yield (
             path,
-            (
-                f"{name} contents: with mode sql-only, registrations are only in the database and "
-                "cannot be replicated"
-            ),
+            (f"{name} contents: with mode sql-only, registrations are only in the database and cannot be replicated"),
         )
-    if config.registrar.match_call_id and CLUSTER_CONTENTS_LOCATION in config.replicated_data_kinds(
-        member
-    ):
+    if config.registrar.match_call_id and CLUSTER_CONTENTS_LOCATION in config.replicated_data_kinds(member):
         message = "has location, but bindings cannot be replicated with [registrar] match_call_id"
         yield path, f"{name} contents {message}"
-    for content in (
-        CLUSTER_CONTENTS_DIALOGS,
-        CLUSTER_CONTENTS_SUBSCRIPTIONS,
-        CLUSTER_CONTENTS_DIALOG_PROFILES,
-    ):
+    for content in (CLUSTER_CONTENTS_DIALOGS, CLUSTER_CONTENTS_SUBSCRIPTIONS, CLUSTER_CONTENTS_DIALOG_PROFILES):
         if content in contents and not config.dialog.enabled:
             yield path, f"{name} contents has {content}, but [dialog] is not enabled"

@@ -6,14 +6,7 @@ from typing import Annotated, Final, Self
 from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
 from workers.settings.declaration import SettingUnitAnnotation
-from workers.settings.value_types import (
-    Endpoint,
-    Secret,
-    SettingsSection,
-    SizeInBytes,
-    WholeNumber,
-    parse_endpoint,
-)
+from workers.settings.value_types import Endpoint, Secret, SettingsSection, SizeInBytes, WholeNumber, parse_endpoint
 
 _CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
 

@@ -55,25 +55,15 @@ def _check_gateways(config: Config) -> Iterator[SettingProblem]:
             if member.listener is not None and str(member.listener) not in listeners:
                 yield path, f"{title} has a listener that is not in [listen] udp"
             first_group, first_member = first_definitions.setdefault(name, (group, member))
-            normalized = member.model_copy(
-                update={"weight": first_member.weight, "priority": first_member.priority}
-            )
+            normalized = member.model_copy(update={"weight": first_member.weight, "priority": first_member.priority})
             if normalized != first_member:
                 yield path, f"{title} differs from the gateway {name} in [gateways.{first_group}]"
 
 
 def _check_push(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in `[push]`, `[webhook]` and `[lookups]`."""
-    if config.uses_http_client and (
-        hint := install_hint_for_missing_packages("lookups", aiohttp="aiohttp")
-    ):
-        section = (
-            "push"
-            if config.push.supported_providers
-            else "webhook"
-            if config.webhook.url
-            else "lookups"
-        )
+    if config.uses_http_client and (hint := install_hint_for_missing_packages("lookups", aiohttp="aiohttp")):
+        section = "push" if config.push.supported_providers else "webhook" if config.webhook.url else "lookups"
         yield (section,), f"[{section}] {hint}"
     if config.push.supported_providers and config.storage.mode == SQL_ONLY:
         yield ("push",), "[push] does not work with [storage] mode sql-only"
@@ -94,9 +84,7 @@ def _check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
         table_settings["gateways", name, "table"] = bool(group.table)
     if not config.storage.sql_urls:
         checked_settings = feature_flags | table_settings
-        message = (
-            "needs an SQL database in [storage] urls, in addition to the store for registrations"
-        )
+        message = "needs an SQL database in [storage] urls, in addition to the store for registrations"
     elif "urls" not in config.storage.model_fields_set:
         checked_settings = table_settings
         message = "needs a database in [storage] urls"

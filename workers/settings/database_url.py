@@ -35,14 +35,10 @@ HOST_PATTERN: Final = re.compile(r"[\w.:-]+")
 USERINFO_PATTERN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")
 _TIMEOUT_OPTIONS: Final = ("socket_timeout", "socket_connect_timeout")
 _TLS_FILE_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
-_POSTGRESQL_FILE_OPTIONS: Final = (
-    *("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir", "passfile"),
-)
+_POSTGRESQL_FILE_OPTIONS: Final = (*("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir", "passfile"),)
 _MYSQL_TLS_FILE_OPTION_PATTERN: Final = re.compile(r"(?<=[?&])(ssl_(?:ca|capath|cert|key))=([^&]+)")
 # An @ in an option, as in host:5432/db?user=name@server, does not end a password.
-_OPTION_WITH_AT_SIGN_PATTERN: Final = re.compile(
-    r"://[^:/?]*(?::\d+(?:,[^/?]*)?)?(?:/[^?]*)?\?\w+=.*@"
-)
+_OPTION_WITH_AT_SIGN_PATTERN: Final = re.compile(r"://[^:/?]*(?::\d+(?:,[^/?]*)?)?(?:/[^?]*)?\?\w+=.*@")
 _POSTGRESQL_HOST_PATTERN: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(\d*))?")
 
 
@@ -62,34 +58,26 @@ def parse_database_url(value: str, directory: Path) -> str:
         return _parse_key_value_url(parts, backend, directory)
     if parts.scheme not in DRIVERS:
         raise ValueError(
-            'must be a URL such as "mysql://user:password@host/opensips", "postgresql://…"'
-            ' or "redis://host"'
+            'must be a URL such as "mysql://user:password@host/opensips", "postgresql://…" or "redis://host"'
         )
     driver = DRIVERS[parts.scheme]
     credentials = USERINFO_PATTERN.match(url, len(parts.scheme))
     host_parts = _split_url(f"//{url[credentials.end() :]}") if credentials else parts
     if "@" in host_parts.netloc:  # the log would show the rest of the password as the host
         raise ValueError("has an @ in its password: write %40")
-    if (
-        not host_parts.hostname
-        or not _has_valid_port(host_parts)
-        or not unquote(host_parts.path).strip("/")
-    ):
+    if not host_parts.hostname or not _has_valid_port(host_parts) or not unquote(host_parts.path).strip("/"):
         example_url = f"{driver.sqlalchemy_name.partition('+')[0]}://user:password@host/opensips"
         raise ValueError(f'must name a host and a database: "{example_url}"')
     _require_driver(driver)
     start = credentials.end() if credentials else len(parts.scheme)
     location = _MYSQL_TLS_FILE_OPTION_PATTERN.sub(
-        lambda match: f"{match[1]}={quote(os.path.normpath(directory / unquote(match[2])))}",
-        url[start:],
+        lambda match: f"{match[1]}={quote(os.path.normpath(directory / unquote(match[2])))}", url[start:]
     )
     return driver.sqlalchemy_name + url[len(parts.scheme) : start] + location
 
 
 def _require_driver(driver: _SqlDriver) -> None:
-    if hint := install_hint_for_missing_packages(
-        driver.pip_extra, **{driver.import_name: driver.pypi_name}
-    ):
+    if hint := install_hint_for_missing_packages(driver.pip_extra, **{driver.import_name: driver.pypi_name}):
         raise ValueError(hint)
 
 
@@ -114,9 +102,7 @@ def _parse_postgresql_url(url: str, directory: Path) -> str:
         if "host" not in option_values and any(hosts):
             options.append(("host", option_values.setdefault("host", ",".join(hosts))))
         has_own_ports = sum(name == "host" for name, _ in options) > 1
-        port = option_values.get(
-            "port", ",".join(ports) if any(ports) and not has_own_ports else ""
-        )
+        port = option_values.get("port", ",".join(ports) if any(ports) and not has_own_ports else "")
         if port:
             count = option_values.get("host", "").count(",") + 1
             if port.count(",") + 1 not in (1, count) or not re.fullmatch(r"[\d,]+", port):
@@ -153,9 +139,7 @@ def _split_url(url: str) -> SplitResult:
     try:
         return urlsplit(url)
     except ValueError:  # its message could contain the password
-        raise ValueError(
-            "contains a character that must be percent-encoded: write %5B for a ["
-        ) from None
+        raise ValueError("contains a character that must be percent-encoded: write %5B for a [") from None
 
 
 def _parse_key_value_url(parts: SplitResult, backend: KeyValueBackend, directory: Path) -> str:

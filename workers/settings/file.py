@@ -47,8 +47,7 @@ def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
             messages.append((_error_line(text, lines, key_path, error), _format_error(error)))
     else:
         messages += [
-            (line_of_key(lines, key_path) or 1, message)
-            for key_path, message in find_cross_setting_errors(config)
+            (line_of_key(lines, key_path) or 1, message) for key_path, message in find_cross_setting_errors(config)
         ]
     if messages:
         raise ConfigError([f"{path}:{line}: {message}." for line, message in sorted(messages)])
@@ -61,9 +60,7 @@ def _drop_redundant_length_errors(errors: list[ErrorDetails]) -> list[ErrorDetai
     return [item for item in errors if item["type"] != "too_short" or item["loc"] not in parents]
 
 
-def _error_line(
-    text: str, lines: dict[tuple[str, ...], int], path: tuple[str, ...], error: ErrorDetails
-) -> int:
+def _error_line(text: str, lines: dict[tuple[str, ...], int], path: tuple[str, ...], error: ErrorDetails) -> int:
     """Return the line number in the configuration file to report for a validation error.
 
     This is the line of the setting's key or, for an invalid string in an array, the line of that
@@ -157,9 +154,7 @@ def _unknown_key_message(name: str, loc: tuple[int | str, ...], value: object) -
     similar = get_close_matches(key, valid_names, 1)
     names = ", ".join(item if sections else f"[{item}]" for item in similar or valid_names)
     noun = "setting" if sections else "section"
-    return f"unknown {noun} {name}" + (
-        names and f": {'perhaps you mean' if similar else 'valid names are'} {names}"
-    )
+    return f"unknown {noun} {name}" + (names and f": {'perhaps you mean' if similar else 'valid names are'} {names}")
 
 
 def _section_class(annotation: Any) -> Any:

@@ -24,12 +24,7 @@ def unreadable_file_warnings(config: Config) -> list[str]:
     directory = config.node.runtime_dir
     if os.geteuid() != 0 or not directory.exists():
         return []
-    pairs = [
-        file
-        for pair in config.tls.certificate_pairs
-        for file in (pair.certificate, pair.key)
-        if file
-    ]
+    pairs = [file for pair in config.tls.certificate_pairs for file in (pair.certificate, pair.key) if file]
     ca_files = (config.tls.client_ca, config.tls.server_ca)
     keys = (config.push.apple_key, config.push.google_account, config.cluster.key_file)
     stir_files = (config.stir.key, config.stir.authorities, config.stir.revoked)
@@ -46,9 +41,7 @@ def unreadable_file_warnings(config: Config) -> list[str]:
 
 def missing_hold_music_warnings(config: Config) -> Iterator[str]:
     """Yield a warning if the music-on-hold file of a local media relay does not exist."""
-    relays = [
-        item.rpartition(RELAY_SET_SEPARATOR)[2].partition("=")[0] for item in config.media.rtpengine
-    ]
+    relays = [item.rpartition(RELAY_SET_SEPARATOR)[2].partition("=")[0] for item in config.media.rtpengine]
     has_local_relay = any(ip_address(parse_endpoint(item).host).is_loopback for item in relays)
     if config.media.music and has_local_relay:
         try:

@@ -23,9 +23,7 @@ from workers.settings.value_types import (
 _GATEWAY_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]+")
 _DIAL_STRING_PATTERN = re.compile(r"[0-9A-Za-z+*#.-]*")
 _HOST_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
-_URI_USER_PATTERN = re.compile(
-    r"(?:[A-Za-z0-9_.!~*'()&=+$,;?/-]|%[0-9A-Fa-f]{2})*"
-)  # RFC 3261 §25.1
+_URI_USER_PATTERN = re.compile(r"(?:[A-Za-z0-9_.!~*'()&=+$,;?/-]|%[0-9A-Fa-f]{2})*")  # RFC 3261 §25.1
 _MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT = 1_000_000
 
 
@@ -42,9 +40,7 @@ def validate_sip_uri(value: str) -> str:
     try:
         parse_uri(uri.encode())
     except BadMessage as error:
-        raise ValueError(
-            f'is not a SIP URI ({error.reason}): write "sip:192.0.2.50:5060"'
-        ) from None
+        raise ValueError(f'is not a SIP URI ({error.reason}): write "sip:192.0.2.50:5060"') from None
     return uri
 
 
@@ -86,9 +82,7 @@ def _validate_host_port(value: str) -> str:
     return value.lower()
 
 
-SipUri = Annotated[
-    StrictStr, AfterValidator(_validate_optional_uri), SettingUnitAnnotation("SIP URI")
-]
+SipUri = Annotated[StrictStr, AfterValidator(_validate_optional_uri), SettingUnitAnnotation("SIP URI")]
 GatewayName = Annotated[StrictStr, AfterValidator(_validate_name)]
 
 
@@ -133,9 +127,7 @@ class GatewaySettings(SettingsSection):
     number, which stays in To, and overrides `keep_uri`. Empty: the dialled number.
     """
 
-    sources: Annotated[
-        tuple[NetworkAddress, ...], Field(max_length=256), AfterValidator(_validate_sources)
-    ] = ()
+    sources: Annotated[tuple[NetworkAddress, ...], Field(max_length=256), AfterValidator(_validate_sources)] = ()
     """Networks that the gateway sends requests from, besides the addresses of `uri`. Every address
     in them is trusted as this gateway and protected against toll fraud.
     """
@@ -143,9 +135,9 @@ class GatewaySettings(SettingsSection):
     listener: Annotated[ListenAddress | None, Field(examples=["192.0.2.10:5060"])] = None
     """Local address to send from; one of `[listen] udp`."""
 
-    our_name: Annotated[
-        StrictStr, AfterValidator(_validate_host_port), SettingUnitAnnotation("host name and port")
-    ] = ""
+    our_name: Annotated[StrictStr, AfterValidator(_validate_host_port), SettingUnitAnnotation("host name and port")] = (
+        ""
+    )
     """Host name to advertise to this gateway, such as "sbc.example.com:5061". It replaces the local
     address in Contact and Record-Route, and OPTIONS pings are then sent even during calls.
     """
@@ -229,7 +221,7 @@ class GatewaySetSettings(SettingsSection):
     table: Literal["", "dispatcher", "load_balancer", "dr_gateways", "registrant"] = ""
     """Load the gateways from this database table."""
 
-    members: Annotated[dict[GatewayName, GatewaySettings], SettingUnitAnnotation("gateways")] = (
-        Field(default_factory=dict)
+    members: Annotated[dict[GatewayName, GatewaySettings], SettingUnitAnnotation("gateways")] = Field(
+        default_factory=dict
     )
     """The gateways by name: up to 64 letters, digits, `_ . -`."""

@@ -6,13 +6,7 @@ from pydantic import Field, StrictBool, StrictStr, model_validator
 
 from proxy.limits import bounds
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
-from workers.settings.value_types import (
-    Milliseconds,
-    NetworkAddress,
-    SettingsSection,
-    WholeNumber,
-    WholeSeconds,
-)
+from workers.settings.value_types import Milliseconds, NetworkAddress, SettingsSection, WholeNumber, WholeSeconds
 
 RateLimitAlgorithm = Literal["TAILDROP", "RED", "SBT", "HISTORY", "NETWORK", "FEEDBACK"]
 
@@ -78,13 +72,9 @@ class RatelimitSettings(SettingsSection):
     def _check_consistency(self) -> Self:
         window_ms = self.window_size * 1_000
         if window_ms % self.slot_period or window_ms == self.slot_period:
-            raise ValueError(
-                "needs a window_size that is a multiple of slot_period, with at least two slots"
-            )
+            raise ValueError("needs a window_size that is a multiple of slot_period, with at least two slots")
         if window_ms // self.slot_period > bounds.MAX_RATE_LIMIT_WINDOW_SLOTS:
-            raise ValueError(
-                f"needs at most {bounds.MAX_RATE_LIMIT_WINDOW_SLOTS} slot_periods in a window_size"
-            )
+            raise ValueError(f"needs at most {bounds.MAX_RATE_LIMIT_WINDOW_SLOTS} slot_periods in a window_size")
         if len({pipe.name for pipe in self.pipes}) != len(self.pipes):
             raise ValueError("pipes lists a pipe twice")
         if len(self.pipes) > self.capacity:
@@ -115,9 +105,7 @@ class FloodSettings(SettingsSection):
     """
 
     trusted: Annotated[
-        tuple[NetworkAddress, ...],
-        Field(max_length=256, examples=[["10.0.0.0/8", "2001:db8::/32"]]),
-        RELOADABLE,
+        tuple[NetworkAddress, ...], Field(max_length=256, examples=[["10.0.0.0/8", "2001:db8::/32"]]), RELOADABLE
     ] = ()
     """Networks that are never banned: trunks, gateways, load balancers, other nodes."""
 

@@ -35,9 +35,7 @@ def normalize_relay_address(value: object, port: int = DEFAULT_RTPENGINE_NG_PORT
 
 
 MediaRelayAddress = Annotated[
-    StrictStr,
-    BeforeValidator(lambda value: normalize_relay_address(value)),
-    SettingUnitAnnotation("address"),
+    StrictStr, BeforeValidator(lambda value: normalize_relay_address(value)), SettingUnitAnnotation("address")
 ]
 
 

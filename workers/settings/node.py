@@ -50,18 +50,15 @@ class NodeSettings(SettingsSection):
     site: Annotated[StrictStr, Field(max_length=64, examples=["berlin"])] = ""
     """Name of this node's site (data centre). Nodes of the same site share gateway health."""
 
-    secret: Annotated[
-        StrictStr | None,
-        Field(min_length=16, examples=[PUBLIC_EXAMPLE_SECRETS[0]]),
-    ] = None
+    secret: Annotated[StrictStr | None, Field(min_length=16, examples=[PUBLIC_EXAMPLE_SECRETS[0]])] = None
     """Key for signing Via branches and Record-Route headers; use the same on all nodes of a
     cluster, for example from `openssl rand -hex 32`. If omitted, the first start generates one in
     `runtime_dir`. After a change, in-dialog requests of established calls are rejected.
     """
 
-    runtime_dir: Annotated[
-        FilePath, AfterValidator(validate_directory_path), SettingUnitAnnotation("folder")
-    ] = Path("var")
+    runtime_dir: Annotated[FilePath, AfterValidator(validate_directory_path), SettingUnitAnnotation("folder")] = Path(
+        "var"
+    )
     """Directory for the shared tables, the control socket and the lock file; created if missing.
     Registrations survive a reboot if it is on a local disk, and only a restart if it is on a tmpfs.
     """
@@ -145,9 +142,7 @@ class WorkerSettings(SettingsSection):
     restarted.
     """
 
-    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = (
-        4_096
-    )
+    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = 4_096
     """Memory limit per worker. A policy that exceeds it gets a MemoryError, and the request gets
     500.
     """
@@ -189,9 +184,7 @@ def _validate_counter_name(value: str) -> str:
     return value
 
 
-CounterName = Annotated[
-    StrictStr, AfterValidator(_validate_counter_name), SettingUnitAnnotation("name")
-]
+CounterName = Annotated[StrictStr, AfterValidator(_validate_counter_name), SettingUnitAnnotation("name")]
 
 
 class MetricSettings(SettingsSection):
@@ -208,9 +201,7 @@ class MetricSettings(SettingsSection):
     """
 
     counters: Annotated[
-        tuple[CounterName, ...],
-        Field(max_length=bounds.MAX_POLICY_METRICS, examples=[["from_abroad"]]),
-        RELOADABLE,
+        tuple[CounterName, ...], Field(max_length=bounds.MAX_POLICY_METRICS, examples=[["from_abroad"]]), RELOADABLE
     ] = ()
     """Custom counters for the policy: `count("from_abroad")` increments the statistic
     `policy:from_abroad`.

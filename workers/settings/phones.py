@@ -32,9 +32,7 @@ class RegistrarSettings(SettingsSection):
     `max_expires`.
     """
 
-    default_expires: Annotated[WholeSeconds, Field(ge=1, le=MAX_EXPIRES_SECONDS), RELOADABLE] = (
-        3_600
-    )
+    default_expires: Annotated[WholeSeconds, Field(ge=1, le=MAX_EXPIRES_SECONDS), RELOADABLE] = 3_600
     """Expiry granted if the REGISTER requests none."""
 
     min_expires: Annotated[WholeSeconds, Field(ge=0, le=MAX_EXPIRES_SECONDS), RELOADABLE] = 60
@@ -119,9 +117,7 @@ def _validate_realm(value: str) -> str:
     return value
 
 
-DigestAlgorithm = Literal[
-    "MD5", "MD5-sess", "SHA-256", "SHA-256-sess", "SHA-512-256", "SHA-512-256-sess"
-]
+DigestAlgorithm = Literal["MD5", "MD5-sess", "SHA-256", "SHA-256-sess", "SHA-512-256", "SHA-512-256-sess"]
 
 
 class AuthSettings(SettingsSection):
@@ -132,15 +128,10 @@ class AuthSettings(SettingsSection):
     domains.
     """
 
-    realm: Annotated[
-        StrictStr, Field(max_length=256), AfterValidator(_validate_realm), RELOADABLE
-    ] = ""
+    realm: Annotated[StrictStr, Field(max_length=256), AfterValidator(_validate_realm), RELOADABLE] = ""
     """Realm for all users. Empty: the user's domain."""
 
-    algorithms: Annotated[tuple[DigestAlgorithm, ...], Field(min_length=1), RELOADABLE] = (
-        "SHA-256",
-        "MD5",
-    )
+    algorithms: Annotated[tuple[DigestAlgorithm, ...], Field(min_length=1), RELOADABLE] = ("SHA-256", "MD5")
     """Digest algorithms to offer, strongest first. Omit those for which the `subscriber` table has
     no hash column, because a phone picks the strongest that it supports.
     """

@@ -115,14 +115,10 @@ class RoutingScript:
             if inspect.iscoroutine(result := test()):
                 with closing(result), suppress(StopIteration):
                     result.send(None)
-                    raise RuntimeError(
-                        "it awaits something that cannot complete during the self-test"
-                    )
+                    raise RuntimeError("it awaits something that cannot complete during the self-test")
         except (Exception, SystemExit) as error:
             name = self.namespace["__file__"]
-            raise ConfigError(
-                [f"{name}: self_test of the routing script failed: {error!r}."]
-            ) from error
+            raise ConfigError([f"{name}: self_test of the routing script failed: {error!r}."]) from error
 
     def unload_if_no_handler_running(self) -> bool:
         """Free the memory of a routing script that a reload has replaced.
@@ -152,9 +148,7 @@ def compile_script(path: Path) -> bytes:
         ) from None
     except (SyntaxError, ValueError) as error:
         line = getattr(error, "lineno", None) or 1
-        raise ConfigError(
-            [f"{path}:{line}: the routing script is not valid Python: {error}."]
-        ) from None
+        raise ConfigError([f"{path}:{line}: the routing script is not valid Python: {error}."]) from None
 
 
 def read_script_source(path: Path) -> str | bytes:
@@ -164,9 +158,7 @@ def read_script_source(path: Path) -> str | bytes:
     return decode_text_file(source) if b"\0" in source else source
 
 
-def run_script(
-    code: bytes, path: Path, initial_globals: Mapping[str, object] | None = None
-) -> RoutingScript:
+def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | None = None) -> RoutingScript:
     """Run a compiled script and return its handlers. Raise ConfigError if it is invalid.
 
     `initial_globals` holds global variables that the script starts with.
@@ -190,9 +182,7 @@ def run_script(
     else:
         script = _script_with_named_handlers(path, namespace, used_names)
     if len(script.periodic_tasks) > MAX_PERIODIC_JOBS:
-        raise ConfigError(
-            [f"{path}: more than {MAX_PERIODIC_JOBS} functions are decorated with @every."]
-        )
+        raise ConfigError([f"{path}: more than {MAX_PERIODIC_JOBS} functions are decorated with @every."])
     return script
 
 
@@ -240,11 +230,7 @@ def _decorated_script(
 
 
 def _undecorated_handler_error(path: Path, name: str, function: Any) -> ConfigError:
-    decorators = {
-        "on_request": "on_request()",
-        "on_reply": name,
-        "find_password": "password_source",
-    }
+    decorators = {"on_request": "on_request()", "on_reply": name, "find_password": "password_source"}
     return ConfigError(
         [
             f"{path}:{function.__code__.co_firstlineno}: {name} needs the decorator "
@@ -254,9 +240,7 @@ def _undecorated_handler_error(path: Path, name: str, function: Any) -> ConfigEr
     )
 
 
-def _script_with_named_handlers(
-    path: Path, namespace: dict[str, object], used_names: frozenset[str]
-) -> RoutingScript:
+def _script_with_named_handlers(path: Path, namespace: dict[str, object], used_names: frozenset[str]) -> RoutingScript:
     """Build the `RoutingScript` for a policy that uses no decorators, and whose handlers are
     therefore found by function name, such as `on_request`.
     """
@@ -269,18 +253,13 @@ def _script_with_named_handlers(
             ]
         )
     annotations = map(str, handler.__annotations__.values())
-    if any(
-        "sipherd.Request" in annotation or "public.request.Request" in annotation
-        for annotation in annotations
-    ):
+    if any("sipherd.Request" in annotation or "public.request.Request" in annotation for annotation in annotations):
         raise _undecorated_handler_error(path, "on_request", handler)  # it would get bytes
     on_reply = namespace.get("on_reply")
     if on_reply is not None and not inspect.isfunction(on_reply):
         raise ConfigError([f"{path}: on_reply is not a function."])
     if inspect.iscoroutinefunction(on_reply):
-        raise ConfigError(
-            [f"{path}: on_reply must be a plain `def`: response handlers cannot await."]
-        )
+        raise ConfigError([f"{path}: on_reply must be a plain `def`: response handlers cannot await."])
     script = RoutingScript(handler, on_reply, namespace, used_names)
     if script.find_password is not None and not inspect.iscoroutinefunction(script.find_password):
         raise ConfigError([f"{path}: find_password must be an `async def`."])

@@ -8,13 +8,7 @@ from pydantic import AfterValidator, Field, StrictStr
 
 from workers.settings.declaration import RELOADABLE
 from workers.settings.optional_packages import install_hint_for_missing_packages
-from workers.settings.value_types import (
-    FilePath,
-    SettingsSection,
-    WholeNumber,
-    WholeSeconds,
-    require_readable_file,
-)
+from workers.settings.value_types import FilePath, SettingsSection, WholeNumber, WholeSeconds, require_readable_file
 
 APNS_PROVIDERS: Final = ("apns", "apns.dev")  # `pn-provider` values
 FCM_PROVIDERS: Final = ("fcm",)
@@ -55,9 +49,7 @@ def _validate_key_file(value: Path) -> Path:
 
 def _validate_apple_key(value: Path) -> Path:
     if not APPLE_KEY_FILE_NAME_PATTERN.fullmatch(value.name):
-        raise ValueError(
-            "must keep Apple's file name, such as AuthKey_ABC123DEFG.p8, which contains the key ID"
-        )
+        raise ValueError("must keep Apple's file name, such as AuthKey_ABC123DEFG.p8, which contains the key ID")
     return _validate_key_file(value)
 
 
@@ -118,7 +110,5 @@ class PushSettings(SettingsSection):
     @property
     def supported_providers(self) -> tuple[str, ...]:
         """The `pn-provider` values to which a push notification can be sent."""
-        direct_providers = (APNS_PROVIDERS if self.apple_key else ()) + (
-            FCM_PROVIDERS if self.google_account else ()
-        )
+        direct_providers = (APNS_PROVIDERS if self.apple_key else ()) + (FCM_PROVIDERS if self.google_account else ())
         return tuple(dict.fromkeys(direct_providers + (self.services if self.url else ())))

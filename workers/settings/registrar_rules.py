@@ -28,8 +28,7 @@ def advertised_addresses(process_context: ChildProcessContext) -> list[Address]:
     first, followed by those for TCP, TLS and WebSocket.
     """
     advertised_by_address = {
-        (item.host, item.port): item.advertised or item
-        for item in process_context.config.listen.udp
+        (item.host, item.port): item.advertised or item for item in process_context.config.listen.udp
     }
     addresses = []
     for listener in process_context.listeners:
@@ -37,9 +36,7 @@ def advertised_addresses(process_context: ChildProcessContext) -> list[Address]:
         advertised = advertised_by_address.get((endpoint.host, endpoint.port), endpoint)
         addresses.append(Address.parse(advertised.host.encode(), advertised.port))
     if process_context.stream_tables is not None:
-        addresses += [
-            listener.advertised_address for listener in process_context.stream_tables.listeners
-        ]
+        addresses += [listener.advertised_address for listener in process_context.stream_tables.listeners]
     return addresses
 
 
@@ -48,15 +45,10 @@ def local_host_names(process_context: ChildProcessContext) -> list[bytes]:
 
     These are the system's host name and the hosts(5) names of the listening addresses.
     """
-    addresses = {
-        address.host
-        for address in (*process_context.listeners, *advertised_addresses(process_context))
-    }
+    addresses = {address.host for address in (*process_context.listeners, *advertised_addresses(process_context))}
     names = [socket.gethostname().lower().encode()]
     names += [
-        name
-        for name, host_addresses in read_hosts_file(HOSTS_FILE).items()
-        if addresses.intersection(host_addresses)
+        name for name, host_addresses in read_hosts_file(HOSTS_FILE).items() if addresses.intersection(host_addresses)
     ]
     return [name for name in dict.fromkeys(names) if is_dns_name(name)]
 
@@ -66,10 +58,7 @@ def build_registrar_rules(process_context: ChildProcessContext) -> RegistrarRule
     return RegistrarRules(
         [
             *configured_domains(process_context),
-            *(
-                address.host
-                for address in (*process_context.listeners, *advertised_addresses(process_context))
-            ),
+            *(address.host for address in (*process_context.listeners, *advertised_addresses(process_context))),
         ],
         random_float=random.random,
         **registrar_options(process_context.config, local_host_names(process_context)),
@@ -87,8 +76,7 @@ def registrar_options(config: Config, host_names: Sequence[bytes] = ()) -> dict[
         "hosts": list(host_names),
         "use_domain": config.is_domain_part_of_user_identity,
         "tag": config.location.sharing_tag.encode(),
-        "replicated": config.is_data_kind_replicated("location")
-        or config.storage.mode in MIRRORED_TO_DB_MODES,
+        "replicated": config.is_data_kind_replicated("location") or config.storage.mode in MIRRORED_TO_DB_MODES,
         "node": config.node.id,
         "push": build_push_rules(config),
     }

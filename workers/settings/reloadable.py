@@ -8,20 +8,14 @@ from workers.settings.declaration import RELOADABLE
 from workers.settings.sections import Config
 from workers.settings.value_types import SettingsSection
 
-_RESTART_REQUIRED_TEXT: Final = (
-    "cannot be changed while the server is running: restart it, or restore the old value"
-)
+_RESTART_REQUIRED_TEXT: Final = "cannot be changed while the server is running: restart it, or restore the old value"
 
 # each table has a file whose size depends on its capacity
 SCRIPT_TABLES_SECTION_NAME: Final = "tables"
 
 # All other settings require a restart, because they determine files, sockets or processes.
 RELOADABLE_SETTINGS: Final[dict[str, frozenset[str]]] = {
-    section: frozenset(
-        name
-        for name, field in model.annotation.model_fields.items()
-        if RELOADABLE in field.metadata
-    )
+    section: frozenset(name for name, field in model.annotation.model_fields.items() if RELOADABLE in field.metadata)
     for section, model in Config.model_fields.items()
     if isinstance(model.annotation, type) and issubclass(model.annotation, SettingsSection)
 }
@@ -43,9 +37,7 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
         values["stir"]["authorities"] = config.stir.authorities is not None
     return {
         **values,
-        SCRIPT_TABLES_SECTION_NAME: {
-            name: table_settings.capacity for name, table_settings in config.tables.items()
-        },
+        SCRIPT_TABLES_SECTION_NAME: {name: table_settings.capacity for name, table_settings in config.tables.items()},
     }
 
 
@@ -61,9 +53,7 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
     old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, tables)  # version 0.1.0 has no tables
     names = sorted(tables.keys() | old_tables.keys())
     changed = [name for name in names if tables.get(name) != old_tables.get(name)]
-    return [
-        f"[{SCRIPT_TABLES_SECTION_NAME}.{name}] {_RESTART_REQUIRED_TEXT}" for name in changed
-    ] + [
+    return [f"[{SCRIPT_TABLES_SECTION_NAME}.{name}] {_RESTART_REQUIRED_TEXT}" for name in changed] + [
         f"[{section}] {name} {_RESTART_REQUIRED_TEXT}"
         for section, values in now.items()
         for name, value in values.items()
@@ -88,10 +78,7 @@ def _value_changed(old: Any, new: Any, new_unserialized: Any) -> bool:
         return new is not None
     if isinstance(new, dict) and not isinstance(new_unserialized, dict):
         common_keys = old.keys() & new.keys()
-        return any(
-            _value_changed(old[name], new[name], getattr(new_unserialized, name))
-            for name in common_keys
-        )
+        return any(_value_changed(old[name], new[name], getattr(new_unserialized, name)) for name in common_keys)
     if isinstance(new_unserialized, dict):
         pairs = zip(new.items(), new_unserialized.values(), strict=True)
         return old.keys() != new.keys() or any(_value_changed(old[k], v, t) for (k, v), t in pairs)
@@ -111,9 +98,7 @@ def changed_settings(old: Config, new: Config) -> list[tuple[str, str]]:
             changes += [(section, name) for name, value in old_values.items() if now[name] != value]
         elif isinstance(old_section, dict):
             names = sorted(old_section.keys() | new_section.keys())
-            changes += [
-                (section, name) for name in names if old_section.get(name) != new_section.get(name)
-            ]
+            changes += [(section, name) for name in names if old_section.get(name) != new_section.get(name)]
     old_files, new_files = old.stir.file_contents_by_setting, new.stir.file_contents_by_setting
     rewritten = [("stir", name) for name in new_files if old_files.get(name) != new_files[name]]
     return changes + [item for item in rewritten if item not in changes]

@@ -101,16 +101,10 @@ class ReplicatedDataKind:
 
 REPLICATED_DATA_KINDS: Final = (
     ReplicatedDataKind(
-        CLUSTER_CONTENTS_LOCATION,
-        "usrloc-contact-repl",
-        _has_location_in_memory,
-        table_id=table_ids.LOCATION_TABLE_ID,
+        CLUSTER_CONTENTS_LOCATION, "usrloc-contact-repl", _has_location_in_memory, table_id=table_ids.LOCATION_TABLE_ID
     ),
     ReplicatedDataKind(
-        CLUSTER_CONTENTS_DIALOGS,
-        "dialog-dlg-repl",
-        _tracks_dialogs,
-        table_id=table_ids.DIALOGS_TABLE_ID,
+        CLUSTER_CONTENTS_DIALOGS, "dialog-dlg-repl", _tracks_dialogs, table_id=table_ids.DIALOGS_TABLE_ID
     ),
     ReplicatedDataKind(
         CLUSTER_CONTENTS_GATEWAY_STATES,

@@ -43,9 +43,7 @@ class RoutingSettings(SettingsSection):
     only timer C applies.
     """
 
-    ring_timeout_restart: Annotated[Literal["never", "first_18x", "every_1xx"], RELOADABLE] = (
-        "never"
-    )
+    ring_timeout_restart: Annotated[Literal["never", "first_18x", "every_1xx"], RELOADABLE] = "never"
     """When a ring timeout (`answer_seconds`, or the policy's `timeout`) starts again. "never": it
     counts from the relay. "first_18x": when the callee starts to ring, so that the post-dial delay
     does not count. "every_1xx": at each provisional response above 100, as in Kamailio and

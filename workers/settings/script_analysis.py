@@ -22,11 +22,7 @@ from proxy.core.reply import Reply
 from proxy.routing.request import Request
 from workers.settings.policy_script import RoutingScript, read_script_source
 from workers.settings.script_modules import find_local_modules
-from workers.settings.script_types import (
-    AttributeOrMethodTypeInfo,
-    FunctionNode,
-    describe_class_members,
-)
+from workers.settings.script_types import AttributeOrMethodTypeInfo, FunctionNode, describe_class_members
 
 HANDLER_PARAMETER_TYPES: Final = {
     "on_request": (Request,),
@@ -40,10 +36,7 @@ _POLICY_API_CLASS_BY_NAME: Final = {each.__name__: each for each in (Server, Req
 API_REQUEST_CLASSES: Final = (Request, public_request.Request)
 API_SERVER_AND_REQUEST_CLASSES: Final = (Server, public_server.Server, *API_REQUEST_CLASSES)
 API_CLASS_BY_ANNOTATION_NAME: Final = {
-    kind.__name__: kind
-    for each in PARAMETERS_BY_HANDLER_KIND.values()
-    for kind in each.values()
-    if kind is not str
+    kind.__name__: kind for each in PARAMETERS_BY_HANDLER_KIND.values() for kind in each.values() if kind is not str
 }
 
 
@@ -89,9 +82,7 @@ class ScriptAnalysis:
         # reads of each function's variables
         self.variable_reads: dict[tuple[ast.AST, str], list[ast.Name]] = {}
         self.generator_functions: set[ast.AST | None] = set()
-        self.last_await_line_by_function: dict[
-            ast.AST, int
-        ] = {}  # line of each function's last await
+        self.last_await_line_by_function: dict[ast.AST, int] = {}  # line of each function's last await
         for text in self.sources:
             self._source_by_tree[text.tree] = text
             for node in ast.walk(text.tree):
@@ -100,26 +91,18 @@ class ScriptAnalysis:
                 self._index_node(node, text)
             for node in ast.walk(text.tree):
                 if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
-                    self.variable_reads.setdefault((self.defining_scope(node), node.id), []).append(
-                        node
-                    )
+                    self.variable_reads.setdefault((self.defining_scope(node), node.id), []).append(node)
                 elif isinstance(node, ast.Yield):
                     self.generator_functions.add(self.enclosing_function(node))
                 elif isinstance(node, ast.Await):
                     for function in self.enclosing_scopes(node):
-                        await_line = max(
-                            node.lineno, self.last_await_line_by_function.get(function, 0)
-                        )
+                        await_line = max(node.lineno, self.last_await_line_by_function.get(function, 0))
                         self.last_await_line_by_function[function] = await_line
                 elif isinstance(node, ast.Global | ast.Nonlocal):
-                    self._local_names.get(self.enclosing_function(node), set()).difference_update(
-                        node.names
-                    )
+                    self._local_names.get(self.enclosing_function(node), set()).difference_update(node.names)
                     for function in self.enclosing_scopes(node):
                         self._assigned_names.setdefault(function, set()).update(node.names)
-                        self._values_assigned_to_locals.get(function, {}).update(
-                            {item: [] for item in node.names}
-                        )
+                        self._values_assigned_to_locals.get(function, {}).update({item: [] for item in node.names})
         self._infer_parameter_types()
 
     def _infer_parameter_types(self) -> None:
@@ -158,9 +141,7 @@ class ScriptAnalysis:
             self._local_names.setdefault(function, set()).add(node.id)
             self._assigned_names.setdefault(function, set()).add(node.id)
             parent = self._parents[node]
-            assignment = (
-                parent if isinstance(parent, ast.Assign | ast.AnnAssign | ast.NamedExpr) else None
-            )
+            assignment = parent if isinstance(parent, ast.Assign | ast.AnnAssign | ast.NamedExpr) else None
             self._record_assignment(node, node.id, None if assignment is None else assignment.value)
         # names bound by `except` and `case`
         elif isinstance(name := getattr(node, "name", None), str):
@@ -172,9 +153,7 @@ class ScriptAnalysis:
 
         `value` is None if the assigned expression is not known.
         """
-        self._values_assigned_to_locals.setdefault(self.enclosing_function(node), {}).setdefault(
-            name, []
-        ).append(value)
+        self._values_assigned_to_locals.setdefault(self.enclosing_function(node), {}).setdefault(name, []).append(value)
 
     def parent_node(self, node: ast.AST) -> ast.AST | None:
         """Return an AST node's parent, or None for a module."""
@@ -198,19 +177,14 @@ class ScriptAnalysis:
 
     def enclosing_function(self, node: ast.AST) -> ast.AST:
         """Return the function that encloses a node, or the module at top level."""
-        return next(
-            scope for scope in self.enclosing_scopes(node) if not isinstance(scope, ast.Lambda)
-        )
+        return next(scope for scope in self.enclosing_scopes(node) if not isinstance(scope, ast.Lambda))
 
     def defining_scope(self, name: ast.Name) -> ast.AST:
         """Return the AST node of the scope that defines the variable `name`: the innermost
         enclosing function in which it is local, or else the module.
         """
         *functions, module = self.enclosing_scopes(name)
-        return next(
-            (function for function in functions if name.id in self._local_names.get(function, ())),
-            module,
-        )
+        return next((function for function in functions if name.id in self._local_names.get(function, ())), module)
 
     def infer_api_class(self, node: ast.expr) -> type | None:
         """Return the policy API class of a variable: `Server`, `Request` or `Reply`.
@@ -237,23 +211,13 @@ class ScriptAnalysis:
 
     def _infer_type(self, node: ast.expr) -> type | None:
         if isinstance(node, ast.Name):
-            values = self._values_assigned_to_locals.get(self.defining_scope(node), {}).get(
-                node.id, []
-            )
+            values = self._values_assigned_to_locals.get(self.defining_scope(node), {}).get(node.id, [])
             value = values[0] if len(values) == 1 else None
-            return self.infer_api_class(node) or (
-                None if value is None else self.infer_expression_type(value)
-            )
+            return self.infer_api_class(node) or (None if value is None else self.infer_expression_type(value))
         if isinstance(node, ast.NamedExpr):
             return self.infer_expression_type(node.value)
-        if isinstance(node, ast.Subscript) and (
-            object_type := self.infer_expression_type(node.value)
-        ) in (bytes, str):
-            return (
-                int
-                if object_type is bytes and not isinstance(node.slice, ast.Slice)
-                else object_type
-            )
+        if isinstance(node, ast.Subscript) and (object_type := self.infer_expression_type(node.value)) in (bytes, str):
+            return int if object_type is bytes and not isinstance(node.slice, ast.Slice) else object_type
         is_awaited = isinstance(node, ast.Await)
         call = node.value if isinstance(node, ast.Await) else node
         member = self.resolve_api_member(call.func if isinstance(call, ast.Call) else call)
@@ -265,10 +229,7 @@ class ScriptAnalysis:
 
     def resolve_api_member(self, node: ast.expr) -> AttributeOrMethodTypeInfo | None:
         """Return the signature and type of a policy API attribute, or None if unknown."""
-        if (
-            not isinstance(node, ast.Attribute)
-            or (owner := self.infer_expression_type(node.value)) is None
-        ):
+        if not isinstance(node, ast.Attribute) or (owner := self.infer_expression_type(node.value)) is None:
             return None
         return describe_class_members(owner).get(node.attr)
 
@@ -280,9 +241,7 @@ class ScriptAnalysis:
             owner = self.defining_scope(node)
             if not isinstance(owner, ast.Module):
                 return self._resolve_local(owner, node.id)
-            return self.source_file_of_node(node).namespace.get(
-                node.id, getattr(builtins, node.id, None)
-            )
+            return self.source_file_of_node(node).namespace.get(node.id, getattr(builtins, node.id, None))
         if isinstance(node, ast.Attribute):
             base = self.static_value(node.value)
             value = None if base is None else inspect.getattr_static(base, node.attr, None)
@@ -317,12 +276,8 @@ class ScriptAnalysis:
         recorded for the matching parameter. Return the called function if that added a type,
         otherwise None.
         """
-        positional = [
-            (position, self.infer_api_class(item)) for position, item in enumerate(call.args)
-        ]
-        keywords = [
-            (item.arg, self.infer_api_class(item.value)) for item in call.keywords if item.arg
-        ]
+        positional = [(position, self.infer_api_class(item)) for position, item in enumerate(call.args)]
+        keywords = [(item.arg, self.infer_api_class(item.value)) for item in call.keywords if item.arg]
         if not any(kind for _, kind in (*positional, *keywords)):
             return None
         function = self.resolve_called_function(call)
@@ -333,9 +288,7 @@ class ScriptAnalysis:
             parameter_names = parameter_names[1:]
         known_types, has_changed = self.parameter_types[function], False
         for name, kind in [
-            (parameter_names[index], kind)
-            for index, kind in positional
-            if index < len(parameter_names)
+            (parameter_names[index], kind) for index, kind in positional if index < len(parameter_names)
         ] + keywords:
             if kind is not None and name not in known_types:
                 known_types[name], has_changed = kind, True
@@ -346,9 +299,7 @@ class ScriptAnalysis:
         `function`.
         """
         decorators = set(map(ast.unparse, function.decorator_list))
-        is_method = (
-            isinstance(self._parents[function], ast.ClassDef) and "staticmethod" not in decorators
-        )
+        is_method = isinstance(self._parents[function], ast.ClassDef) and "staticmethod" not in decorators
         if not is_method or not isinstance(called, ast.Attribute):
             return False
         is_class = isinstance(self.static_value(called.value), type)

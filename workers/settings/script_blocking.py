@@ -15,9 +15,7 @@ from workers.settings.script_modules import defining_module_name
 
 _BLOCKING_HTTP_LINT_HINT: Final = "write `await request.http_get(...)`"
 _BLOCKING_SQL_LINT_HINT: Final = "write `await request.sql_query(...)`"
-_BLOCKING_SUBPROCESS_LINT_HINT: Final = (
-    "move it to an HTTP service and call `await request.http_post(...)`"
-)
+_BLOCKING_SUBPROCESS_LINT_HINT: Final = "move it to an HTTP service and call `await request.http_post(...)`"
 _BLOCKING_FILE_IO_LINT_HINT: Final = "read files at module level"
 _BLOCKING_HTTP_FUNCTION_NAMES: Final = ("get", "post", "put", "patch", "delete", "head", "request")
 _LINT_HINT_BY_BLOCKING_FUNCTION: Final = {  # advice by (package, function name)
@@ -41,9 +39,7 @@ _LINT_HINT_BY_BLOCKING_FUNCTION: Final = {  # advice by (package, function name)
 }
 
 
-def blocking_call_warnings(
-    analysis: ScriptAnalysis, call: ast.Call
-) -> Iterator[tuple[ast.expr, str]]:
+def blocking_call_warnings(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[tuple[ast.expr, str]]:
     """Yield (AST node, warning) if `call` is in a handler and would block the worker or await an
     asyncio function.
 
@@ -51,9 +47,7 @@ def blocking_call_warnings(
     `time.sleep(...)`.
     """
     function = analysis.enclosing_function(call)
-    if not isinstance(function, ast.AsyncFunctionDef) and not analysis.parameter_types.get(
-        function
-    ):
+    if not isinstance(function, ast.AsyncFunctionDef) and not analysis.parameter_types.get(function):
         return
     callee, name = analysis.static_value(call.func), ast.unparse(call.func)
     package = defining_module_name(callee).partition(".")[0].removeprefix("_")

@@ -63,11 +63,7 @@ class LintError(NamedTuple):
 
 
 def lint_script(
-    code: bytes,
-    script: RoutingScript,
-    path: Path,
-    config: Config | None = None,
-    warnings: bool = False,
+    code: bytes, script: RoutingScript, path: Path, config: Config | None = None, warnings: bool = False
 ) -> list[str]:
     """Lint a routing script and return one "file:line: message" per finding.
 
@@ -86,10 +82,7 @@ def lint_script(
     errors += _find_undefined_names(marshal.loads(code), script.namespace, path)
     errors += [*_find_unknown_attributes(analysis), *_find_read_only_assignments(analysis)]
     if config is not None:
-        errors += [
-            *_find_missing_settings(analysis, config),
-            *_find_unknown_sharing_tags(script, config, path),
-        ]
+        errors += [*_find_missing_settings(analysis, config), *_find_unknown_sharing_tags(script, config, path)]
     if warnings:
         warning_entries = [
             (analysis.source_file_of_node(node).path, node.lineno, message)
@@ -109,9 +102,7 @@ def reject_missing_awaits(code: bytes, script: RoutingScript, path: Path) -> Non
         is_unchanged = marshal.loads(compile_script(path)) == marshal.loads(code)
     except ConfigError:
         return
-    if is_unchanged and (
-        errors := _format_errors(_find_missing_awaits(ScriptAnalysis(script, path)))
-    ):
+    if is_unchanged and (errors := _format_errors(_find_missing_awaits(ScriptAnalysis(script, path)))):
         raise ConfigError(errors)
 
 
@@ -129,27 +120,17 @@ def _find_wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterato
         try:
             inspect.signature(handler).bind(*kinds)
         except TypeError:
-            parameters = HANDLER_PARAMETER_NAMES.get(name) or ", ".join(
-                kind.__name__.lower() for kind in kinds
-            )
-            yield LintError(
-                path,
-                handler.__code__.co_firstlineno,
-                f"the signature must be {name}({parameters}).",
-            )
+            parameters = HANDLER_PARAMETER_NAMES.get(name) or ", ".join(kind.__name__.lower() for kind in kinds)
+            yield LintError(path, handler.__code__.co_firstlineno, f"the signature must be {name}({parameters}).")
     for task in script.periodic_tasks:
         try:
             inspect.signature(task).bind(None)
         except TypeError:
             parameters = f"{task.__name__}(server)"
-            yield LintError(
-                path, task.__code__.co_firstlineno, f"the signature must be {parameters}."
-            )
+            yield LintError(path, task.__code__.co_firstlineno, f"the signature must be {parameters}.")
 
 
-def _find_undefined_names(
-    module: CodeType, namespace: dict[str, object], path: Path
-) -> Iterator[LintError]:
+def _find_undefined_names(module: CodeType, namespace: dict[str, object], path: Path) -> Iterator[LintError]:
     codes = list(walk_code_objects(module))
     instructions = {code: list(dis.get_instructions(code)) for code in codes}
     defined_names = {*namespace, *dir(builtins)}
@@ -186,12 +167,8 @@ def _find_unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
         known_names = {*dir(kind), *describe_class_members(kind)}
         if item.attr not in known_names and not issubclass(kind, Enum):
             is_api_object = analysis.infer_api_class(item.value) is not None
-            owner = (
-                f"a {kind.__name__.lower()}" if is_api_object else f"`{ast.unparse(item.value)}`"
-            )
-            message = (
-                f"{owner} has no attribute `{item.attr}`{_did_you_mean(item.attr, known_names)}."
-            )
+            owner = f"a {kind.__name__.lower()}" if is_api_object else f"`{ast.unparse(item.value)}`"
+            message = f"{owner} has no attribute `{item.attr}`{_did_you_mean(item.attr, known_names)}."
             yield LintError(analysis.source_file_of_node(item).path, item.lineno, message)
 
 
@@ -217,14 +194,7 @@ def _property_with_setter(node: ast.Attribute) -> str:
     Only properties that the policy can change with a method, such as `change_uri`, are considered.
     Return "" if `node` contains none of them.
     """
-    return next(
-        (
-            name
-            for name in ast.unparse(node).split(".")
-            if name in _CHANGE_METHOD_BY_READ_ONLY_PROPERTY
-        ),
-        "",
-    )
+    return next((name for name in ast.unparse(node).split(".") if name in _CHANGE_METHOD_BY_READ_ONLY_PROPERTY), "")
 
 
 def _is_assigned(node: ast.Attribute) -> bool:
@@ -252,20 +222,14 @@ def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
             signature.bind(*call.args, **dict.fromkeys(filter(None, names)))
         except TypeError as error:
             parameter_names = {*signature.parameters}
-            unknown_name = next(
-                (name for name in names if name and name not in parameter_names), ""
-            )
+            unknown_name = next((name for name in names if name and name not in parameter_names), "")
             problem = (
                 f"has no parameter `{unknown_name}`{_did_you_mean(unknown_name, parameter_names)}"
                 if unknown_name
                 else f"is {error}"
             )
             message = f"`{call.func.attr}` {problem}."
-            yield LintError(
-                analysis.source_file_of_node(call).path,
-                call.lineno,
-                message.replace("is too", "gets too"),
-            )
+            yield LintError(analysis.source_file_of_node(call).path, call.lineno, message.replace("is too", "gets too"))
 
 
 # -- Missing await --------------------------------------------------------------------------------
@@ -295,9 +259,7 @@ def _functions_returning_awaitables(analysis: ScriptAnalysis) -> set[ast.AST]:
         if (returner := _find_sync_function_returning_call(analysis, call))
     }
     pending = [
-        returner
-        for call, returner in returner_by_call.items()
-        if _awaitable_call_name(analysis, call, wrappers)
+        returner for call, returner in returner_by_call.items() if _awaitable_call_name(analysis, call, wrappers)
     ]
     callers: dict[ast.AST | None, list[ast.AST]] = {}
     for call, returner in returner_by_call.items():
@@ -321,23 +283,15 @@ def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set
     `wrappers` are the script's non-async functions that are known to return an awaitable.
     """
     function = call.func
-    if isinstance(function, ast.Attribute) and _is_server_or_request_object(
-        analysis, function.value
-    ):
+    if isinstance(function, ast.Attribute) and _is_server_or_request_object(analysis, function.value):
         member = analysis.resolve_api_member(function)
-        is_awaitable = function.attr in _OPTIONAL_AWAIT_METHODS or (
-            member is not None and member.is_awaitable
-        )
+        is_awaitable = function.attr in _OPTIONAL_AWAIT_METHODS or (member is not None and member.is_awaitable)
         return function.attr if is_awaitable else ""
     callee = analysis.resolve_called_function(call)
     is_async = isinstance(callee, ast.AsyncFunctionDef)
     if callee in analysis.generator_functions:
         return ""  # a generator is iterated with `async for`, not awaited
-    if (
-        is_async
-        or callee in wrappers
-        or inspect.iscoroutinefunction(analysis.static_value(function))
-    ):
+    if is_async or callee in wrappers or inspect.iscoroutinefunction(analysis.static_value(function)):
         return ast.unparse(function)
     return ""
 
@@ -365,9 +319,7 @@ def _parent_may_evaluate_to_child(node: ast.AST, child: ast.AST) -> bool:
     """
     if isinstance(node, ast.IfExp):
         return child is not node.test
-    return isinstance(node, ast.NamedExpr) or (
-        isinstance(node, ast.BoolOp) and child is node.values[-1]
-    )
+    return isinstance(node, ast.NamedExpr) or (isinstance(node, ast.BoolOp) and child is node.values[-1])
 
 
 def _is_await_missing(analysis: ScriptAnalysis, node: ast.AST, await_optional: bool) -> bool:
@@ -400,16 +352,11 @@ def _is_never_awaited(analysis: ScriptAnalysis, target: ast.Name, await_optional
     """
     function = analysis.enclosing_function(target)
     uses = analysis.variable_reads.get((analysis.defining_scope(target), target.id), [])
-    if any(
-        isinstance(ancestor, ast.Await) for use in uses for ancestor in analysis.ancestor_nodes(use)
-    ):
+    if any(isinstance(ancestor, ast.Await) for use in uses for ancestor in analysis.ancestor_nodes(use)):
         return False
     if any(_parent_operates_on_child_value(analysis.parent_node(use), use) for use in uses):
         # The result of `relay` may be read after the script has awaited something else.
-        return (
-            not await_optional
-            or analysis.last_await_line_by_function.get(function, 0) <= target.lineno
-        )
+        return not await_optional or analysis.last_await_line_by_function.get(function, 0) <= target.lineno
     return not uses and not await_optional
 
 
@@ -422,9 +369,7 @@ def _parent_operates_on_child_value(node: ast.AST | None, child: ast.AST) -> boo
     if isinstance(node, ast.Subscript | ast.For | ast.comprehension):
         return child is not getattr(node, "slice", None)
     consuming_nodes = ast.Compare | ast.UnaryOp | ast.BinOp | ast.BoolOp | ast.FormattedValue
-    return isinstance(
-        node, consuming_nodes | ast.If | ast.IfExp | ast.While | ast.Assert | ast.Match
-    )
+    return isinstance(node, consuming_nodes | ast.If | ast.IfExp | ast.While | ast.Assert | ast.Match)
 
 
 # -- Missing configuration ------------------------------------------------------------------------
@@ -435,14 +380,10 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
     nodes = (node for text in analysis.sources for node in ast.walk(text.tree))
     attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     for call in analysis.call_nodes:
-        if not isinstance(call.func, ast.Attribute) or not _is_server_or_request_object(
-            analysis, call.func.value
-        ):
+        if not isinstance(call.func, ast.Attribute) or not _is_server_or_request_object(analysis, call.func.value):
             continue
         name = call.func.attr
-        if name not in _CONFIG_CHECK_BY_API_METHOD or any(
-            item.arg is None for item in call.keywords
-        ):
+        if name not in _CONFIG_CHECK_BY_API_METHOD or any(item.arg is None for item in call.keywords):
             continue
         if name == "authorize" and "must_authenticate" in attributes:
             continue  # the script checks whether [auth] is enabled
@@ -455,9 +396,7 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
         if message := _CONFIG_CHECK_BY_API_METHOD[name](
             {key: analysis.static_value(item) for key, item in argument_nodes.items()}, config
         ):
-            yield LintError(
-                analysis.source_file_of_node(call).path, call.lineno, f"{name}(): {message}."
-            )
+            yield LintError(analysis.source_file_of_node(call).path, call.lineno, f"{name}(): {message}.")
 
 
 def script_config_warnings(script: RoutingScript, path: Path, config: Config) -> Iterator[str]:
@@ -496,9 +435,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         yield "anchor_media() without [media] rtpengine: media flows directly between endpoints"
 
 
-def _find_unknown_sharing_tags(
-    script: RoutingScript, config: Config, path: Path
-) -> Iterator[LintError]:
+def _find_unknown_sharing_tags(script: RoutingScript, config: Config, path: Path) -> Iterator[LintError]:
     """Yield an error for each `@every` task whose sharing tag is not configured."""
     names = {*config.cluster.sharing_tag_names}
     for task in script.periodic_tasks:
@@ -521,9 +458,7 @@ def _argument_to_str_or_empty(value: object) -> str:
 def _check_gateway_set(arguments: _CallArguments, config: Config) -> str:
     name = _argument_to_str_or_empty(arguments.get("gateways"))
     tables = {
-        set_name
-        for set_name, item in config.gateways.items()
-        if item.table not in {"", *TABLES_WITH_ONE_GATEWAY_SET}
+        set_name for set_name, item in config.gateways.items() if item.table not in {"", *TABLES_WITH_ONE_GATEWAY_SET}
     }
     names = set(config.gateways) - tables
     if not name or name in names or name.rpartition(":")[0] in tables:
@@ -533,11 +468,7 @@ def _check_gateway_set(arguments: _CallArguments, config: Config) -> str:
 
 def _check_routing_table(arguments: _CallArguments, config: Config) -> str:
     tables = {gateway.table for gateway in config.gateways.values()}
-    return (
-        ""
-        if DR_GATEWAYS_TABLE in tables
-        else f'no [gateways.NAME] section has table = "{DR_GATEWAYS_TABLE}"'
-    )
+    return "" if DR_GATEWAYS_TABLE in tables else f'no [gateways.NAME] section has table = "{DR_GATEWAYS_TABLE}"'
 
 
 def _check_auth_enabled(arguments: _CallArguments, config: Config) -> str:
@@ -558,31 +489,21 @@ def _check_dialog_profile(arguments: _CallArguments, config: Config) -> str:
 
 def _check_dialog_profile_value(arguments: _CallArguments, config: Config) -> str:
     needs_value = (
-        _argument_to_str_or_empty(arguments.get("name")) in config.dialog.profiles
-        and "value" not in arguments
+        _argument_to_str_or_empty(arguments.get("name")) in config.dialog.profiles and "value" not in arguments
     )
     return "the profile needs a value" if needs_value else _check_dialog_profile(arguments, config)
 
 
 def _check_rate_limit_pipe(arguments: _CallArguments, config: Config) -> str:
-    name, names = (
-        _argument_to_str_or_empty(arguments.get("name")),
-        {pipe.name for pipe in config.ratelimit.pipes},
-    )
+    name, names = (_argument_to_str_or_empty(arguments.get("name")), {pipe.name for pipe in config.ratelimit.pipes})
     if not name or name in names or "limit" in arguments:
         return ""
-    return (
-        f"{name} is not declared in [ratelimit] pipes and has no limit{_did_you_mean(name, names)}"
-    )
+    return f"{name} is not declared in [ratelimit] pipes and has no limit{_did_you_mean(name, names)}"
 
 
 def _check_script_table_declared(arguments: _CallArguments, config: Config) -> str:
     name, names = _argument_to_str_or_empty(arguments.get("name")), set(config.tables)
-    return (
-        f"there is no [tables.{name}]{_did_you_mean(name, names)}"
-        if name and name not in names
-        else ""
-    )
+    return f"there is no [tables.{name}]{_did_you_mean(name, names)}" if name and name not in names else ""
 
 
 def _check_flood_protection_enabled(arguments: _CallArguments, config: Config) -> str:
@@ -659,7 +580,5 @@ _CONFIG_CHECK_BY_API_METHOD: Final[dict[str, Callable[[_CallArguments, Config], 
 
 
 def _did_you_mean(name: str, valid_names: set[str]) -> str:
-    suggestions = get_close_matches(
-        name, sorted(item for item in valid_names if not item.startswith("_")), 1
-    )
+    suggestions = get_close_matches(name, sorted(item for item in valid_names if not item.startswith("_")), 1)
     return f": perhaps you mean {suggestions[0]}" if suggestions else ""

@@ -12,26 +12,18 @@ from types import CodeType, ModuleType
 from typing import Final
 
 SIPHERD_PACKAGES: Final = {"proxy", "sipherd", "workers"}
-PYTHON_LIBRARY_DIRECTORIES: Final = [
-    Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")
-]
+PYTHON_LIBRARY_DIRECTORIES: Final = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
 
 
-def collect_identifiers_used_by_script(
-    script: CodeType, namespace: dict[str, object]
-) -> frozenset[str]:
+def collect_identifiers_used_by_script(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
     """Return all names and attributes used by a script and its local modules' functions."""
     codes = [script]
     for names in find_local_modules(namespace).values():
-        local_objects = [
-            item for item in names.values() if defining_module_name(item) == names["__name__"]
-        ]
+        local_objects = [item for item in names.values() if defining_module_name(item) == names["__name__"]]
         classes = [item for item in local_objects if isinstance(item, type)]
         for values in (names, *map(vars, classes)):
             codes += _function_code_objects(values.values())
-    return frozenset(
-        name for code in codes for item in walk_code_objects(code) for name in item.co_names
-    )
+    return frozenset(name for code in codes for item in walk_code_objects(code) for name in item.co_names)
 
 
 def _function_code_objects(values: Iterable[object]) -> Iterator[CodeType]:

@@ -90,14 +90,10 @@ class _RelayPathTracer:
     def __init__(self, analysis: ScriptAnalysis) -> None:
         self._policy_analysis = analysis
         self._forged_request_attributes = (
-            _SIMULATED_REQUEST_ATTRIBUTES
-            if analysis.are_handlers_found_by_name
-            else _FOREIGN_DOMAIN_REQUEST
+            _SIMULATED_REQUEST_ATTRIBUTES if analysis.are_handlers_found_by_name else _FOREIGN_DOMAIN_REQUEST
         )
         self._return_values_by_function: dict[FunctionNode, list[object]] = {}
-        self._return_value_stack: list[
-            list[object]
-        ] = []  # return values of the functions being traced
+        self._return_value_stack: list[list[object]] = []  # return values of the functions being traced
         self.open_relays: dict[ast.Call, None] = {}
 
     def trace_return_values(self, function: FunctionNode) -> list[object]:
@@ -158,22 +154,14 @@ class _RelayPathTracer:
                 elif isinstance(part, ast.AST):
                     self._trace_compound_statement(part, variables)
 
-    def _trace_alternatives(
-        self, blocks: list[list[ast.stmt]], variables: _ValuesByVariableName
-    ) -> bool:
+    def _trace_alternatives(self, blocks: list[list[ast.stmt]], variables: _ValuesByVariableName) -> bool:
         """Simulate alternative blocks, such as the branches of an `if`. Afterwards, a variable has
         a known value only if all blocks that continue agree on it.
         """
         outcomes = [dict(variables) for _ in blocks]
-        continuing = [
-            item
-            for block, item in zip(blocks, outcomes, strict=True)
-            if self._trace_block(block, item)
-        ]
+        continuing = [item for block, item in zip(blocks, outcomes, strict=True) if self._trace_block(block, item)]
         for name in {name for item in continuing for name in item}:
-            variables[name] = _value_if_all_equal(
-                [item.get(name, _UNKNOWN_VALUE) for item in continuing]
-            )
+            variables[name] = _value_if_all_equal([item.get(name, _UNKNOWN_VALUE) for item in continuing])
         return bool(continuing)
 
     def _evaluate(self, node: ast.expr, variables: _ValuesByVariableName) -> object:
@@ -239,12 +227,8 @@ class _RelayPathTracer:
                 self._policy_analysis.infer_api_class(owner) in API_REQUEST_CLASSES
             ):
                 routing_keywords = ("targets", "next_hop", None)
-                routing_arguments = [
-                    item.value for item in call.keywords if item.arg in routing_keywords
-                ]
-                return all(
-                    ast.unparse(item) == "None" for item in (*call.args[:1], *routing_arguments)
-                )
+                routing_arguments = [item.value for item in call.keywords if item.arg in routing_keywords]
+                return all(ast.unparse(item) == "None" for item in (*call.args[:1], *routing_arguments))
         return False
 
 

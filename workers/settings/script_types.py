@@ -25,9 +25,7 @@ _TYPE_PRESERVING_METHODS: Final = {  # str and bytes methods that return the sam
     *("lower", "upper", "strip", "lstrip", "rstrip", "replace", "removeprefix", "removesuffix"),
     *("translate", "zfill"),
 }
-_PXD_FIELD_PATTERN: Final = re.compile(
-    r"^    cdef (?:readonly|public) (?:unsigned )?(\w+) ([\w, ]+)", re.M
-)
+_PXD_FIELD_PATTERN: Final = re.compile(r"^    cdef (?:readonly|public) (?:unsigned )?(\w+) ([\w, ]+)", re.M)
 _CIMPORT_PATTERN: Final = re.compile(r"^from ([\w.]+) cimport (?:\(([^)]*)\)|(.*))", re.M)
 _NO_DEFAULT: Final = Parameter.empty
 
@@ -125,29 +123,18 @@ def _members_defined_in_class_body(
     with_setter = {
         node.name
         for node in definition.body
-        if isinstance(node, FunctionNode)
-        and f"{node.name}.setter" in map(ast.unparse, node.decorator_list)
+        if isinstance(node, FunctionNode) and f"{node.name}.setter" in map(ast.unparse, node.decorator_list)
     }
     for node in definition.body:
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-            yield (
-                node.target.id,
-                AttributeOrMethodTypeInfo(_resolve_annotation(node.annotation, owner, names)[0]),
-            )
+            yield (node.target.id, AttributeOrMethodTypeInfo(_resolve_annotation(node.annotation, owner, names)[0]))
         elif isinstance(node, FunctionNode):
             result_type, is_awaited = _resolve_annotation(node.returns, owner, names)
             decorators = [ast.unparse(item) for item in node.decorator_list]
             if f"{node.name}.setter" in decorators:
                 continue
-            if any(
-                isinstance(item, ast.Name) and "prop" in item.id for item in node.decorator_list
-            ):
-                yield (
-                    node.name,
-                    AttributeOrMethodTypeInfo(
-                        result_type, is_read_only=node.name not in with_setter
-                    ),
-                )
+            if any(isinstance(item, ast.Name) and "prop" in item.id for item in node.decorator_list):
+                yield (node.name, AttributeOrMethodTypeInfo(result_type, is_read_only=node.name not in with_setter))
             else:
                 is_awaited |= isinstance(node, ast.AsyncFunctionDef)
                 kinds = {
@@ -156,15 +143,11 @@ def _members_defined_in_class_body(
                 }
                 yield (
                     node.name,
-                    AttributeOrMethodTypeInfo(
-                        result_type, _build_method_signature(node.args, kinds), is_awaited
-                    ),
+                    AttributeOrMethodTypeInfo(result_type, _build_method_signature(node.args, kinds), is_awaited),
                 )
 
 
-def _resolve_annotation(
-    node: ast.expr | None, owner: type, names: Mapping[str, str]
-) -> tuple[type | None, bool]:
+def _resolve_annotation(node: ast.expr | None, owner: type, names: Mapping[str, str]) -> tuple[type | None, bool]:
     """Return the class that a type annotation names, and whether the annotated value is awaitable.
 
     `| None` is ignored, and for an awaitable the class is that of its result. The class is None if
@@ -184,9 +167,7 @@ def _resolve_annotation(
             return _resolve_annotation(node.value, owner, names)
         last = node.slice.elts[-1] if isinstance(node.slice, ast.Tuple) else node.slice
         return _resolve_annotation(last, owner, names)[0], True
-    return (
-        _find_class_by_name(node.id, owner, names) if isinstance(node, ast.Name) else None
-    ), False
+    return (_find_class_by_name(node.id, owner, names) if isinstance(node, ast.Name) else None), False
 
 
 def _find_class_by_name(name: str, owner: type, names: Mapping[str, str]) -> type | None:
@@ -198,41 +179,24 @@ def _find_class_by_name(name: str, owner: type, names: Mapping[str, str]) -> typ
     if name in _BUILTIN_TYPES:
         return _BUILTIN_TYPES[name]
     module = names.get(name, owner.__module__)
-    resolved = (
-        getattr(import_module(module), name, None)
-        if module.startswith(SIPHERD_MODULE_PREFIXES)
-        else None
-    )
+    resolved = getattr(import_module(module), name, None) if module.startswith(SIPHERD_MODULE_PREFIXES) else None
     return resolved if isinstance(resolved, type) else None
 
 
-def _build_method_signature(
-    arguments: ast.arguments, parameter_types: Mapping[str, type | None]
-) -> Signature:
+def _build_method_signature(arguments: ast.arguments, parameter_types: Mapping[str, type | None]) -> Signature:
     """Build a method's signature without `self`, annotated with the parameter types."""
     positional = arguments.posonlyargs + arguments.args
     first_optional = len(positional) - len(arguments.defaults)
     parameters = [
         Parameter(
-            parameter.arg,
-            Parameter.POSITIONAL_OR_KEYWORD,
-            default=index if index >= first_optional else _NO_DEFAULT,
+            parameter.arg, Parameter.POSITIONAL_OR_KEYWORD, default=index if index >= first_optional else _NO_DEFAULT
         )
         for index, parameter in enumerate(positional)
     ][1:]
     parameters += [
-        Parameter(
-            parameter.arg,
-            Parameter.KEYWORD_ONLY,
-            default=_NO_DEFAULT if default is None else default,
-        )
+        Parameter(parameter.arg, Parameter.KEYWORD_ONLY, default=_NO_DEFAULT if default is None else default)
         for parameter, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)
     ]
     if arguments.kwarg:
         parameters.append(Parameter(arguments.kwarg.arg, Parameter.VAR_KEYWORD))
-    return Signature(
-        [
-            parameter.replace(annotation=parameter_types.get(parameter.name))
-            for parameter in parameters
-        ]
-    )
+    return Signature([parameter.replace(annotation=parameter_types.get(parameter.name)) for parameter in parameters])

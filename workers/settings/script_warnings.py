@@ -15,11 +15,7 @@ from workers.settings.script_blocking import blocking_call_warnings
 
 _STRING_TYPES: Final[tuple[type, ...]] = (str, bytes)
 _TYPE_DESCRIPTIONS: Final[dict[type, str]] = {str: "str", bytes: "bytes", int: "an int"}
-_DESCRIPTION_BY_PARAMETER_TYPE: Final[dict[object, str]] = {
-    int: "a number",
-    float: "a number",
-    list: "a list",
-}
+_DESCRIPTION_BY_PARAMETER_TYPE: Final[dict[object, str]] = {int: "a number", float: "a number", list: "a list"}
 # types that are not callable
 _NON_CALLABLE_TYPES: Final = {bool, bytes, dict, float, int, list, str, tuple}
 _BYTES_METHODS_TAKING_STR: Final = {"decode", "hex"}  # bytes methods that take str arguments
@@ -31,16 +27,10 @@ def find_lint_warnings(analysis: ScriptAnalysis) -> Iterator[LintWarning]:
     for text in analysis.sources:
         for node in ast.walk(text.tree):
             if isinstance(node, ast.Compare) and len(node.ops) == 1:
-                yield from _check_str_bytes_mix_in_comparison(
-                    analysis, node.left, node.ops[0], node.comparators[0]
-                )
+                yield from _check_str_bytes_mix_in_comparison(analysis, node.left, node.ops[0], node.comparators[0])
             elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add):
-                yield from _check_str_bytes_mix_in_concatenation(
-                    analysis, node, node.left, node.right
-                )
-                yield from _check_str_bytes_mix_in_concatenation(
-                    analysis, node, node.right, node.left
-                )
+                yield from _check_str_bytes_mix_in_concatenation(analysis, node, node.left, node.right)
+                yield from _check_str_bytes_mix_in_concatenation(analysis, node, node.right, node.left)
             elif isinstance(node, ast.BinOp | ast.FormattedValue):
                 yield from _check_bytes_in_string_formatting(analysis, node)
             elif isinstance(node, ast.Attribute):
@@ -62,27 +52,16 @@ def _check_str_bytes_mix_in_comparison(
         left, right = right, left
     elif not isinstance(operator, ast.Eq | ast.NotEq | ast.In | ast.NotIn):
         return
-    kind, values = (
-        analysis.infer_expression_type(left),
-        _values_known_without_running(analysis, right),
-    )
+    kind, values = (analysis.infer_expression_type(left), _values_known_without_running(analysis, right))
     if kind in _TYPE_DESCRIPTIONS and _are_all_of_opposite_string_type(values, kind):
         if kind is int and isinstance(left, ast.Subscript):
-            explanation, suggestion = (
-                "an element of bytes is an int,",
-                f"{ast.unparse(left.value)}[:1]",
-            )
+            explanation, suggestion = ("an element of bytes is an int,", f"{ast.unparse(left.value)}[:1]")
         else:
-            explanation, suggestion = (
-                _describe_type(left, kind),
-                _format_as_str_or_bytes_literal(kind, values[0]),
-            )
+            explanation, suggestion = (_describe_type(left, kind), _format_as_str_or_bytes_literal(kind, values[0]))
         yield left, f"{explanation} and can never equal {values[0]!r}: write {suggestion}"
 
 
-def _check_bytes_in_string_formatting(
-    analysis: ScriptAnalysis, node: ast.expr
-) -> Iterator[LintWarning]:
+def _check_bytes_in_string_formatting(analysis: ScriptAnalysis, node: ast.expr) -> Iterator[LintWarning]:
     """Warn about bytes in an f-string, or in the arguments of `%`, `str` or `str.format`."""
     for value in _formatted_values(analysis, node):
         if analysis.infer_expression_type(value) is bytes:
@@ -111,9 +90,7 @@ def _formatted_values(analysis: ScriptAnalysis, node: ast.expr) -> list[ast.expr
 def _check_match_statement(analysis: ScriptAnalysis, node: ast.Match) -> Iterator[LintWarning]:
     for part in (part for case in node.cases for part in ast.walk(case.pattern)):
         if isinstance(part, ast.MatchValue):
-            for _, message in _check_str_bytes_mix_in_comparison(
-                analysis, node.subject, ast.Eq(), part.value
-            ):
+            for _, message in _check_str_bytes_mix_in_comparison(analysis, node.subject, ast.Eq(), part.value):
                 yield part.value, message
 
 
@@ -127,9 +104,7 @@ def _values_known_without_running(analysis: ScriptAnalysis, node: ast.expr) -> l
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
         return [analysis.static_value(element) for element in node.elts]
     value = analysis.static_value(node)
-    is_fixed = isinstance(value, set | list | dict) and _is_collection_never_modified(
-        analysis, node
-    )
+    is_fixed = isinstance(value, set | list | dict) and _is_collection_never_modified(analysis, node)
     if isinstance(value, Collection) and (is_fixed or isinstance(value, tuple | frozenset)):
         return [*value]
     return [value]
@@ -167,16 +142,10 @@ def _check_str_bytes_mix_in_concatenation(
 ) -> Iterator[LintWarning]:
     kind, values = analysis.infer_expression_type(left), [analysis.static_value(right)]
     if kind in _STRING_TYPES and _are_all_of_opposite_string_type(values, kind):
-        yield (
-            node,
-            f"{_describe_type(left, kind)}: "
-            f"write {_format_as_str_or_bytes_literal(kind, values[0])}",
-        )
+        yield (node, f"{_describe_type(left, kind)}: write {_format_as_str_or_bytes_literal(kind, values[0])}")
 
 
-def _check_str_bytes_mix_in_arguments(
-    analysis: ScriptAnalysis, call: ast.Call
-) -> Iterator[LintWarning]:
+def _check_str_bytes_mix_in_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
     function = call.func
     if not isinstance(function, ast.Attribute) or function.attr in _BYTES_METHODS_TAKING_STR:
         return
@@ -188,8 +157,7 @@ def _check_str_bytes_mix_in_arguments(
         if _are_all_of_opposite_string_type(values, kind):
             yield (
                 call,
-                f"{_describe_type(function.value, kind)}: write "
-                f"{_format_as_str_or_bytes_literal(kind, values[0])}",
+                f"{_describe_type(function.value, kind)}: write {_format_as_str_or_bytes_literal(kind, values[0])}",
             )
 
 
@@ -213,28 +181,18 @@ def _check_argument_types(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[
         return
     parameters = member.signature.parameters
     pairs = [*zip(parameters, call.args, strict=False)]
-    pairs += [
-        (str(keyword.arg), keyword.value) for keyword in call.keywords if keyword.arg in parameters
-    ]
+    pairs += [(str(keyword.arg), keyword.value) for keyword in call.keywords if keyword.arg in parameters]
     for name, node in pairs:
         kind, value = parameters[name].annotation, analysis.static_value(node)
         if kind in _DESCRIPTION_BY_PARAMETER_TYPE and isinstance(value, _STRING_TYPES):
             text = _format_as_str_or_bytes_literal(int, value)
             hint = f"write {text}" if text.isdigit() else f"{value!r} is not one"
-            yield (
-                call,
-                f"`{ast.unparse(call.func)}` takes {_DESCRIPTION_BY_PARAMETER_TYPE[kind]} as "
-                f"`{name}`: {hint}",
-            )
+            yield (call, f"`{ast.unparse(call.func)}` takes {_DESCRIPTION_BY_PARAMETER_TYPE[kind]} as `{name}`: {hint}")
 
 
 def _check_called_property(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
     member = analysis.resolve_api_member(call.func)
-    if (
-        member is not None
-        and member.signature is None
-        and member.result_type in _NON_CALLABLE_TYPES
-    ):
+    if member is not None and member.signature is None and member.result_type in _NON_CALLABLE_TYPES:
         name = ast.unparse(call.func)
         yield call, f"`{name}` is not a method: remove the `()`"
 

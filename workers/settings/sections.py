@@ -11,20 +11,9 @@ from proxy.storage.modes import NO_DB
 from workers.settings.cluster import ClusterMembershipSettings, ClusterSettings
 from workers.settings.control import ControlSettings
 from workers.settings.gateways import GatewayName, GatewaySetSettings
-from workers.settings.limits import (
-    FloodSettings,
-    OverloadSettings,
-    RatelimitSettings,
-    TransactionLimitSettings,
-)
+from workers.settings.limits import FloodSettings, OverloadSettings, RatelimitSettings, TransactionLimitSettings
 from workers.settings.media import MediaSettings
-from workers.settings.node import (
-    ListenSettings,
-    LogSettings,
-    MetricSettings,
-    NodeSettings,
-    WorkerSettings,
-)
+from workers.settings.node import ListenSettings, LogSettings, MetricSettings, NodeSettings, WorkerSettings
 from workers.settings.phones import AuthSettings, LocationSettings, NatSettings, RegistrarSettings
 from workers.settings.push import PushSettings
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
@@ -45,9 +34,7 @@ class _LazyValidation:
     configuration file actually contains that section.
     """
 
-    def __get_pydantic_core_schema__(
-        self, section: type[SettingsSection], handler: GetCoreSchemaHandler
-    ) -> CoreSchema:
+    def __get_pydantic_core_schema__(self, section: type[SettingsSection], handler: GetCoreSchemaHandler) -> CoreSchema:
         def validate(value: Any, info: ValidationInfo) -> SettingsSection:
             return section.model_validate(value, context=info.context)
 
@@ -80,20 +67,15 @@ class Config(SettingsSection):
     routing: LazilyValidatedSection[RoutingSettings] = _default_section(RoutingSettings)
     resolver: LazilyValidatedSection[ResolverSettings] = _default_section(ResolverSettings)
     lookups: LazilyValidatedSection[HttpLookupSettings] = _default_section(HttpLookupSettings)
-    limits: LazilyValidatedSection[TransactionLimitSettings] = _default_section(
-        TransactionLimitSettings
-    )
+    limits: LazilyValidatedSection[TransactionLimitSettings] = _default_section(TransactionLimitSettings)
     ratelimit: LazilyValidatedSection[RatelimitSettings] = _default_section(RatelimitSettings)
     flood: LazilyValidatedSection[FloodSettings] = _default_section(FloodSettings)
     overload: LazilyValidatedSection[OverloadSettings] = _default_section(OverloadSettings)
     storage: LazilyValidatedSection[StorageSettings] = _default_section(StorageSettings)
     dialog: LazilyValidatedSection[DialogSettings] = _default_section(DialogSettings)
-    gateways: dict[GatewayName, LazilyValidatedSection[GatewaySetSettings]] = Field(
-        default_factory=dict
-    )
+    gateways: dict[GatewayName, LazilyValidatedSection[GatewaySetSettings]] = Field(default_factory=dict)
     tables: Annotated[
-        dict[TableName, LazilyValidatedSection[TableSettings]],
-        Field(max_length=bounds.MAX_SCRIPT_TABLES),
+        dict[TableName, LazilyValidatedSection[TableSettings]], Field(max_length=bounds.MAX_SCRIPT_TABLES)
     ] = Field(default_factory=dict)
     media: LazilyValidatedSection[MediaSettings] = _default_section(MediaSettings)
     cluster: LazilyValidatedSection[ClusterSettings] = _default_section(ClusterSettings)
@@ -129,9 +111,7 @@ class Config(SettingsSection):
         With authentication enabled, this is the value of `[auth] use_domain`. With authentication
         disabled, it is True only if the configuration file explicitly sets `use_domain = true`.
         """
-        return self.auth.use_domain and (
-            self.auth.enabled or "use_domain" in self.auth.model_fields_set
-        )
+        return self.auth.use_domain and (self.auth.enabled or "use_domain" in self.auth.model_fields_set)
 
     @property
     def max_registration_seconds(self) -> int:
@@ -153,12 +133,8 @@ class Config(SettingsSection):
     def needs_storage_process(self) -> bool:
         """True if a storage process is needed: a database is configured or a feature uses one."""
         has_urls = "urls" in self.storage.model_fields_set
-        needs_database = (
-            self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
-        )
-        return (
-            has_urls or needs_database or bool(self.control.api_token) or self.storage.mode != NO_DB
-        )
+        needs_database = self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
+        return has_urls or needs_database or bool(self.control.api_token) or self.storage.mode != NO_DB
 
     def replicated_data_kinds(self, cluster_settings: ClusterMembershipSettings) -> frozenset[str]:
         """Return the kinds of data that one cluster replicates, such as "location" and "dialogs".
@@ -168,14 +144,10 @@ class Config(SettingsSection):
         """
         if cluster_settings.contents is not None:
             return frozenset(cluster_settings.contents)
-        return frozenset(
-            kind.name for kind in REPLICATED_DATA_KINDS if kind.is_replicated_by_default(self)
-        )
+        return frozenset(kind.name for kind in REPLICATED_DATA_KINDS if kind.is_replicated_by_default(self))
 
     def is_data_kind_replicated(self, data_kind: str) -> bool:
         """Return True if any of this node's clusters replicates the kind of data named `data_kind`,
         such as "location".
         """
-        return any(
-            data_kind in self.replicated_data_kinds(cluster) for cluster in self.cluster.clusters
-        )
+        return any(data_kind in self.replicated_data_kinds(cluster) for cluster in self.cluster.clusters)

@@ -36,9 +36,7 @@ def _normalize_repository(value: str) -> str:
     return host
 
 
-CertificateRepositoryHost = Annotated[
-    StrictStr, AfterValidator(_normalize_repository), SettingUnitAnnotation("host")
-]
+CertificateRepositoryHost = Annotated[StrictStr, AfterValidator(_normalize_repository), SettingUnitAnnotation("host")]
 
 
 class StirSettings(SettingsSection):
@@ -48,20 +46,14 @@ class StirSettings(SettingsSection):
     """The P-256 private key with which `attest()` signs, in PEM or DER, without a password. Needs
     the extra `stir`."""
 
-    certificate_url: Annotated[StrictStr, AfterValidator(_validate_certificate_url), RELOADABLE] = (
-        ""
-    )
+    certificate_url: Annotated[StrictStr, AfterValidator(_validate_certificate_url), RELOADABLE] = ""
     """The public URL of the certificate for `key`, such as "https://cr.example.com/1234.pem"."""
 
-    authorities: Annotated[
-        FilePath | None, Field(examples=["/etc/sipherd/sti-ca.pem"]), RELOADABLE
-    ] = None
+    authorities: Annotated[FilePath | None, Field(examples=["/etc/sipherd/sti-ca.pem"]), RELOADABLE] = None
     """The root certificates that `verify_caller()` trusts, as a PEM bundle. Setting it for the
     first time needs a restart, unless the `lookups` process already runs."""
 
-    revoked: Annotated[FilePath | None, Field(examples=["/etc/sipherd/sti-pa.crl"]), RELOADABLE] = (
-        None
-    )
+    revoked: Annotated[FilePath | None, Field(examples=["/etc/sipherd/sti-pa.crl"]), RELOADABLE] = None
     """The certificate revocation list (CRL) in DER, or one or more in PEM."""
 
     fresh_seconds: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 60
@@ -70,9 +62,7 @@ class StirSettings(SettingsSection):
     timeout_seconds: Annotated[Seconds, Field(ge=0.1, le=5), RELOADABLE] = 2.0
     """How long a call waits for a certificate that is not cached."""
 
-    repositories: Annotated[
-        tuple[CertificateRepositoryHost, ...], Field(max_length=100), RELOADABLE
-    ] = ()
+    repositories: Annotated[tuple[CertificateRepositoryHost, ...], Field(max_length=100), RELOADABLE] = ()
     """Hosts from which certificates may be fetched with plain HTTP, on any port and at private
     addresses. This is meant for tests. With `host:port`, only that port is exempt."""
 
@@ -84,9 +74,7 @@ class StirSettings(SettingsSection):
         processes with it. A restarted worker therefore never sees a file that was not validated.
         """
         paths = {name: getattr(self, name) for name in _FILE_PATH_SETTING_NAMES}
-        return {
-            name: _read_size_limited_file(path) for name, path in paths.items() if path is not None
-        }
+        return {name: _read_size_limited_file(path) for name, path in paths.items() if path is not None}
 
     @property
     def trust_store_hash(self) -> str:
@@ -105,11 +93,7 @@ def _read_size_limited_file(path: Path) -> bytes:
 
 def find_stir_config_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a (setting path, message) pair for each error in `[stir]` and its files."""
-    for name, needed in (
-        ("key", "certificate_url"),
-        ("certificate_url", "key"),
-        ("revoked", "authorities"),
-    ):
+    for name, needed in (("key", "certificate_url"), ("certificate_url", "key"), ("revoked", "authorities")):
         if getattr(settings, name) and not getattr(settings, needed):
             yield ("stir", name), f"[stir] {name} needs [stir] {needed}"
     paths = {name: path for name in _FILE_PATH_SETTING_NAMES if (path := getattr(settings, name))}

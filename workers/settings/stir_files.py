@@ -31,9 +31,7 @@ CRYPTOGRAPHY_PARSE_EXCEPTIONS: Final = (
     x509.UnsupportedGeneralNameType,
 )
 _PEM_BEGIN_PATTERN: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----")
-_ENCRYPTED_KEY_MESSAGE: Final = (
-    "is encrypted: remove the password with `openssl pkey -in OLD -out NEW`"
-)
+_ENCRYPTED_KEY_MESSAGE: Final = "is encrypted: remove the password with `openssl pkey -in OLD -out NEW`"
 
 
 def load_signing_key(data: bytes) -> ec.EllipticCurvePrivateKey:
@@ -54,9 +52,7 @@ def load_signing_key(data: bytes) -> ec.EllipticCurvePrivateKey:
 
 def load_certificates(data: bytes) -> list[x509.Certificate]:
     """Return the certificates in a file, in their order."""
-    return _parse_pem_or_der_items(
-        data, "CERTIFICATE", "certificate", x509.load_der_x509_certificate
-    )
+    return _parse_pem_or_der_items(data, "CERTIFICATE", "certificate", x509.load_der_x509_certificate)
 
 
 def load_crls(data: bytes) -> list[x509.CertificateRevocationList]:
@@ -83,9 +79,7 @@ def certificate_id(issuer: x509.Name, serial_number: int) -> CertificateId:
     """Return a key that identifies a certificate by its issuer and serial number. The order, case
     and spacing of the issuer's attributes do not affect the key.
     """
-    name = frozenset(
-        (item.oid.dotted_string, " ".join(str(item.value).casefold().split())) for item in issuer
-    )
+    name = frozenset((item.oid.dotted_string, " ".join(str(item.value).casefold().split())) for item in issuer)
     return name, serial_number
 
 
@@ -116,9 +110,7 @@ def _parse_pem_or_der_items(
         except CRYPTOGRAPHY_PARSE_EXCEPTIONS:
             if block is data:
                 raise ValueError(f"contains no {description} in PEM or DER") from None
-            raise ValueError(
-                f"has a damaged {description}: number {number} of {len(blocks)}"
-            ) from None
+            raise ValueError(f"has a damaged {description}: number {number} of {len(blocks)}") from None
     return loaded
 
 

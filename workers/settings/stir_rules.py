@@ -54,7 +54,5 @@ def apply_stir_settings(
     worker.features[StirShaken] = feature
 
 
-def _start_certificate_download(
-    worker: WorkerContext, timeout_s: float, url: str
-) -> AsyncOperation:
+def _start_certificate_download(worker: WorkerContext, timeout_s: float, url: str) -> AsyncOperation:
     return worker.features[HttpLookupClient].start_lookup(url, None, "", timeout_s, worker.now)

@@ -13,11 +13,7 @@ from cryptography.x509 import verification
 from cryptography.x509.verification import Criticality, ExtensionPolicy
 
 from proxy.features.stir_shaken.certificates import CertificateResult
-from proxy.features.stir_shaken.verdict import (
-    STATUS_BAD_IDENTITY_INFO,
-    STATUS_UNSUPPORTED_CREDENTIAL,
-    STATUS_VERIFIED,
-)
+from proxy.features.stir_shaken.verdict import STATUS_BAD_IDENTITY_INFO, STATUS_UNSUPPORTED_CREDENTIAL, STATUS_VERIFIED
 from workers.settings.stir import StirSettings
 from workers.settings.stir_files import (
     CRYPTOGRAPHY_PARSE_EXCEPTIONS,
@@ -55,9 +51,7 @@ class TrustStore:
         self.trust_settings_id = settings.trust_store_hash
         self._authorities = verification.Store(load_certificates(contents["authorities"]))
         crls = load_crls(contents["revoked"]) if "revoked" in contents else []
-        self._revoked_certificate_ids = {
-            item for crl in crls for item in revoked_certificate_ids(crl)
-        }
+        self._revoked_certificate_ids = {item for crl in crls for item in revoked_certificate_ids(crl)}
 
     def validate_certificate_chain(self, encoded_chain: bytes, now: float) -> CertificateResult:
         """Validate a STIR/SHAKEN signer's certificate at the Unix time `now`.
@@ -69,25 +63,17 @@ class TrustStore:
         try:
             leaf, *intermediates = load_certificates(encoded_chain)
         except ValueError as error:
-            return failed_certificate_result(
-                STATUS_BAD_IDENTITY_INFO, f"the file at the URL {error}", now
-            )
+            return failed_certificate_result(STATUS_BAD_IDENTITY_INFO, f"the file at the URL {error}", now)
         try:
             chain = self._build_chain(leaf, intermediates[:MAX_CHAIN_LENGTH], now)
             public_key, provider = _public_key_of(leaf), _service_provider_code(leaf)
         except _CertificateRejected as error:
-            return failed_certificate_result(
-                STATUS_UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now
-            )
+            return failed_certificate_result(STATUS_UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now)
         except CRYPTOGRAPHY_PARSE_EXCEPTIONS:
-            return failed_certificate_result(
-                STATUS_UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now
-            )
+            return failed_certificate_result(STATUS_UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now)
         expiry_times = [item.not_valid_after_utc.timestamp() for item in chain]
         expires_at = min(now + _VALID_CERTIFICATE_CACHE_S, *expiry_times)
-        return CertificateResult(
-            STATUS_VERIFIED, expires_at, "", public_key, provider, self.trust_settings_id
-        )
+        return CertificateResult(STATUS_VERIFIED, expires_at, "", public_key, provider, self.trust_settings_id)
 
     def _build_chain(
         self, leaf: x509.Certificate, intermediates: list[x509.Certificate], now: float
@@ -112,10 +98,7 @@ class TrustStore:
             chain = verifier.verify(leaf, intermediates).chain
         except verification.VerificationError:
             raise _CertificateRejected("has no valid chain to a trusted authority") from None
-        if any(
-            certificate_id(item.issuer, item.serial_number) in self._revoked_certificate_ids
-            for item in chain
-        ):
+        if any(certificate_id(item.issuer, item.serial_number) in self._revoked_certificate_ids for item in chain):
             raise _CertificateRejected("or one of its issuers is revoked")
         return chain
 
@@ -140,14 +123,7 @@ def _service_provider_code(leaf: x509.Certificate) -> str:
     code = der[6:]
     size = len(code)
     # SEQUENCE { [0] { IA5String } }
-    if not _PROVIDER_CODE_PATTERN.fullmatch(code) or list(der[:6]) != [
-        48,
-        size + 4,
-        160,
-        size + 2,
-        22,
-        size,
-    ]:
+    if not _PROVIDER_CODE_PATTERN.fullmatch(code) or list(der[:6]) != [48, size + 4, 160, size + 2, 22, size]:
         raise _CertificateRejected("does not have exactly one service provider code")
     return code.decode()
 
@@ -157,16 +133,12 @@ def _require_ca(policy: object, certificate: object, value: x509.BasicConstraint
         raise ValueError("the issuer is not a certificate authority")
 
 
-def _require_key_cert_sign_usage(
-    policy: object, certificate: object, value: x509.KeyUsage | None
-) -> None:
+def _require_key_cert_sign_usage(policy: object, certificate: object, value: x509.KeyUsage | None) -> None:
     if value is not None and not value.key_cert_sign:
         raise ValueError("the issuer may not sign certificates")
 
 
-def _require_digital_signature_usage(
-    policy: object, certificate: object, value: x509.KeyUsage | None
-) -> None:
+def _require_digital_signature_usage(policy: object, certificate: object, value: x509.KeyUsage | None) -> None:
     if value is not None and not value.digital_signature:
         raise ValueError("the key may not be used for signatures")
 

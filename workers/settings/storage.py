@@ -38,13 +38,7 @@ class StorageSettings(SettingsSection):
 
     urls: Annotated[
         tuple[DatabaseUrl, ...],
-        Field(
-            min_length=1,
-            max_length=8,
-            repr=False,
-            validate_default=True,
-            examples=[["sqlite:///var/sipherd.db"]],
-        ),
+        Field(min_length=1, max_length=8, repr=False, validate_default=True, examples=[["sqlite:///var/sipherd.db"]]),
     ] = ("sqlite:///var/sipherd.db",)
     """Database URLs in order of preference. If set, the tables `domain`, `address` and `dbaliases`
     are read. The default is used only if another setting needs a database.
@@ -80,9 +74,7 @@ class StorageSettings(SettingsSection):
     list_bytes: Annotated[SizeInBytes, Field(ge=4_096, le=1 << 30)] = 1 << 20
     """Shared memory for each of the tables `domain`, `address` and `dialplan`."""
 
-    required_tables: Annotated[
-        tuple[Literal["address", "domain"], ...], Field(examples=[["address"]])
-    ] = ()
+    required_tables: Annotated[tuple[Literal["address", "domain"], ...], Field(examples=[["address"]])] = ()
     """Respond to initial requests with 503 until these tables have been read once. Without this, a
     table that cannot be read at start-up is empty, so a deny list lets every source pass. It has no
     effect without `urls`.
@@ -94,8 +86,7 @@ class StorageSettings(SettingsSection):
             raise ValueError("urls lists a database twice")
         if self.mode == SQL_ONLY and self.policy == "parallel":
             raise ValueError(
-                "mode sql-only supports only one database: it keeps no copy from which to update "
-                "a second one"
+                "mode sql-only supports only one database: it keeps no copy from which to update a second one"
             )
         if not self.uses_key_value_store:
             if self.mode == FULL_SHARING:
@@ -104,9 +95,7 @@ class StorageSettings(SettingsSection):
         if "mode" not in self.model_fields_set:
             return self.model_copy(update={"mode": FULL_SHARING})
         if self.mode == NO_DB:
-            raise ValueError(
-                f"mode {NO_DB} stores no registrations, which is all that redis:// is used for"
-            )
+            raise ValueError(f"mode {NO_DB} stores no registrations, which is all that redis:// is used for")
         if self.mode not in MIRRORED_TO_DB_MODES:
             raise ValueError(
                 f"mode {self.mode} needs an SQL database: with redis://, use mode {FULL_SHARING}, "
@@ -207,22 +196,16 @@ class DialogSettings(SettingsSection):
     """
 
     cdr_variables: Annotated[
-        tuple[StrictStr, ...],
-        SettingUnitAnnotation("name"),
-        Field(max_length=32, examples=[["account"]]),
+        tuple[StrictStr, ...], SettingUnitAnnotation("name"), Field(max_length=32, examples=[["account"]])
     ] = ()
     """Dialog variables to include in CDRs."""
 
-    profiles: Annotated[
-        tuple[ProfileName, ...], Field(max_length=32, examples=[["caller", "trunk"]])
-    ] = ()
+    profiles: Annotated[tuple[ProfileName, ...], Field(max_length=32, examples=[["caller", "trunk"]])] = ()
     """Dialog profiles that count calls per value, such as per caller (OpenSIPS'
     `profiles_with_value`).
     """
 
-    profiles_no_value: Annotated[
-        tuple[ProfileName, ...], Field(max_length=32, examples=[["outbound"]])
-    ] = ()
+    profiles_no_value: Annotated[tuple[ProfileName, ...], Field(max_length=32, examples=[["outbound"]])] = ()
     """Dialog profiles without a value."""
 
     @model_validator(mode="after")

@@ -110,9 +110,7 @@ class StreamSettings(SettingsSection):
     Raise it for trunks that send no keepalives.
     """
 
-    udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), SettingUnitAnnotation("bytes")] = (
-        1_300
-    )
+    udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), SettingUnitAnnotation("bytes")] = 1_300
     """Requests to a carrier that exceed this size are tried over TCP first; see
     docs/transports.md#transport-selection. 0: use UDP for any size.
     """
@@ -120,9 +118,7 @@ class StreamSettings(SettingsSection):
     unsent_bytes: Annotated[SizeInBytes, Field(ge=65_536, le=1 << 26)] = 1 << 18
     """Maximum unsent data per connection. A peer that exceeds it by not reading is disconnected."""
 
-    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = (
-        4_096
-    )
+    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = 4_096
     """Memory limit per process. A TLS connection takes about 17 kB."""
 
     @property
@@ -147,9 +143,7 @@ class CertificatePair(SettingsSection):
 class TlsSettings(SettingsSection):
     """TLS certificates and options; see docs/transports.md."""
 
-    certificate: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/fullchain.pem"])] = (
-        None
-    )
+    certificate: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/fullchain.pem"])] = None
     """Default certificate chain in PEM format, used if the client sends no server name (SNI) or an
     unknown one.
     """

@@ -15,9 +15,7 @@ from workers.settings.text_files import read_text
 from workers.settings.toml_lines import find_key_lines, line_of_key
 
 DEFAULT_RUNTIME_DIR: Final = "var"
-_HINT_FOR_INVALID_TOML_LINE: Final = (
-    "each line must be a [section], a name = value pair or a # comment"
-)
+_HINT_FOR_INVALID_TOML_LINE: Final = "each line must be a [section], a name = value pair or a # comment"
 _SYNTAX_ERROR_HINTS: Final = {
     "Invalid statement": _HINT_FOR_INVALID_TOML_LINE,
     "Expected '=' after a key in a key/value pair": _HINT_FOR_INVALID_TOML_LINE,
@@ -35,9 +33,7 @@ def read_config_text(path: Path) -> str:
         raise ConfigError([f"{path}: cannot be read: {error.strerror}."]) from None
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        raise ConfigError(
-            [f"{path}:{line}: the file is not valid UTF-8: save it as UTF-8."]
-        ) from None
+        raise ConfigError([f"{path}:{line}: the file is not valid UTF-8: save it as UTF-8."]) from None
 
 
 def parse_config_toml(path: Path, text: str) -> dict[str, Any]:
@@ -59,11 +55,7 @@ def runtime_dir(path: Path) -> Path:
         node = tomllib.loads(text).get("node", {})
     except tomllib.TOMLDecodeError:
         node = _salvage_runtime_dir_setting(text)
-    value = (
-        node.get("runtime_dir", DEFAULT_RUNTIME_DIR)
-        if isinstance(node, dict)
-        else DEFAULT_RUNTIME_DIR
-    )
+    value = node.get("runtime_dir", DEFAULT_RUNTIME_DIR) if isinstance(node, dict) else DEFAULT_RUNTIME_DIR
     if not isinstance(value, str):
         line = line_of_key(find_key_lines(text), ("node", "runtime_dir"))
         raise ConfigError([f"{path}:{line}: [node] runtime_dir must be a directory path."])

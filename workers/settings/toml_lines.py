@@ -6,9 +6,7 @@ import re
 
 _TABLE_HEADER_PATTERN = re.compile(r"\s*\[\[?\s*([^\[\]]+?)\s*\]\]?\s*(?:#.*)?$")
 _KEY_SEGMENT_REGEX = r"""(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')"""
-_KEY_ASSIGNMENT_PATTERN = re.compile(
-    rf"\s*({_KEY_SEGMENT_REGEX}(?:\s*\.\s*{_KEY_SEGMENT_REGEX})*)\s*="
-)
+_KEY_ASSIGNMENT_PATTERN = re.compile(rf"\s*({_KEY_SEGMENT_REGEX}(?:\s*\.\s*{_KEY_SEGMENT_REGEX})*)\s*=")
 _QUOTED_STRING_PATTERN = re.compile(r'"(?:\\.|[^"\\])*"|\'[^\']*\'')
 _MULTILINE_QUOTES = ('"""', "'''")
 
@@ -44,9 +42,7 @@ def find_key_lines(text: str) -> KeyLineNumbers:
                 continue
             if key := _KEY_ASSIGNMENT_PATTERN.match(line):
                 line_numbers.setdefault(table + _split_key(key[1]), line_number)
-        open_quotes = next(
-            (delimiter for delimiter in _MULTILINE_QUOTES if line.count(delimiter) % 2), ""
-        )
+        open_quotes = next((delimiter for delimiter in _MULTILINE_QUOTES if line.count(delimiter) % 2), "")
         depth = max(0, depth + _bracket_balance(line))
     return line_numbers
 
@@ -71,6 +67,4 @@ def _split_key(name: str) -> tuple[str, ...]:
 def _bracket_balance(line: str) -> int:
     """Return the net number of array and inline table brackets that a line opens."""
     code = _QUOTED_STRING_PATTERN.sub("", line).partition("#")[0]
-    return sum(code.count(bracket) for bracket in "[{") - sum(
-        code.count(bracket) for bracket in "]}"
-    )
+    return sum(code.count(bracket) for bracket in "[{") - sum(code.count(bracket) for bracket in "]}")

@@ -10,16 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated
 
-from pydantic import (
-    AfterValidator,
-    BaseModel,
-    BeforeValidator,
-    ConfigDict,
-    Field,
-    StrictInt,
-    StrictStr,
-    ValidationInfo,
-)
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, StrictInt, StrictStr, ValidationInfo
 
 from proxy.limits.source_keys import Network
 from workers.settings.database_url import parse_database_url, resolve_secret
@@ -32,9 +23,7 @@ WSS_PORT = 443
 _SIP_LISTENER_PORTS = frozenset({SIP_PORT, SIPS_PORT, WS_PORT, WSS_PORT})
 DNS_PORT = 53
 _IPV4_BROADCAST_ADDRESS = ipaddress.ip_address("255.255.255.255")
-_DOMAIN_PATTERN = re.compile(
-    r"[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?)*\.?"
-)
+_DOMAIN_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?)*\.?")
 _EMERGENCY_NAME_PATTERN = re.compile(r"\d{2,8}|urn:service:[a-z0-9.-]+|[a-z][a-z0-9-]*")
 _PROFILE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,31}")
 
@@ -65,8 +54,7 @@ def parse_endpoint(value: object, default_port: int = SIP_PORT) -> Endpoint:
         address = ipaddress.ip_address(host)
     except ValueError:
         raise ValueError(
-            f'is not an IP address: write "192.0.2.1:{default_port}" or '
-            f'"[2001:db8::1]:{default_port}", not a host name'
+            f'is not an IP address: write "192.0.2.1:{default_port}" or "[2001:db8::1]:{default_port}", not a host name'
         ) from None
     if address.is_unspecified and default_port in _SIP_LISTENER_PORTS:
         raise ValueError("is a wildcard address, but Via needs a specific one: list each address")
@@ -121,9 +109,7 @@ def _normalize_domain(value: str) -> str:
 
 def _normalize_emergency_name(value: str) -> str:
     if not _EMERGENCY_NAME_PATTERN.fullmatch(value.lower()):
-        raise ValueError(
-            'must be a number, a "urn:service:…" or a Resource-Priority namespace such as "esnet"'
-        )
+        raise ValueError('must be a number, a "urn:service:…" or a Resource-Priority namespace such as "esnet"')
     return value.lower()
 
 
@@ -172,47 +158,25 @@ def validate_directory_path(value: Path) -> Path:
 
 
 FilePath = Annotated[Path, BeforeValidator(_resolve_path), SettingUnitAnnotation("file")]
-Domain = Annotated[
-    StrictStr, AfterValidator(_normalize_domain), SettingUnitAnnotation("domain name")
-]
+Domain = Annotated[StrictStr, AfterValidator(_normalize_domain), SettingUnitAnnotation("domain name")]
 ListenAddress = Annotated[
-    Endpoint,
-    BeforeValidator(partial(_parse_listen_address, SIP_PORT)),
-    SettingUnitAnnotation("address"),
+    Endpoint, BeforeValidator(partial(_parse_listen_address, SIP_PORT)), SettingUnitAnnotation("address")
 ]
-Secret = Annotated[
-    StrictStr, BeforeValidator(_resolve_secret_setting), SettingUnitAnnotation("text")
-]
+Secret = Annotated[StrictStr, BeforeValidator(_resolve_secret_setting), SettingUnitAnnotation("text")]
 TlsAddress = Annotated[
-    Endpoint,
-    BeforeValidator(partial(_parse_listen_address, SIPS_PORT)),
-    SettingUnitAnnotation("address"),
+    Endpoint, BeforeValidator(partial(_parse_listen_address, SIPS_PORT)), SettingUnitAnnotation("address")
 ]
 WsAddress = Annotated[
-    Endpoint,
-    BeforeValidator(partial(_parse_listen_address, WS_PORT)),
-    SettingUnitAnnotation("address"),
+    Endpoint, BeforeValidator(partial(_parse_listen_address, WS_PORT)), SettingUnitAnnotation("address")
 ]
 WssAddress = Annotated[
-    Endpoint,
-    BeforeValidator(partial(_parse_listen_address, WSS_PORT)),
-    SettingUnitAnnotation("address"),
+    Endpoint, BeforeValidator(partial(_parse_listen_address, WSS_PORT)), SettingUnitAnnotation("address")
 ]
-DatabaseUrl = Annotated[
-    StrictStr, BeforeValidator(_resolve_database_url), SettingUnitAnnotation("URL")
-]
-NameServer = Annotated[
-    Endpoint, BeforeValidator(_parse_name_server), SettingUnitAnnotation("address")
-]
-NetworkAddress = Annotated[
-    Network, BeforeValidator(_parse_network), SettingUnitAnnotation("network")
-]
-EmergencyDestination = Annotated[
-    StrictStr, AfterValidator(_normalize_emergency_name), SettingUnitAnnotation("name")
-]
-ProfileName = Annotated[
-    StrictStr, AfterValidator(_validate_profile_name), SettingUnitAnnotation("name")
-]
+DatabaseUrl = Annotated[StrictStr, BeforeValidator(_resolve_database_url), SettingUnitAnnotation("URL")]
+NameServer = Annotated[Endpoint, BeforeValidator(_parse_name_server), SettingUnitAnnotation("address")]
+NetworkAddress = Annotated[Network, BeforeValidator(_parse_network), SettingUnitAnnotation("network")]
+EmergencyDestination = Annotated[StrictStr, AfterValidator(_normalize_emergency_name), SettingUnitAnnotation("name")]
+ProfileName = Annotated[StrictStr, AfterValidator(_validate_profile_name), SettingUnitAnnotation("name")]
 WholeNumber = StrictInt
 Fraction = Annotated[float, Field(strict=True, allow_inf_nan=False)]
 Seconds = Annotated[Fraction, SettingUnitAnnotation("s")]

@@ -27,22 +27,10 @@ EventName = Literal[
 ]
 # When each event is sent, and the fields of its `data`, for docs/webhook.md.
 EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
-    "registered": (
-        "A new contact registers. Refreshes cause no event",
-        "`aor`, `source`, `user_agent`",
-    ),
-    "moved": (
-        "A registered phone changes its address",
-        "As for `registered`",
-    ),
-    "unregistered": (
-        "A phone unregisters",
-        "As for `registered`",
-    ),
-    "expired": (
-        "A registration expires",
-        "As for `registered`",
-    ),
+    "registered": ("A new contact registers. Refreshes cause no event", "`aor`, `source`, `user_agent`"),
+    "moved": ("A registered phone changes its address", "As for `registered`"),
+    "unregistered": ("A phone unregisters", "As for `registered`"),
+    "expired": ("A registration expires", "As for `registered`"),
     "registration_refused": (
         "A REGISTER is rejected. A rejection that recurs within four hours is sent once",
         "`aor`, `source`, `code`, `phrase`, and `refused_by` with [the same values as in "
@@ -50,38 +38,19 @@ EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
     ),
     "call_started": (
         "A call is answered",
-        "The [CDR fields](billing.md#cdr-fields) that are known at that time, including "
-        "`billed_to`",
+        "The [CDR fields](billing.md#cdr-fields) that are known at that time, including `billed_to`",
     ),
-    "call_ended": (
-        "An answered call ends",
-        "The complete CDR; `billed_to` is the party to charge",
-    ),
+    "call_ended": ("An answered call ends", "The complete CDR; `billed_to` is the party to charge"),
     "call_failed": (
         "A call ends without being answered",
         "The CDR. A call that was rejected before dialog tracking began has only `call_id`, "
         "`caller`, `callee`, `source`, `code`, `phrase`, `refused_by`, `gateways` and `number`",
     ),
-    "gateway_down": (
-        "A gateway goes down",
-        "`gateway`, `reason`",
-    ),
-    "gateway_up": (
-        "A gateway comes back up",
-        "`gateway`, and `reason` if it is down",
-    ),
-    "banned": (
-        "The flood guard bans an address",
-        "`source`, and the duration in `seconds`",
-    ),
-    "node_lost": (
-        "A cluster node becomes unreachable from this node",
-        "`peer`",
-    ),
-    "node_back": (
-        "It is reachable again",
-        "`peer`",
-    ),
+    "gateway_down": ("A gateway goes down", "`gateway`, `reason`"),
+    "gateway_up": ("A gateway comes back up", "`gateway`, and `reason` if it is down"),
+    "banned": ("The flood guard bans an address", "`source`, and the duration in `seconds`"),
+    "node_lost": ("A cluster node becomes unreachable from this node", "`peer`"),
+    "node_back": ("It is reachable again", "`peer`"),
 }
 WEBHOOK_EVENT_NAMES: Final[tuple[EventName, ...]] = tuple(EVENT_DESCRIPTIONS)
 _WEBHOOK_SECRET_PREFIX: Final = "whsec_"
@@ -94,9 +63,7 @@ def decode_webhook_secret(secret: str) -> bytes:
     except binascii.Error:
         key = b""
     if not secret.startswith(_WEBHOOK_SECRET_PREFIX) or len(key) < 16:
-        raise ValueError(
-            "must be whsec_ followed by at least 16 bytes in base64: `openssl rand -base64 32`"
-        )
+        raise ValueError("must be whsec_ followed by at least 16 bytes in base64: `openssl rand -base64 32`")
     return key
 
 
@@ -119,10 +86,7 @@ class WebhookSettings(SettingsSection):
     """
 
     secret: Annotated[
-        Secret,
-        AfterValidator(_validate_secret),
-        Field(repr=False, examples=["env:SIPHERD_WEBHOOK"]),
-        RELOADABLE,
+        Secret, AfterValidator(_validate_secret), Field(repr=False, examples=["env:SIPHERD_WEBHOOK"]), RELOADABLE
     ] = ""
     """Signing key: `whsec_` followed by at least 16 bytes in base64. Empty: requests are not
     signed.

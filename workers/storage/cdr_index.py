@@ -35,23 +35,17 @@ class CdrRow(NamedTuple):
     values: dict[str, Any]
 
 
-def select_new_rows(
-    connection: Connection, tables: Mapping[str, Table], rows: list[CdrRow]
-) -> list[CdrRow]:
+def select_new_rows(connection: Connection, tables: Mapping[str, Table], rows: list[CdrRow]) -> list[CdrRow]:
     """Deduplicate CDR rows by call: return those that must be inserted, and delete from the
     database any earlier rows that they supersede.
     """
     best_by_call: dict[int, CdrRow] = {}
     for row in rows:
         call = _call_identity_hash(row.cdr)
-        if call not in best_by_call or rank_duplicate_cdr(row.cdr) > rank_duplicate_cdr(
-            best_by_call[call].cdr
-        ):
+        if call not in best_by_call or rank_duplicate_cdr(row.cdr) > rank_duplicate_cdr(best_by_call[call].cdr):
             best_by_call[call] = row
     _cdr_index_table.create(connection, checkfirst=True)
-    for stored in connection.execute(
-        select(_cdr_index_table).where(_cdr_index_table.c.id.in_(best_by_call))
-    ).all():
+    for stored in connection.execute(select(_cdr_index_table).where(_cdr_index_table.c.id.in_(best_by_call))).all():
         if rank_duplicate_cdr(best_by_call[stored.id].cdr) <= stored.cdr_rank:
             del best_by_call[stored.id]
         else:
@@ -63,9 +57,7 @@ def select_new_rows(
         connection.execute(insert(_cdr_index_table), entries)
         # by the oldest of the batch, because one node's clock may have been far ahead
         cutoff = min(entry["ended_at"] for entry in entries) - CDR_INDEX_RETENTION_S
-        connection.execute(
-            delete(_cdr_index_table).where(_cdr_index_table.c.ended_at < max(cutoff, 0))
-        )
+        connection.execute(delete(_cdr_index_table).where(_cdr_index_table.c.ended_at < max(cutoff, 0)))
     return list(best_by_call.values())
 
 

@@ -57,8 +57,7 @@ class CdrFileReader:
             for file_start, path, file in files[first_index:]:
                 if (
                     after_position
-                    and file_start.end_time_of_first_cdr_ms
-                    < after_position.end_time_of_first_cdr_ms
+                    and file_start.end_time_of_first_cdr_ms < after_position.end_time_of_first_cdr_ms
                     and path != self.path
                 ):
                     continue
@@ -67,9 +66,7 @@ class CdrFileReader:
                     and after_position.dialog_id_of_first_cdr == file_start.dialog_id_of_first_cdr
                 )
                 position = after_position.byte_offset if after_position and is_resuming else 0
-                source = (
-                    self._get_compressed_file(file_start, path) if _is_compressed(path) else file
-                )
+                source = self._get_compressed_file(file_start, path) if _is_compressed(path) else file
                 if lines := list(_read_lines(source, position)):
                     end = file_start._replace(byte_offset=position + sum(map(len, lines)))
                     self._close_unused_compressed_file(source)
@@ -98,9 +95,7 @@ class CdrFileReader:
                     copies_by_start.setdefault(file_start, []).append((path, file))
         if paths != self._list_files():  # a file may have been missed
             raise OSError("the CDR files are being rotated")
-        return [
-            (file_start, *copy) for file_start, copies in copies_by_start.items() for copy in copies
-        ]
+        return [(file_start, *copy) for file_start, copies in copies_by_start.items() for copy in copies]
 
     def _list_files(self) -> list[tuple[Path, int]]:
         paths = list_recent_rotated_files(self.path)
@@ -116,10 +111,7 @@ class CdrFileReader:
         return self._cached_compressed_file[1]
 
     def _close_unused_compressed_file(self, in_use: BufferedIOBase | None) -> None:
-        if (
-            self._cached_compressed_file is not None
-            and self._cached_compressed_file[1] is not in_use
-        ):
+        if self._cached_compressed_file is not None and self._cached_compressed_file[1] is not in_use:
             self._cached_compressed_file[1].close()
             self._cached_compressed_file = None
 

@@ -34,9 +34,7 @@ _ROW_ID_BASE_FOR_CALL_END_TIME: Final = 1 << 30
 _export_progress_columns: Final = schema.cdr_export_progress_table.c
 
 
-def _cdr_to_row(
-    cdr: CdrFields, table: Table, clock: DatabaseClock, ascii_only: bool
-) -> dict[str, Any]:
+def _cdr_to_row(cdr: CdrFields, table: Table, clock: DatabaseClock, ascii_only: bool) -> dict[str, Any]:
     """Build the `acc` or `missed_calls` row for a CDR.
 
     Extra columns are filled from the CDR fields or variables of the same name. With `ascii_only`,
@@ -91,9 +89,7 @@ class CdrTableWriter:
         self._cdr_file_path = dialog.cdr_file if dialog.cdr_tables else None
         self._next_copy_at_by_database = dict.fromkeys(databases, 0.0)
         self._cdr_file_reader_by_database = {
-            database: CdrFileReader(self._cdr_file_path)
-            for database in databases
-            if self._cdr_file_path
+            database: CdrFileReader(self._cdr_file_path) for database in databases if self._cdr_file_path
         }
         # the `_file_stat_signature` when each database last caught up
         self._file_stat_when_db_caught_up: dict[Database, tuple[int, int, int]] = {}
@@ -128,9 +124,7 @@ class CdrTableWriter:
             except SqlStatementRejected as error:
                 self._next_copy_at_by_database[database] = now + _REJECTED_WRITE_RETRY_DELAY_S
                 self.write_error_by_database[database] = str(error)
-                self._process_context.log.error(
-                    "cannot write CDRs, will retry", database=database.name, reason=error
-                )
+                self._process_context.log.error("cannot write CDRs, will retry", database=database.name, reason=error)
             except DatabaseUnavailable as error:  # for example, its disk is full
                 self.write_error_by_database[database] = str(error)
             except OSError:
@@ -142,9 +136,7 @@ class CdrTableWriter:
 
         If the database rejects the batch, it is written again with non-ASCII characters escaped.
         """
-        copy_batch = partial(
-            self._copy_cdr_batch_to_tables, self._cdr_file_reader_by_database[database]
-        )
+        copy_batch = partial(self._copy_cdr_batch_to_tables, self._cdr_file_reader_by_database[database])
         try:
             return database.run_in_transaction(copy_batch)
         except SqlStatementRejected:
@@ -155,9 +147,7 @@ class CdrTableWriter:
     ) -> bool:
         node = self._process_context.config.node.id
         schema.cdr_export_progress_table.create(connection, checkfirst=True)
-        is_local_node = _export_progress_columns.id.in_(
-            (node, node + _ROW_ID_BASE_FOR_CALL_END_TIME)
-        )
+        is_local_node = _export_progress_columns.id.in_((node, node + _ROW_ID_BASE_FOR_CALL_END_TIME))
         query = (
             select(_export_progress_columns.first, _export_progress_columns.position)
             .where(is_local_node)
@@ -167,9 +157,7 @@ class CdrTableWriter:
         # earlier versions wrote only one row
         first_ms = progress_rows[1].position if len(progress_rows) > 1 else 0
         stored_position = (
-            CdrFilePosition(progress_rows[0].first, progress_rows[0].position, first_ms)
-            if progress_rows
-            else None
+            CdrFilePosition(progress_rows[0].first, progress_rows[0].position, first_ms) if progress_rows else None
         )
         details, next_position = reader.read_next_cdr_batch(stored_position)
         # foreign lines also advance the position

@@ -57,13 +57,9 @@ class CircuitBreaker:
     def record_failure(self, now: float) -> None:
         """Record a failure and schedule the next attempt with exponential backoff."""
         self.failure_count_for_backoff = (
-            self.failure_count_for_backoff + 1
-            if now - self.failed_at < _BACKOFF_RESET_AFTER_S
-            else 1
+            self.failure_count_for_backoff + 1 if now - self.failed_at < _BACKOFF_RESET_AFTER_S else 1
         )
-        delay = min(
-            _MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_count_for_backoff - 1, 10)
-        )
+        delay = min(_MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_count_for_backoff - 1, 10))
         self.consecutive_failure_count += 1
         self.failed_at = now
         self.retry_at = now + delay * (0.5 + self._random_jitter() / 2)

@@ -19,11 +19,7 @@ from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import SLOW_OPERATION_THRESHOLD_US
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import (
-    DatabaseReadOnlyError,
-    DatabaseUnavailable,
-    MonitoredDatabase,
-)
+from workers.storage.circuit_breaker import DatabaseReadOnlyError, DatabaseUnavailable, MonitoredDatabase
 from workers.storage.database_errors import (
     DatabaseErrorKind,
     add_sqlstate_to_mysql_error,
@@ -53,8 +49,7 @@ _READ_ONLY_ERROR_MESSAGE: Final = "the server is read-only"
 # MySQL lets privileged users write despite `read_only`, so a failing write is not a reliable sign.
 _READ_ONLY_QUERIES: Final = {
     "mysql": "SELECT @@global.read_only",
-    "postgresql": "SELECT pg_is_in_recovery()"
-    " OR current_setting('default_transaction_read_only') = 'on'",
+    "postgresql": "SELECT pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on'",
 }
 
 ResultT = TypeVar("ResultT")
@@ -123,9 +118,7 @@ class Database(MonitoredDatabase):
         self._transaction_has_writes = False  # whether the current transaction modifies data
         event.listen(self.engine, "before_cursor_execute", self._on_statement)
 
-    def run_in_transaction(
-        self, operation: Callable[[Connection], ResultT], read_only: bool = False
-    ) -> ResultT:
+    def run_in_transaction(self, operation: Callable[[Connection], ResultT], read_only: bool = False) -> ResultT:
         """Run `operation` in a transaction, retrying after a conflict with another transaction.
 
         A timeout also counts as a conflict. `read_only` marks the operation as a query, which is
@@ -188,9 +181,7 @@ class Database(MonitoredDatabase):
                 threading.Thread(target=self._watch_for_promotion_to_primary, daemon=True).start()
                 return False
             try:
-                self._apply_read_only_check_result(
-                    self.run_in_transaction(is_read_only_server, read_only=True)
-                )
+                self._apply_read_only_check_result(self.run_in_transaction(is_read_only_server, read_only=True))
             except DatabaseUnavailable:
                 return False
             except SqlStatementRejected:  # an SQL proxy may not pass the query on
@@ -241,9 +232,7 @@ class Database(MonitoredDatabase):
 
     def fetch_rows(self, statement: Executable, **values: Any) -> Sequence[Any]:
         """Run one query in a transaction and return its rows."""
-        return self.run_in_transaction(
-            lambda connection: connection.execute(statement, values).all(), read_only=True
-        )
+        return self.run_in_transaction(lambda connection: connection.execute(statement, values).all(), read_only=True)
 
     def set_query_limits(self, connection: Connection, seconds: float, rows: int) -> None:
         """Make the database abort queries on `connection` that run longer than `seconds`. On MySQL,
@@ -252,9 +241,7 @@ class Database(MonitoredDatabase):
         deadline = time.monotonic() + seconds
         if connection.dialect.name == "sqlite":
             driver: Any = connection.connection.driver_connection
-            driver.set_progress_handler(
-                lambda: time.monotonic() > deadline, SQLITE_VM_STEPS_PER_TIMEOUT_CHECK
-            )
+            driver.set_progress_handler(lambda: time.monotonic() > deadline, SQLITE_VM_STEPS_PER_TIMEOUT_CHECK)
             return
         milliseconds = max(1, round(seconds * 1_000))
         if dialect_family(connection.dialect) == "postgresql":
@@ -284,11 +271,7 @@ class Database(MonitoredDatabase):
         if error_kind is DatabaseErrorKind.TIMEOUT and not read_only:
             return DatabaseErrorKind.CONFLICT
         if error_kind is DatabaseErrorKind.UNKNOWN:
-            return (
-                DatabaseErrorKind.INVALID_STATEMENT
-                if self.runs_policy_sql
-                else DatabaseErrorKind.UNAVAILABLE
-            )
+            return DatabaseErrorKind.INVALID_STATEMENT if self.runs_policy_sql else DatabaseErrorKind.UNAVAILABLE
         return error_kind
 
     def _on_statement(self, _: Any, __: Any, statement: str, *___: Any) -> None:
@@ -319,9 +302,7 @@ class Database(MonitoredDatabase):
             self._connection.execution_options(isolation_level="AUTOCOMMIT")
         return self._run_and_commit(self._connection, operation)
 
-    def _run_and_commit(
-        self, connection: Connection, operation: Callable[[Connection], ResultT]
-    ) -> ResultT:
+    def _run_and_commit(self, connection: Connection, operation: Callable[[Connection], ResultT]) -> ResultT:
         self._is_committing = False
         if self.uses_autocommit:
             result = operation(connection)
@@ -362,9 +343,7 @@ def is_read_only_server(connection: Connection) -> bool:
     return query is not None and connection.exec_driver_sql(query).scalar() not in (0, "OFF")
 
 
-def make_engine(
-    url: URL, is_read_only: bool = False, timeout_s: int = _STATEMENT_TIMEOUT_S
-) -> Engine:
+def make_engine(url: URL, is_read_only: bool = False, timeout_s: int = _STATEMENT_TIMEOUT_S) -> Engine:
     """Create an unpooled SQLAlchemy engine whose calls all have a timeout."""
     factory = _ENGINE_FACTORY_BY_DIALECT.get(url.get_backend_name(), _mysql_engine)
     return factory(url, is_read_only, timeout_s)
@@ -401,9 +380,7 @@ def _mysql_engine(url: URL, is_read_only: bool, timeout_s: int) -> Engine:
     # one connection for the work, and one for the thread that probes a server that is down
     options = {name: value for name, value in arguments.items() if name not in url.query}
     engine = create_engine(url, connect_args=options, poolclass=NullPool)
-    event.listen(
-        engine, "connect", _prepare_mysql_reader if is_read_only else _prepare_mysql_writer
-    )
+    event.listen(engine, "connect", _prepare_mysql_reader if is_read_only else _prepare_mysql_writer)
     event.listen(engine, "handle_error", add_sqlstate_to_mysql_error)
     return engine
 
@@ -427,19 +404,13 @@ def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
     if "MariaDB" in connection.get_server_info():
         idle_limit_sql = f"idle_transaction_timeout = {IDLE_TRANSACTION_TIMEOUT_S}"
     with connection.cursor() as cursor:
-        cursor.execute(
-            f"SET SESSION {idle_limit_sql}, innodb_lock_wait_timeout = {_LOCK_WAIT_TIMEOUT_S}"
-        )
+        cursor.execute(f"SET SESSION {idle_limit_sql}, innodb_lock_wait_timeout = {_LOCK_WAIT_TIMEOUT_S}")
 
 
 def _prepare_sqlite(connection: Any, _record: Any) -> None:
     connection.isolation_level = None  # transactions are begun explicitly
     connection.text_factory = _decode_leniently
-    for pragma in (
-        "journal_mode=WAL",
-        "synchronous=FULL",
-        f"busy_timeout={_SQLITE_BUSY_TIMEOUT_MS}",
-    ):
+    for pragma in ("journal_mode=WAL", "synchronous=FULL", f"busy_timeout={_SQLITE_BUSY_TIMEOUT_MS}"):
         connection.execute(f"PRAGMA {pragma}")
 
 

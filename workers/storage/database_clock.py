@@ -28,8 +28,7 @@ _SQLITE_TIME_QUERY: Final = (
     "CAST(strftime('%s', 'now', 'localtime') AS INTEGER) - CAST(strftime('%s', 'now') AS INTEGER)"
 )
 _POSTGRESQL_TIME_QUERY: Final = (
-    "SELECT CAST(EXTRACT(EPOCH FROM now()) AS BIGINT), "
-    "CAST(EXTRACT(TIMEZONE FROM now()) AS INTEGER)"
+    "SELECT CAST(EXTRACT(EPOCH FROM now()) AS BIGINT), CAST(EXTRACT(TIMEZONE FROM now()) AS INTEGER)"
 )
 _CURRENT_TIME_SQL_BY_DIALECT: Final = {
     "mysql": _MYSQL_TIME_QUERY,

@@ -96,9 +96,7 @@ _MYSQL_ERROR_KIND_BY_CODE: Final = {
 _SQLITE_ERROR_KIND_BY_CODE: Final = {
     code: fault for fault, codes in _SQLITE_CODES_BY_ERROR_KIND.items() for code in codes
 }
-_SQLITE_SCHEMA_ERROR_PATTERN: Final = re.compile(
-    r"no such (table|column)|has no column|ON CONFLICT clause"
-)
+_SQLITE_SCHEMA_ERROR_PATTERN: Final = re.compile(r"no such (table|column)|has no column|ON CONFLICT clause")
 
 
 def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
@@ -128,9 +126,7 @@ def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
     if _TRIGGER_SQLSTATE_PATTERN.match(state):
         return DatabaseErrorKind.INVALID_STATEMENT
     unknown = (
-        DatabaseErrorKind.INVALID_STATEMENT
-        if _ROW_ERROR_SQLSTATE_PATTERN.match(state)
-        else DatabaseErrorKind.UNKNOWN
+        DatabaseErrorKind.INVALID_STATEMENT if _ROW_ERROR_SQLSTATE_PATTERN.match(state) else DatabaseErrorKind.UNKNOWN
     )
     return _MYSQL_ERROR_KIND_BY_CODE.get(arguments[0], unknown)
 
@@ -147,15 +143,9 @@ def _classify_postgresql_error(error: Any) -> DatabaseErrorKind:
     state = error.sqlstate
     if state is None:  # raised by the driver: no connection, or invalid values
         kinds = {kind.__name__ for kind in type(error).__mro__}
-        return (
-            DatabaseErrorKind.UNAVAILABLE
-            if "OperationalError" in kinds
-            else DatabaseErrorKind.INVALID_STATEMENT
-        )
+        return DatabaseErrorKind.UNAVAILABLE if "OperationalError" in kinds else DatabaseErrorKind.INVALID_STATEMENT
     matches = (
-        error_kind
-        for prefix, error_kind in _POSTGRESQL_ERROR_KIND_BY_SQLSTATE.items()
-        if state.startswith(prefix)
+        error_kind for prefix, error_kind in _POSTGRESQL_ERROR_KIND_BY_SQLSTATE.items() if state.startswith(prefix)
     )
     return next(matches, DatabaseErrorKind.UNKNOWN)
 

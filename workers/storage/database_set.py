@@ -50,30 +50,19 @@ class DatabaseSet:
         for url in settings.urls:
             if kind := store_class_for_url(url):
                 store = kind(url, process_context.log)
-                store.counters = process_context.tables.process_table.counters(
-                    process_context.process_table_row
-                )
-                key_value_stores.append(
-                    MirroredDatabase(store, [LocationKeyValueMirror(process_context, store)])
-                )
+                store.counters = process_context.tables.process_table.counters(process_context.process_table_row)
+                key_value_stores.append(MirroredDatabase(store, [LocationKeyValueMirror(process_context, store)]))
                 self.mirrored_databases.append(key_value_stores[-1])
             else:
-                database = Database(
-                    url, process_context.log, heartbeat=process_context.heartbeat_without_reload
-                )
+                database = Database(url, process_context.log, heartbeat=process_context.heartbeat_without_reload)
                 self.databases.append(database)
                 self.mirrored_databases.append(
-                    MirroredDatabase(
-                        database, _create_sql_mirrors(process_context, database, not is_shared)
-                    )
+                    MirroredDatabase(database, _create_sql_mirrors(process_context, database, not is_shared))
                 )
         sql_stores = [store for store in self.mirrored_databases if store not in key_value_stores]
         self.failover_groups = [
             kind(stores, settings.policy, process_context.log, self.loaded_tables)
-            for kind, stores in (
-                (KeyValueServerGroup, key_value_stores),
-                (DatabaseFailoverGroup, sql_stores),
-            )
+            for kind, stores in ((KeyValueServerGroup, key_value_stores), (DatabaseFailoverGroup, sql_stores))
             if stores
         ]
         # Unix time up to which all changes have been queued
@@ -94,9 +83,7 @@ class DatabaseSet:
             return []
         return self._run_with_failover(lambda database: database.fetch_rows(statement, **values))
 
-    def run_in_transaction(
-        self, operation: Callable[[Connection], ResultT], writes: bool = True
-    ) -> ResultT:
+    def run_in_transaction(self, operation: Callable[[Connection], ResultT], writes: bool = True) -> ResultT:
         """Run a transaction on the first available database, or raise `DatabaseUnavailable`.
 
         Read-only servers are used only if `writes` is False.
@@ -109,9 +96,7 @@ class DatabaseSet:
 
         return self._run_with_failover(run, allow_round_robin=False)
 
-    def _run_with_failover(
-        self, operation: Callable[[Database], ResultT], allow_round_robin: bool = True
-    ) -> ResultT:
+    def _run_with_failover(self, operation: Callable[[Database], ResultT], allow_round_robin: bool = True) -> ResultT:
         databases = self.databases
         if self.failover_policy == "round-robin" and allow_round_robin:
             self._round_robin_index = (self._round_robin_index + 1) % len(databases)
@@ -154,9 +139,7 @@ class DatabaseSet:
         missing = tables - self.loaded_tables
         if len(self.failover_groups) == 1:
             return not missing
-        return not any(
-            group.mirrors_any_table(missing) and not group.is_down for group in self.failover_groups
-        )
+        return not any(group.mirrors_any_table(missing) and not group.is_down for group in self.failover_groups)
 
     def select_active_databases(self) -> None:
         """Choose the databases that receive writes and sync them with the in-memory tables."""
@@ -194,9 +177,7 @@ class DatabaseSet:
         """
         for mirrored_table in self.mirrored_tables:
             if mirrored_table.is_in_sync:
-                table_changes = [
-                    change for change in changes if change.table == mirrored_table.table_id
-                ]
+                table_changes = [change for change in changes if change.table == mirrored_table.table_id]
                 mirrored_table.queue_changed_keys(
                     [change.key for change in table_changes if change.lock_stripe_index < 0]
                 )
@@ -252,9 +233,7 @@ class DatabaseSet:
         working database is enough: those that failed are taken out of use and catch up later.
         """
         group = next(
-            database_group
-            for database_group in self.failover_groups
-            if database_group.mirrors_any_table({table_id})
+            database_group for database_group in self.failover_groups if database_group.mirrors_any_table({table_id})
         )
         return group.flush(table_id, self.changes_queued_until_unix_time)
 
@@ -269,11 +248,7 @@ class DatabaseSet:
             for mirror in store.mirrors
             if mirror.table_id == LOCATION_TABLE_ID
         ]
-        rejected = (
-            set.intersection(*(mirror.hashes_of_rejected_writes for mirror in mirrors))
-            if mirrors
-            else set()
-        )
+        rejected = set.intersection(*(mirror.hashes_of_rejected_writes for mirror in mirrors)) if mirrors else set()
         for mirror in mirrors:
             mirror.hashes_of_rejected_writes = set()
         return rejected
@@ -301,9 +276,7 @@ class DatabaseSet:
             ]
             if fully_written_times:
                 written_until = combine(fully_written_times) - MAX_CHANGE_QUEUEING_DELAY_S
-                versions[str(table_id)] = unix_time_to_record_version(
-                    max(written_until, now - max_lifetime_s, 0)
-                )
+                versions[str(table_id)] = unix_time_to_record_version(max(written_until, now - max_lifetime_s, 0))
         return versions
 
     @property
@@ -341,9 +314,7 @@ class DatabaseSet:
         """Return True if the last operation on a database failed, or if no database of its failover
         group accepts writes.
         """
-        is_group_down = any(
-            store in group.mirrored_databases and group.is_down for group in self.failover_groups
-        )
+        is_group_down = any(store in group.mirrored_databases and group.is_down for group in self.failover_groups)
         return is_group_down or bool(store.database.breaker.consecutive_failure_count)
 
     def close(self) -> None:
@@ -363,10 +334,6 @@ def _create_sql_mirrors(
     if process_context.config.storage.mode in MIRRORED_TO_DB_MODES and stores_location:
         mirrors.append(LocationSqlMirror(process_context, database))
     dialogs, profiles = process_context.tables.dialogs, process_context.tables.dialog_profiles
-    if (
-        process_context.config.dialog.is_stored_in_database
-        and dialogs is not None
-        and profiles is not None
-    ):
+    if process_context.config.dialog.is_stored_in_database and dialogs is not None and profiles is not None:
         mirrors.append(DialogSqlMirror(process_context, database, dialogs, profiles))
     return mirrors

@@ -67,9 +67,7 @@ class DialogSqlMirror(SqlMirror):
         settings = process_context.config.dialog
         self.in_memory_dialog_table = in_memory_dialog_table
         self.profile_table = profiles
-        self.configured_dialog_profiles = DialogProfiles(
-            profiles, settings.profiles, settings.profiles_no_value
-        )
+        self.configured_dialog_profiles = DialogProfiles(profiles, settings.profiles, settings.profiles_no_value)
         self.node_id = process_context.config.node.id
         self.replicates_dialogs = process_context.config.is_data_kind_replicated("dialogs")
         self.clock = HybridClock()
@@ -133,9 +131,7 @@ class DialogSqlMirror(SqlMirror):
         Registrations are still written.
         """
         if self.is_in_sync or not self.next_sync_attempt_at:
-            self.process_context.log.error(
-                "dialogs not written", database=self.database.name, error=error
-            )
+            self.process_context.log.error("dialogs not written", database=self.database.name, error=error)
         self.discard_cached_database_state()
         self.next_sync_attempt_at = time.monotonic() + BAD_SCHEMA_RETRY_DELAY_S
         return DatabaseUnavailable(str(error))
@@ -152,13 +148,9 @@ class DialogSqlMirror(SqlMirror):
         active dialogs are written again, and rows that cannot be parsed are deleted.
         """
         changed = super().reconcile_with_database()
-        for key, known_rows in (
-            list(self.db_state_by_key.items()) if self.needs_full_table_rewrite else ()
-        ):
+        for key, known_rows in list(self.db_state_by_key.items()) if self.needs_full_table_rewrite else ():
             if self._should_dialog_have_database_row(self.table.read_with_cas_token(key)[0]):
-                self.db_state_by_key[key] = known_rows._replace(
-                    static_fields_digest=COMMIT_OUTCOME_UNKNOWN_SENTINEL
-                )
+                self.db_state_by_key[key] = known_rows._replace(static_fields_digest=COMMIT_OUTCOME_UNKNOWN_SENTINEL)
         self.needs_full_table_rewrite = False
         return changed
 
@@ -185,9 +177,7 @@ class DialogSqlMirror(SqlMirror):
         return changed
 
     def _remember_row(self, record: DialogRecord, row: LocationRow) -> None:
-        rows = self.db_state_by_key.get(record.key, NO_KNOWN_ROWS).versions_by_row_id | dict(
-            _row_id_and_version(row)
-        )
+        rows = self.db_state_by_key.get(record.key, NO_KNOWN_ROWS).versions_by_row_id | dict(_row_id_and_version(row))
         # version 0.1.0 used its own row ids
         digest = 0 if record.db_id in rows else COMMIT_OUTCOME_UNKNOWN_SENTINEL
         known_rows = make_cached_row_versions(rows.items(), digest)
@@ -206,10 +196,7 @@ class DialogSqlMirror(SqlMirror):
                 version_floor = dialog_record_version(payload)
                 if version_floor >= (
                     record.version
-                    or max(
-                        read_last_version_written_by_sipherd(row) + 1,
-                        self.startup_time_as_record_version,
-                    )
+                    or max(read_last_version_written_by_sipherd(row) + 1, self.startup_time_as_record_version)
                 ):
                     return False
                 if not record.version:
@@ -218,9 +205,7 @@ class DialogSqlMirror(SqlMirror):
                 return False
             if not record.version:
                 self._take_ownership(record, now, version_floor)
-            confirm_dialog_without_ack(
-                record
-            )  # the ACK reaches the callee before it reaches the database
+            confirm_dialog_without_ack(record)  # the ACK reaches the callee before it reaches the database
             record.next_check_at = next_dialog_timer_deadline(
                 record, now, make_dialog_timer_settings(self.process_context.config.dialog)
             )
@@ -234,12 +219,7 @@ class DialogSqlMirror(SqlMirror):
             ):
                 hash32 = self.table.hash_key(record.key)
                 add_dialog_to_profiles(
-                    self.profile_table,
-                    self.configured_dialog_profiles,
-                    record,
-                    read_dialog_id(encoded),
-                    hash32,
-                    now,
+                    self.profile_table, self.configured_dialog_profiles, record, read_dialog_id(encoded), hash32, now
                 )
                 return True
         return False
@@ -250,10 +230,7 @@ class DialogSqlMirror(SqlMirror):
         That is certain if this node created the dialog and the in-memory table has lost no records
         since then. The dialog can then be missing only because it ended and was removed.
         """
-        return (
-            record.node == self.node_id
-            and 0 < table_intact_since_ms(self.table) <= record.created_ms
-        )
+        return record.node == self.node_id and 0 < table_intact_since_ms(self.table) <= record.created_ms
 
     def _take_ownership(self, record: DialogRecord, now: int, version_floor: int) -> None:
         """Make this node the owner of a dialog that was loaded from a database row written by

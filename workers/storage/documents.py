@@ -51,8 +51,7 @@ def compute_location_document_version(location_record: bytes) -> bytes:
     BINDINGS_CODEC.compute_anti_entropy_checksums(location_record)
     return b"%016x%016x" % (
         BINDINGS_CODEC.highest_replication_version(location_record),
-        (BINDINGS_CODEC.live_data_fingerprint + 3 * BINDINGS_CODEC.tombstone_fingerprint)
-        & _MASK_64,
+        (BINDINGS_CODEC.live_data_fingerprint + 3 * BINDINGS_CODEC.tombstone_fingerprint) & _MASK_64,
     )
 
 
@@ -63,23 +62,17 @@ def has_newer_contact_change(aor_version: bytes, known_aor_version: bytes) -> bo
     Both are version strings of an AoR's JSON document, which start with the version of its newest
     contact.
     """
-    return (
-        aor_version[:_CONTACT_VERSION_HEX_DIGITS] > known_aor_version[:_CONTACT_VERSION_HEX_DIGITS]
-    )
+    return aor_version[:_CONTACT_VERSION_HEX_DIGITS] > known_aor_version[:_CONTACT_VERSION_HEX_DIGITS]
 
 
 def read_document_version(document: bytes) -> bytes:
     """Return the version string of an AoR's JSON document, without parsing or validating the
     document.
     """
-    return document[
-        len(DOCUMENT_JSON_PREFIX) : len(DOCUMENT_JSON_PREFIX) + DOCUMENT_VERSION_HEX_DIGITS
-    ]
+    return document[len(DOCUMENT_JSON_PREFIX) : len(DOCUMENT_JSON_PREFIX) + DOCUMENT_VERSION_HEX_DIGITS]
 
 
-def encode_location_document(
-    record: bytes, version: bytes, max_registration_s: int
-) -> LocationDocument:
+def encode_location_document(record: bytes, version: bytes, max_registration_s: int) -> LocationDocument:
     """Build the JSON document that stores a valid location record in a key-value database.
 
     `max_registration_s` is the maximum registration time, which determines how long removed
@@ -119,9 +112,7 @@ def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> in
     for binding in bindings:
         if binding.flags & TOMBSTONE_FLAG:
             expires_at = max(
-                expires_at,
-                binding.replication_version // BINDING_VERSION_TICKS_PER_SECOND
-                + max_registration_s,
+                expires_at, binding.replication_version // BINDING_VERSION_TICKS_PER_SECOND + max_registration_s
             )
         elif binding.expires_at == 0:
             return 0

@@ -17,12 +17,7 @@ import orjson
 
 from proxy.gateways.gateway import PROBE_ALWAYS, PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS
-from proxy.gateways.routes import (
-    NO_TIME_RECURRENCE,
-    Carrier,
-    DynamicRoutingRule,
-    WeightedDestinationNames,
-)
+from proxy.gateways.routes import NO_TIME_RECURRENCE, Carrier, DynamicRoutingRule, WeightedDestinationNames
 from proxy.limits.bounds import MAX_GATEWAY_NAME_BYTES, MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
 from workers.runtime.recurrence import parse_timerec
@@ -82,10 +77,7 @@ class GatewayRowParser:
     """
 
     def __init__(
-        self,
-        listeners: ListenEndpointsByTransport | None = None,
-        names: Iterable[str] = (),
-        contact_address: str = "",
+        self, listeners: ListenEndpointsByTransport | None = None, names: Iterable[str] = (), contact_address: str = ""
     ) -> None:
         self._default_uacreg_contact_hostport = contact_address
         self.errors: list[GatewayRowProblem] = []  # rows that were skipped
@@ -102,9 +94,7 @@ class GatewayRowParser:
         """
         return list(self._timerec_indexes)
 
-    def parse_gateway_sets(
-        self, table: str, rows: Iterable[Row]
-    ) -> dict[GroupId, list[GatewayEntry]]:
+    def parse_gateway_sets(self, table: str, rows: Iterable[Row]) -> dict[GroupId, list[GatewayEntry]]:
         """Parse a gateway table and return its gateways by set id."""
         parse_row = self._parse_uacreg_row if table == "uacreg" else _ROW_PARSER_BY_TABLE[table]
         gateways_by_set: defaultdict[GroupId, list[GatewayEntry]] = defaultdict(list)
@@ -133,18 +123,14 @@ class GatewayRowParser:
         carriers: dict[str, Carrier] = {}
 
         def add_row(row: Row) -> None:
-            members = self._filter_known_gateways(
-                "dr_carriers", row, _parse_gwlist(row["gwlist"], gateways)
-            )
+            members = self._filter_known_gateways("dr_carriers", row, _parse_gwlist(row["gwlist"], gateways))
             flags, state = _int_column(row, "flags"), _int_column(row, "state")
-            carriers[_validate_gateway_name(f"#{read_text_column(row, 'carrierid')}")[1:]] = (
-                Carrier(
-                    state != OPENSIPS_GATEWAY_STATE_INACTIVE and not flags & 2,
-                    bool(flags & 1),
-                    _parse_sort_alg(row),
-                    members,
-                    read_text_column(row, "attrs"),
-                )
+            carriers[_validate_gateway_name(f"#{read_text_column(row, 'carrierid')}")[1:]] = Carrier(
+                state != OPENSIPS_GATEWAY_STATE_INACTIVE and not flags & 2,
+                bool(flags & 1),
+                _parse_sort_alg(row),
+                members,
+                read_text_column(row, "attrs"),
             )
 
         self._parse_each_row("dr_carriers", rows, add_row)
@@ -206,9 +192,7 @@ class GatewayRowParser:
 
         def add_row(row: Row) -> None:
             set_id = _non_negative_column(row, "set_id")
-            relays = [
-                _parse_relay_socket(part, set_id) for part in str(row["socket"] or "").split()
-            ]
+            relays = [_parse_relay_socket(part, set_id) for part in str(row["socket"] or "").split()]
             if not relays:
                 raise ValueError("socket lists no media relay")
             if len(all_relays) + len(relays) > MAX_MEDIA_RELAYS:
@@ -254,9 +238,7 @@ class GatewayRowParser:
             self.warnings.append(GatewayRowProblem(table, _row_id(row), reason))
         return known
 
-    def _parse_each_row(
-        self, table: str, rows: Iterable[Row], parse_row: Callable[[Row], None]
-    ) -> None:
+    def _parse_each_row(self, table: str, rows: Iterable[Row], parse_row: Callable[[Row], None]) -> None:
         for row in rows:
             try:
                 parse_row(row)
@@ -272,9 +254,7 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     attributes: dict[str, Any] = {name.strip(): value.strip() for name, _, value in parts}
     if "flags" in row:  # Kamailio keeps in attrs what OpenSIPS has columns for
         flags = _int_column(row, "flags")
-        if (
-            flags & _KAMAILIO_GATEWAY_PROBING_FLAG
-        ):  # Kamailio activates it at the first successful ping
+        if flags & _KAMAILIO_GATEWAY_PROBING_FLAG:  # Kamailio activates it at the first successful ping
             flags &= ~_KAMAILIO_GATEWAY_INACTIVE_FLAG
         enabled = not flags & (_KAMAILIO_GATEWAY_INACTIVE_FLAG | _KAMAILIO_GATEWAY_DISABLED_FLAG)
         name = attributes.get("duid") or f"ds{row['id']}"
@@ -306,13 +286,9 @@ def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     """
     resources = read_text_column(row, "resources")
     if _FREESWITCH_SCHEME in resources:
-        raise ValueError(
-            "capacities reported by FreeSWITCH are not supported: use a number of calls"
-        )
+        raise ValueError("capacities reported by FreeSWITCH are not supported: use a number of calls")
     capacities = [part.partition("=")[2].strip() for part in resources.split(";") if part.strip()]
-    if not capacities or not all(
-        capacity.isdigit() and int(capacity) > 0 for capacity in capacities
-    ):
+    if not capacities or not all(capacity.isdigit() and int(capacity) > 0 for capacity in capacities):
         raise ValueError(f"resources {resources!r} has no valid capacity: write pstn=30")
     return _int_column(row, "group_id"), GatewayEntry(
         f"lb{row['id']}",
@@ -384,9 +360,7 @@ def _parse_probe_mode(row: Row) -> int:
         return PROBE_ALWAYS
     mode = _int_column(row, "probe_mode")
     if mode not in _PROBE_MODE_BY_COLUMN_VALUE:
-        raise ValueError(
-            f"probe_mode {mode} is invalid: use 0 (never), 1 (while down) or 2 (always)"
-        )
+        raise ValueError(f"probe_mode {mode} is invalid: use 0 (never), 1 (while down) or 2 (always)")
     return _PROBE_MODE_BY_COLUMN_VALUE[mode]
 
 
@@ -408,9 +382,7 @@ def _parse_gwlist(text: Any, known_names: set[str]) -> tuple[WeightedDestination
 
 def _parse_group_ids(row: Row) -> list[GroupId]:
     """Parse the `groupid` column of a rule or user into a list of group ids."""
-    groups = [
-        _parse_integer(item, 0, "groupid", _MAX_GROUP_ID) for item in _split_list(row["groupid"])
-    ]
+    groups = [_parse_integer(item, 0, "groupid", _MAX_GROUP_ID) for item in _split_list(row["groupid"])]
     if not groups:
         raise ValueError("groupid is empty")
     return groups
@@ -472,11 +444,7 @@ def _parse_relay_socket(text: str, set_id: GroupId) -> str:
     invalid.
     """
     try:
-        return str(
-            normalize_relay_address(
-                f"{set_id}{RELAY_SET_SEPARATOR}{text}", OPENSIPS_DEFAULT_RTPENGINE_PORT
-            )
-        )
+        return str(normalize_relay_address(f"{set_id}{RELAY_SET_SEPARATOR}{text}", OPENSIPS_DEFAULT_RTPENGINE_PORT))
     except ValueError as error:
         raise ValueError(f"socket {text!r} {error}") from None
 
@@ -489,9 +457,7 @@ def _username_column(row: Row, column: str) -> str:
     """
     name = read_text_column(row, column)
     if _SCIENTIFIC_NOTATION.fullmatch(name):
-        raise ValueError(
-            f"{column} {name!r} looks like a number truncated by a spreadsheet: enter all digits"
-        )
+        raise ValueError(f"{column} {name!r} looks like a number truncated by a spreadsheet: enter all digits")
     return name
 
 
@@ -513,9 +479,7 @@ def _non_negative_column(row: Row, column: str) -> int:
     return number
 
 
-def _parse_integer(
-    value: Any, default: int, column: str, limit: int = _NUMERIC_COLUMN_VALUE_LIMIT
-) -> int:
+def _parse_integer(value: Any, default: int, column: str, limit: int = _NUMERIC_COLUMN_VALUE_LIMIT) -> int:
     """Parse a column value such as 10, "10" or 10.0 as an integer; return `default` if it is empty.
 
     Raise ValueError, naming `column`, if it is not an integer or its absolute value is `limit` or

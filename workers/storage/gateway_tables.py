@@ -62,9 +62,7 @@ class ConfiguredGatewayTables(NamedTuple):
     @property
     def has_tables(self) -> bool:
         """True if at least one table has to be loaded."""
-        return self.uses_rtpengine_table or any(
-            gateway_set.table for gateway_set in self.gateway_sets.values()
-        )
+        return self.uses_rtpengine_table or any(gateway_set.table for gateway_set in self.gateway_sets.values())
 
 
 def configured_gateway_tables(config: Config) -> ConfiguredGatewayTables:
@@ -104,15 +102,11 @@ class GatewayTableLoader:
         file in the runtime directory is used.
         """
         directory: Path = self._process_context.config.node.runtime_dir
-        generations = sorted(
-            filter(None, map(_snapshot_generation, directory.glob("gateways-*.book")))
-        )
+        generations = sorted(filter(None, map(_snapshot_generation, directory.glob("gateways-*.book"))))
         for generation in reversed(generations):
             with suppress(ShmError):  # incomplete after a crash or power failure
                 self._route_snapshots_kept_open.append(
-                    RouteTable(
-                        Arena.open_exclusive(str(gateway_snapshot_path(directory, generation)))
-                    )
+                    RouteTable(Arena.open_exclusive(str(gateway_snapshot_path(directory, generation))))
                 )
                 self._gateway_state_table.publish_gateway_list_version(generation)
                 return
@@ -160,17 +154,12 @@ class GatewayTableLoader:
             }
             has_more = bool(added) or proposed.uses_rtpengine_table > current.uses_rtpengine_table
             combined = ConfiguredGatewayTables(
-                {**current.gateway_sets, **added},
-                current.uses_rtpengine_table or proposed.uses_rtpengine_table,
+                {**current.gateway_sets, **added}, current.uses_rtpengine_table or proposed.uses_rtpengine_table
             )
             self._tables_for_new_config = combined if has_more else None
             self._is_load_requested |= has_more
         pending_tables = self._tables_for_new_config
-        if (
-            pending_tables
-            and self._last_loaded_tables is not pending_tables
-            and now < self._config_reload_deadline
-        ):
+        if pending_tables and self._last_loaded_tables is not pending_tables and now < self._config_reload_deadline:
             return None
         self._tables_for_new_config = None
 
@@ -198,9 +187,7 @@ class GatewayTableLoader:
             url = main_loop_database.url.render_as_string(hide_password=False)
             database = Database(url, self._process_context.log, is_read_only=True)
             try:
-                self._publish(
-                    database.run_in_transaction(self._make_read_transaction(configured_tables))
-                )
+                self._publish(database.run_in_transaction(self._make_read_transaction(configured_tables)))
                 self.load_error = ""
                 break
             except DatabaseUnavailable:
@@ -236,16 +223,12 @@ class GatewayTableLoader:
             ignored=len(parser.errors),
         )
 
-    def _write_snapshot(
-        self, rules: dict[tuple[int, bytes], bytes], metadata: dict[str, Any]
-    ) -> None:
+    def _write_snapshot(self, rules: dict[tuple[int, bytes], bytes], metadata: dict[str, Any]) -> None:
         directory: Path = self._process_context.config.node.runtime_dir
         generation = self._gateway_state_table.db_gateway_list_version + 1
         path = gateway_snapshot_path(directory, generation)
         path.unlink(missing_ok=True)
-        encoded_metadata = orjson.dumps(
-            metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS
-        )
+        encoded_metadata = orjson.dumps(metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
         self._route_snapshots_kept_open.append(
             RouteTable.create_table_file(str(path), rules, len(metadata["times"]), encoded_metadata)
         )
@@ -254,9 +237,7 @@ class GatewayTableLoader:
         gateway_snapshot_path(directory, generation - MAX_SNAPSHOT_FILES).unlink(missing_ok=True)
 
 
-def _gateway_set_switches_db_table(
-    new_set: GatewaySetSettings, old_set: GatewaySetSettings | None
-) -> bool:
+def _gateway_set_switches_db_table(new_set: GatewaySetSettings, old_set: GatewaySetSettings | None) -> bool:
     """Return True if a gateway set's new settings name a database table that its old settings did
     not.
     """
@@ -337,10 +318,7 @@ class _GatewayTableReader:
         """
         if table.startswith("dr_") and self.lcr_tables is not None:
             return iter(self.lcr_tables.converted_rows_by_table[table])
-        if (
-            table not in _KAMAILIO_ROUTING_TABLES
-            or DR_GATEWAYS_TABLE not in self._kamailio_tables.kamailio_table_names
-        ):
+        if table not in _KAMAILIO_ROUTING_TABLES or DR_GATEWAYS_TABLE not in self._kamailio_tables.kamailio_table_names:
             return _iter_table_rows(self._connection, table)
         name, convert = _KAMAILIO_ROUTING_TABLES[table]
         return map(convert, _iter_table_rows(self._connection, name))
@@ -357,17 +335,13 @@ def _read_gateway_tables(
     source = _GatewayTableReader(connection)
     carriers = [*source.rows("dr_carriers")] if is_routed else []
     reader = GatewayRowParser(
-        listeners,
-        [*configured_names, *(f"#{read_text_column(row, 'carrierid')}" for row in carriers)],
-        contact_address,
+        listeners, [*configured_names, *(f"#{read_text_column(row, 'carrierid')}" for row in carriers)], contact_address
     )
     groups: dict[str, dict[int, Any]] = {}
     metadata: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
     rules: dict[tuple[int, bytes], bytes] = {}
     if configured_tables.uses_rtpengine_table:
-        metadata[TABLE_DATA_KEY_FOR_RTPENGINE_ROWS] = reader.parse_media_relays(
-            source.rows("rtpengine")
-        )
+        metadata[TABLE_DATA_KEY_FOR_RTPENGINE_ROWS] = reader.parse_media_relays(source.rows("rtpengine"))
     for set_name, group in sets.items():
         if not group.table:
             continue
@@ -379,13 +353,9 @@ def _read_gateway_tables(
             metadata["users"] = reader.parse_user_groups(source.rows("dr_groups"))
             rules = reader.parse_rules(source.rows("dr_rules"), names, metadata["carriers"])
             reader.errors += source.lcr_tables.errors if source.lcr_tables else ()
-    loaded_entries = [
-        entry for sets_by_id in groups.values() for item in sets_by_id.values() for entry in item
-    ]
+    loaded_entries = [entry for sets_by_id in groups.values() for item in sets_by_id.values() for entry in item]
     metadata["later"] = {
-        entry.name: entry.non_empty_optional_fields
-        for entry in loaded_entries
-        if entry.non_empty_optional_fields
+        entry.name: entry.non_empty_optional_fields for entry in loaded_entries if entry.non_empty_optional_fields
     }
     metadata |= {"times": reader.routing_rule_time_conditions, "read_at": int(time.time())}
     return LoadedGatewayTables(reader, len(loaded_entries), rules, metadata)
@@ -421,9 +391,7 @@ def _address_row_errors(rows: Iterable[Row]) -> Iterator[GatewayRowProblem]:
     """Yield an error for each invalid `address` row."""
     for row in map(kamailio_rows.convert_address_row_to_opensips, rows):
         try:
-            parse_address_row(
-                [read_text_column(row, column).encode() for column in ADDRESS_COLUMNS]
-            )
+            parse_address_row([read_text_column(row, column).encode() for column in ADDRESS_COLUMNS])
         except ValueError as error:
             yield GatewayRowProblem("address", row["id"], str(error))
 
@@ -432,18 +400,14 @@ def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[GatewayRowProblem]:
     """Yield an error for each invalid `dialplan` row."""
     for row in map(kamailio_rows.convert_dialplan, rows):
         try:
-            parse_rule_row(
-                [read_text_column(row, column).encode() for column in DIALPLAN_TABLE_COLUMNS], 0
-            )
+            parse_rule_row([read_text_column(row, column).encode() for column in DIALPLAN_TABLE_COLUMNS], 0)
         except ValueError as error:
             yield GatewayRowProblem("dialplan", row["id"], str(error))
 
 
 def _iter_table_rows(connection: Connection, table: str) -> Iterator[Row]:
     """Yield all rows of a table as dicts, whichever columns the table has."""
-    result = connection.execute(
-        text(f"SELECT * FROM {table}"), execution_options={"yield_per": _FETCH_BATCH_ROWS}
-    )
+    result = connection.execute(text(f"SELECT * FROM {table}"), execution_options={"yield_per": _FETCH_BATCH_ROWS})
     columns = tuple(result.keys())
     for row in result:
         yield dict(zip(columns, row, strict=True))

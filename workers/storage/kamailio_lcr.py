@@ -31,9 +31,7 @@ class LcrTables:
     cannot be converted.
     """
 
-    def __init__(
-        self, gateways: Iterable[Row], rules: Iterable[Row], targets: Iterable[Row], now: int
-    ) -> None:
+    def __init__(self, gateways: Iterable[Row], rules: Iterable[Row], targets: Iterable[Row], now: int) -> None:
         self.errors: list[GatewayRowProblem] = []
         self._carriers: dict[str, str] = {}  # name by gateway list
         self._targets_by_rule_id: dict[int, list[Row]] = defaultdict(list)  # by rule ID
@@ -59,10 +57,7 @@ class LcrTables:
                 self.errors.append(GatewayRowProblem("lcr_rule", rule["id"], reason))
             elif rule["enabled"]:
                 by_prefix[rule["lcr_id"], read_text_column(rule, "prefix")].append(rule)
-        own_lists = {
-            key: self._gateways_in_failover_order(prefix_rules)
-            for key, prefix_rules in by_prefix.items()
-        }
+        own_lists = {key: self._gateways_in_failover_order(prefix_rules) for key, prefix_rules in by_prefix.items()}
         for (group, prefix), prefix_rules in by_prefix.items():
             destinations: list[str] = []
             for length in range(len(prefix), -1, -1):
@@ -70,12 +65,7 @@ class LcrTables:
                 if any(item["stopper"] for item in by_prefix.get((group, prefix[:length]), ())):
                     break
             gwlist = ",".join(destinations)
-            yield {
-                "ruleid": prefix_rules[0]["id"],
-                "groupid": group,
-                "prefix": prefix,
-                "gwlist": gwlist,
-            }
+            yield {"ruleid": prefix_rules[0]["id"], "groupid": group, "prefix": prefix, "gwlist": gwlist}
 
     def _gateways_in_failover_order(self, rules: list[Row]) -> list[str]:
         """Return the names of the gateways that the `lcr` rules of one prefix route to, in failover
@@ -89,9 +79,7 @@ class LcrTables:
             if len(same_priority) == 1:
                 names.append(_gateway_name(same_priority[0]["gw_id"]))
                 continue
-            members = ",".join(
-                f"{_gateway_name(item['gw_id'])}={item['weight']}" for item in same_priority
-            )
+            members = ",".join(f"{_gateway_name(item['gw_id'])}={item['weight']}" for item in same_priority)
             names.append("#" + self._carriers.setdefault(members, f"lcr{len(self._carriers) + 1}"))
         return names
 

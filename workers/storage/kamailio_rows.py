@@ -63,9 +63,7 @@ def convert_dialplan(row: Row) -> Row:
             return {**row, "disabled": 1}  # no number can satisfy both
         if operator == MATCH_REGEX:
             expression = _LEADING_REGEX_FLAGS.sub(
-                lambda match: rf"{match[1] or ''}\A(?=.{{{length}}}\Z).*?(?:{match[2]})",
-                expression,
-                count=1,
+                lambda match: rf"{match[1] or ''}\A(?=.{{{length}}}\Z).*?(?:{match[2]})", expression, count=1
             )
     return {**row, "pr": priority, "match_op": operator, "match_exp": expression}
 

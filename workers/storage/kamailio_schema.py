@@ -43,12 +43,8 @@ _KAMAILIO_ONLY_COLUMN_BY_TABLE: Final = {
     "rtpengine": "url",
 }
 # Tables that Kamailio can use in OpenSIPS' form too. They belong to the owner of the database.
-_TABLES_SHARED_WITH_OPENSIPS: Final = frozenset(
-    {"acc", "dbaliases", "dr_groups", "missed_calls", "uri"}
-)
-_KAMAILIO_ONLY_TABLES: Final = frozenset(
-    {"acc_cdrs", "domain_attrs", "lcr_gw", "location_attrs", "trusted", "uacreg"}
-)
+_TABLES_SHARED_WITH_OPENSIPS: Final = frozenset({"acc", "dbaliases", "dr_groups", "missed_calls", "uri"})
+_KAMAILIO_ONLY_TABLES: Final = frozenset({"acc_cdrs", "domain_attrs", "lcr_gw", "location_attrs", "trusted", "uacreg"})
 _OPENSIPS_PASSWORD_COLUMN_WIDTH: Final = 25
 
 
@@ -62,28 +58,21 @@ class KamailioSchemaDetector:
         inspector = inspect(connection)
         self.existing_tables = set(inspector.get_table_names())
         self._columns_by_table = {
-            name: inspector.get_columns(name)
-            for name in self.existing_tables & {*KAMAILIO_TABLE_VERSIONS}
+            name: inspector.get_columns(name) for name in self.existing_tables & {*KAMAILIO_TABLE_VERSIONS}
         }
         self.kamailio_table_names = {
-            name
-            for name, marker in _KAMAILIO_ONLY_COLUMN_BY_TABLE.items()
-            if self._has_column(name, marker)
+            name for name, marker in _KAMAILIO_ONLY_COLUMN_BY_TABLE.items() if self._has_column(name, marker)
         }
         if self._column_names("dr_gateways")[:1] == ["gwid"]:  # OpenSIPS starts with `id`
             self.kamailio_table_names |= self.existing_tables & {"dr_gateways", "dr_rules"}
         # A database of OpenSIPS may have borrowed a table, such as `dispatcher`.
         self.is_kamailio_database = self._detect_kamailio_database(
             has_other_kamailio_tables=bool(
-                self.kamailio_table_names - {"dispatcher"}
-                or self.existing_tables & _KAMAILIO_ONLY_TABLES
+                self.kamailio_table_names - {"dispatcher"} or self.existing_tables & _KAMAILIO_ONLY_TABLES
             )
         )
         if self.is_kamailio_database:
-            self.kamailio_table_names |= self.existing_tables & {
-                "subscriber",
-                *_TABLES_SHARED_WITH_OPENSIPS,
-            }
+            self.kamailio_table_names |= self.existing_tables & {"subscriber", *_TABLES_SHARED_WITH_OPENSIPS}
 
     def _detect_kamailio_database(self, has_other_kamailio_tables: bool) -> bool:
         """Return True if the database belongs to Kamailio, judging by its `subscriber` table.
@@ -97,10 +86,7 @@ class KamailioSchemaDetector:
         if "ha1_sha256" in columns[: columns.index("ha1b")]:
             return False
         # OpenSIPS may have `ha1b` too, but its `password` is narrower.
-        widths = {
-            item["name"]: getattr(item["type"], "length", None)
-            for item in self._columns_by_table["subscriber"]
-        }
+        widths = {item["name"]: getattr(item["type"], "length", None) for item in self._columns_by_table["subscriber"]}
         is_narrow = widths.get("password") == _OPENSIPS_PASSWORD_COLUMN_WIDTH
         return has_other_kamailio_tables or not (is_narrow or "rpid" in columns)
 
@@ -119,11 +105,7 @@ class KamailioSchemaDetector:
         writes_location = storage.mode != NO_DB and not storage.uses_key_value_store
         for table, is_written, remedy in (
             ("location", writes_location, f'[storage] mode = "{NO_DB}"'),
-            (
-                "dialog",
-                config.dialog.is_stored_in_database,
-                f'[dialog] db_mode = "{DIALOG_MODE_NONE}"',
-            ),
+            ("dialog", config.dialog.is_stored_in_database, f'[dialog] db_mode = "{DIALOG_MODE_NONE}"'),
         ):
             is_missing = self.is_kamailio_database and table not in self.existing_tables
             if is_written and (table in self.kamailio_table_names or is_missing):
@@ -145,14 +127,11 @@ class KamailioSchemaDetector:
                 continue
             if version_by_table.get(name) == version != KAMAILIO_TABLE_VERSIONS[name]:
                 yield (
-                    f"UPDATE version SET table_version = {KAMAILIO_TABLE_VERSIONS[name]} "
-                    f"WHERE table_name = '{name}';"
+                    f"UPDATE version SET table_version = {KAMAILIO_TABLE_VERSIONS[name]} WHERE table_name = '{name}';"
                 )
             for column in self._columns_by_table[name]:
                 is_required = not column["nullable"] and column["default"] is None
-                if is_required and column["name"] in _COLUMNS_REQUIRED_ONLY_BY_OPENSIPS.get(
-                    name, ()
-                ):
+                if is_required and column["name"] in _COLUMNS_REQUIRED_ONLY_BY_OPENSIPS.get(name, ()):
                     yield f"ALTER TABLE {name} DROP COLUMN {column['name']};"
 
 
@@ -167,6 +146,5 @@ def has_kamailio_location_table(connection: Connection) -> bool:
     """Return True if the `location` table exists and is Kamailio's."""
     inspector = inspect(connection)
     return inspector.has_table("location") and any(
-        column["name"] == _KAMAILIO_ONLY_COLUMN_BY_TABLE["location"]
-        for column in inspector.get_columns("location")
+        column["name"] == _KAMAILIO_ONLY_COLUMN_BY_TABLE["location"] for column in inspector.get_columns("location")
     )

@@ -131,13 +131,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             return self._merge_document(key, document)
         except ShmError:
             stored_record = BINDINGS_CODEC.copy_without_expired_entries(
-                decode_location_document(document) or b"",
-                *self._binding_expiry_cutoffs(int(time.time())),
+                decode_location_document(document) or b"", *self._binding_expiry_cutoffs(int(time.time()))
             )
-            self.db_state_by_key[key], unmerged_records[key] = (
-                read_document_version(document),
-                stored_record or b"",
-            )
+            self.db_state_by_key[key], unmerged_records[key] = (read_document_version(document), stored_record or b"")
             return True
 
     def _plan_writes(
@@ -172,9 +168,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             if force_write or has_newer_contact_change(version, known_version):
                 changes.append(
                     ConditionalDocumentWrite(
-                        key,
-                        known_version,
-                        encode_location_document(record, version, self.max_contact_lifetime_s),
+                        key, known_version, encode_location_document(record, version, self.max_contact_lifetime_s)
                     )
                 )
             else:
@@ -212,9 +206,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             stored_record
         ) >= unix_time_to_record_version(now + MAX_TIMESTAMP_AHEAD_OF_CLOCK_S):
             self.report_bad_record(
-                "row not loaded",
-                key,
-                ValueError("its version is from the future: check the clocks"),
+                "row not loaded", key, ValueError("its version is from the future: check the clocks")
             )
             stored_record = None
         local_record = (
@@ -227,8 +219,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         else:
             self.db_state_by_key.pop(key, None)
         return local_record is not None and (
-            stored_record is None
-            or BINDINGS_CODEC.merge(stored_record, local_record) is not stored_record
+            stored_record is None or BINDINGS_CODEC.merge(stored_record, local_record) is not stored_record
         )
 
     def _merge_record_into_memory(self, key: bytes, stored_record: bytes, now: int) -> bytes | None:
@@ -242,11 +233,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             local_record, cas_token = self.table.read_with_cas_token(key)
             if local_record is not None and binding_count(local_record) < 0:
                 local_record = None
-            merged = (
-                stored_record
-                if local_record is None
-                else BINDINGS_CODEC.merge(local_record, stored_record)
-            )
+            merged = stored_record if local_record is None else BINDINGS_CODEC.merge(local_record, stored_record)
             if merged is local_record:
                 return local_record
             remaining = BINDINGS_CODEC.copy_without_expired_entries(merged, *cutoffs)
@@ -255,8 +242,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             if (
                 remaining is not None
                 and local_record is not None
-                and compute_location_document_version(remaining)
-                == compute_location_document_version(local_record)
+                and compute_location_document_version(remaining) == compute_location_document_version(local_record)
             ):
                 return local_record
             if commit_location_record(self.table, key, cas_token, remaining):
@@ -281,13 +267,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             if not is_complete:
                 self.start_rescan()
                 return
-            self._load_documents(
-                [
-                    key
-                    for key, version in versions.items()
-                    if version != self.db_state_by_key.get(key)
-                ]
-            )
+            self._load_documents([key for key, version in versions.items() if version != self.db_state_by_key.get(key)])
             if len(versions) < DOCUMENTS_PER_REQUEST:
                 return
 
@@ -295,9 +275,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         for start in range(0, len(keys), DOCUMENTS_PER_REQUEST):
             batch = keys[start : start + DOCUMENTS_PER_REQUEST]
             for key, document in zip(
-                batch,
-                self._run_store_operation(self.store.read_location_documents, batch),
-                strict=True,
+                batch, self._run_store_operation(self.store.read_location_documents, batch), strict=True
             ):
                 try:
                     if self._merge_document(key, document):
@@ -321,9 +299,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         while not was_standby and self.continue_rescan():
             self.process_context.heartbeat()
         self.is_in_sync = True
-        return abs(
-            self.table.total_item_count % COUNT_INCREMENT_PER_UNREGISTERED_AOR - contacts_before
-        )
+        return abs(self.table.total_item_count % COUNT_INCREMENT_PER_UNREGISTERED_AOR - contacts_before)
 
     def stop_writing_to_database(self) -> None:
         """Put this key-value store on standby because another one now receives the writes.
@@ -403,9 +379,7 @@ class KeyValueServerGroup(DatabaseFailoverGroup):
         The active server comes first. At startup, the one with the most recent write comes first.
         """
         if self.active_databases:
-            return sorted(
-                self.mirrored_databases, key=lambda store: store not in self.active_databases
-            )
+            return sorted(self.mirrored_databases, key=lambda store: store not in self.active_databases)
         return sorted(self.mirrored_databases, key=lambda store: -_last_write_time(store.database))
 
 

@@ -45,11 +45,7 @@ from proxy.storage.rejected_writes import hash_aor_and_version
 from workers.runtime.child import ChildProcessContext
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
-from workers.storage.database_errors import (
-    DatabaseErrorKind,
-    classify_database_error,
-    database_error_text,
-)
+from workers.storage.database_errors import DatabaseErrorKind, classify_database_error, database_error_text
 from workers.storage.kamailio_rows import convert_kamailio_location_row
 from workers.storage.kamailio_schema import has_kamailio_location_table
 from workers.storage.mirror import (
@@ -60,12 +56,7 @@ from workers.storage.mirror import (
     default_sip_domain,
     unix_time_to_record_version,
 )
-from workers.storage.row_writer import (
-    DELETE_CHUNK_ROWS,
-    BulkContactRefresher,
-    dialect_family,
-    split_into_write_chunks,
-)
+from workers.storage.row_writer import DELETE_CHUNK_ROWS, BulkContactRefresher, dialect_family, split_into_write_chunks
 
 BINDINGS_CODEC: Final = BindingsCodec()
 _MAX_TOMBSTONE_FUTURE_TIMESTAMP_S: Final = 60  # tombstones further in the future are ignored
@@ -95,9 +86,7 @@ class _ContactTombstoneTable:
     table cannot be created, registrations are still stored, but without tombstones.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, database: Database, clock: DatabaseClock
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, database: Database, clock: DatabaseClock) -> None:
         self.process_context, self.database, self.clock = process_context, database, clock
         self.is_table_accessible = False
         kind = dialect_family(database.engine.dialect)
@@ -198,9 +187,7 @@ class LocationSqlMirror(SqlMirror):
     rows_per_page = statements.ROWS_PER_PAGE
 
     def __init__(self, process_context: ChildProcessContext, database: Database) -> None:
-        super().__init__(
-            process_context, database, LOCATION_TABLE_ID, process_context.tables.location
-        )
+        super().__init__(process_context, database, LOCATION_TABLE_ID, process_context.tables.location)
         self.matches_contacts_by_call_id = process_context.config.registrar.match_call_id
         self.node_id = process_context.config.node.id
         self.clock = DatabaseClock(database.engine.dialect)
@@ -226,9 +213,7 @@ class LocationSqlMirror(SqlMirror):
         """
         self.omitted_domain = default_domain_for_location_rows(self.process_context)
         self.reader = LocationRowReader(
-            default_sip_domain(self.process_context),
-            self.clock.to_unix_time,
-            not self.omitted_domain,
+            default_sip_domain(self.process_context), self.clock.to_unix_time, not self.omitted_domain
         )
 
     def on_reload(self) -> None:
@@ -241,9 +226,7 @@ class LocationSqlMirror(SqlMirror):
         self._apply_domain_settings()
         if self.omitted_domain != old_domain:
             affected_keys = [
-                key
-                for key in self.db_state_by_key
-                if split_aor(key)[1] in (old_domain, self.omitted_domain)
+                key for key in self.db_state_by_key if split_aor(key)[1] in (old_domain, self.omitted_domain)
             ]
             for key in affected_keys:
                 self.db_state_by_key[key] = self.db_state_by_key[key]._replace(
@@ -294,9 +277,7 @@ class LocationSqlMirror(SqlMirror):
             bindings = [
                 binding
                 for identity, binding in zip(
-                    compute_contact_ids_for_bindings(
-                        name, stored_bindings, self.matches_contacts_by_call_id
-                    ),
+                    compute_contact_ids_for_bindings(name, stored_bindings, self.matches_contacts_by_call_id),
                     stored_bindings,
                     strict=True,
                 )
@@ -308,9 +289,7 @@ class LocationSqlMirror(SqlMirror):
             payload, cas_token = self.table.read_with_cas_token(key)
             if len(bindings) == len(stored_bindings) or payload is None:
                 return bindings
-            if stored_bindings == decode_bindings(payload) and commit_bindings(
-                self.table, key, cas_token, bindings
-            ):
+            if stored_bindings == decode_bindings(payload) and commit_bindings(self.table, key, cas_token, bindings):
                 return bindings
             stored_bindings = decode_bindings(payload)
 
@@ -348,24 +327,17 @@ class LocationSqlMirror(SqlMirror):
             self.tombstone_table.write(connection, batch.tombstones)
         super().execute_batch(connection, batch)
 
-    def _delete_rows_by_contact(
-        self, connection: Connection, removed_contacts: list[Tombstone]
-    ) -> None:
+    def _delete_rows_by_contact(self, connection: Connection, removed_contacts: list[Tombstone]) -> None:
         """Delete the `location` rows of removed contacts whose row IDs this node does not know.
 
         Another node may have written such rows, so they are looked up by username.
         """
         tombstones = [
-            (key, removed)
-            for key, removed in removed_contacts
-            if removed.reg_id or is_wildcard_tombstone(removed)
+            (key, removed) for key, removed in removed_contacts if removed.reg_id or is_wildcard_tombstone(removed)
         ]
         if not tombstones or not self.has_username_index:
             return
-        names = {
-            split_aor(key)[0].decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
-            for key, _ in tombstones
-        }
+        names = {split_aor(key)[0].decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]] for key, _ in tombstones}
         deletions = []
         for result_row in connection.execute(statements.select_contacts_of_users(names)).all():
             row = dict(result_row._mapping)
@@ -388,9 +360,7 @@ class LocationSqlMirror(SqlMirror):
         super().on_write_rejected(key, batch, error)
         versions = [parse_binding_version(row["kv_store"]) for row in batch.rows_to_upsert]
         versions += [tombstone.replication_version for _, tombstone in batch.tombstones]
-        self.hashes_of_rejected_writes.update(
-            hash_aor_and_version(key, version) for version in versions
-        )
+        self.hashes_of_rejected_writes.update(hash_aor_and_version(key, version) for version in versions)
 
     def find_replacements_of_deleted_rows(self, batch: WriteBatch) -> dict[int, LocationRow]:
         """Return the new `location` row that replaces each row deleted by `batch`, by the deleted
@@ -401,9 +371,7 @@ class LocationSqlMirror(SqlMirror):
         """
         if not batch.rows_to_upsert or not batch.rows_to_delete:
             return {}
-        statement = statements.select_contacts_by_id(
-            item["identity"] for item in batch.rows_to_delete
-        )
+        statement = statements.select_contacts_by_id(item["identity"] for item in batch.rows_to_delete)
         new_rows = [(self.reader.read_binding(row)[1], row) for row in batch.rows_to_upsert]
         old_rows = [dict(row._mapping) for row in self.database.fetch_rows(statement)]
         return {
@@ -446,9 +414,7 @@ class LocationSqlMirror(SqlMirror):
         self.discard_cached_database_state()
         changed = self.import_kamailio_contacts()
         self.process_context.log.warning(
-            "registrations are not written to Kamailio's table",
-            database=self.database_name,
-            remedy="sipherd db check",
+            "registrations are not written to Kamailio's table", database=self.database_name, remedy="sipherd db check"
         )
         self.is_in_sync = True
         return changed
@@ -476,9 +442,7 @@ class LocationSqlMirror(SqlMirror):
                     self.report_bad_record("row not loaded", key, error)
             self.process_context.heartbeat_without_reload()
         self.on_all_rows_read()
-        self.process_context.log.info(
-            "Kamailio's contacts imported", database=self.database_name, records=changed
-        )
+        self.process_context.log.info("Kamailio's contacts imported", database=self.database_name, records=changed)
         return changed
 
     def flush(self) -> None:
@@ -503,10 +467,7 @@ class LocationSqlMirror(SqlMirror):
         the in-memory table, if any.
         """
         if self.count_of_rows_not_fitting_in_memory:
-            fields = {
-                "rows": self.count_of_rows_not_fitting_in_memory,
-                "capacity": self.table.capacity,
-            }
+            fields = {"rows": self.count_of_rows_not_fitting_in_memory, "capacity": self.table.capacity}
             self.process_context.log.error("row not loaded", reason="location table full", **fields)
 
     def _inspect_table(self, connection: Connection) -> bool:
@@ -521,8 +482,7 @@ class LocationSqlMirror(SqlMirror):
         except NoSuchTableError:
             return False  # reading the rows will report the missing table
         self.clock.uses_local_time = (
-            connection.execute(statements.select_one_contact_written_by_opensips()).first()
-            is not None
+            connection.execute(statements.select_one_contact_written_by_opensips()).first() is not None
         )
         return any(index["column_names"][:1] == ["username"] for index in indexes)
 
@@ -532,9 +492,7 @@ class LocationSqlMirror(SqlMirror):
         """
         if self.is_kamailio_table:
             return
-        max_version = unix_time_to_record_version(
-            int(time.time()) + _MAX_TOMBSTONE_FUTURE_TIMESTAMP_S
-        )
+        max_version = unix_time_to_record_version(int(time.time()) + _MAX_TOMBSTONE_FUTURE_TIMESTAMP_S)
         for key, record in self.tombstone_table.read_new_tombstones():
             if (
                 BINDINGS_CODEC.is_valid_body(record)
@@ -557,20 +515,14 @@ class LocationSqlMirror(SqlMirror):
         number of AoRs that changed.
         """
         if rows and isinstance(rows[0]["expires"], datetime):  # OpenSIPS 2.2, version 1011
-            raise self.on_bad_schema(
-                SqlSchemaMismatch("location.expires is a date column: run `sipherd db check`")
-            )
+            raise self.on_bad_schema(SqlSchemaMismatch("location.expires is a date column: run `sipherd db check`"))
         bindings_by_aor: dict[bytes, list[LoadedBinding]] = {}
         for row in rows:
             key, binding = self.reader.read_binding(row)
             self.preserved_opensips_column_values.cache_opensips_only_columns(key, row)
-            binding.replication_version = (
-                binding.replication_version or self._version_for_opensips_row(key, binding)
-            )
+            binding.replication_version = binding.replication_version or self._version_for_opensips_row(key, binding)
             binding.origin_node = binding.origin_node or self.node_id
-            bindings_by_aor.setdefault(key, []).append(
-                (int(row["contact_id"]), binding.replication_version, binding)
-            )
+            bindings_by_aor.setdefault(key, []).append((int(row["contact_id"]), binding.replication_version, binding))
         return sum(self._load_aor(key, loaded) for key, loaded in bindings_by_aor.items())
 
     def _version_for_opensips_row(self, key: bytes, binding: Binding) -> int:
@@ -591,9 +543,7 @@ class LocationSqlMirror(SqlMirror):
         for stored_binding in stored:
             if (
                 self._is_same_contact(stored_binding, binding)
-                and version
-                != stored_binding.replication_version
-                < self.startup_time_as_record_version
+                and version != stored_binding.replication_version < self.startup_time_as_record_version
             ):
                 return max(version, self.startup_time_as_record_version)
         return version
@@ -632,9 +582,7 @@ class LocationSqlMirror(SqlMirror):
     def _merge_bindings(self, key: bytes, loaded_bindings: list[Binding], now: int) -> bool:
         while True:
             payload, cas_token = self.table.read_with_cas_token(key)
-            stored = (
-                [] if payload is None or binding_count(payload) < 0 else decode_bindings(payload)
-            )
+            stored = [] if payload is None or binding_count(payload) < 0 else decode_bindings(payload)
             merged = merge_database_bindings(stored, loaded_bindings, now, self._is_same_contact)
             if merged is None:
                 return False
@@ -642,10 +590,6 @@ class LocationSqlMirror(SqlMirror):
                 return True
 
     def _is_same_contact(self, first: Binding, second: Binding) -> bool:
-        if (
-            self.matches_contacts_by_call_id
-            and first.call_id != second.call_id
-            and not first.flags & TOMBSTONE_FLAG
-        ):
+        if self.matches_contacts_by_call_id and first.call_id != second.call_id and not first.flags & TOMBSTONE_FLAG:
             return False
         return binding_key(first) == binding_key(second)

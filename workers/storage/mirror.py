@@ -27,12 +27,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.mirrored_table import RECORDS_PER_TABLE_SCAN_BATCH, MirroredTable
-from workers.storage.row_writer import (
-    DELETE_CHUNK_ROWS,
-    BulkRowUpserter,
-    dialect_family,
-    split_into_write_chunks,
-)
+from workers.storage.row_writer import DELETE_CHUNK_ROWS, BulkRowUpserter, dialect_family, split_into_write_chunks
 from workers.storage.shutdown_marker import consume_shutdown_marker
 from workers.system.clocks import wall_ms
 
@@ -76,18 +71,14 @@ class WriteBatch:
         """
         rest = WriteBatch()
         rest.tombstones = self.tombstones
-        rest.rows_to_delete = [
-            item for item in self.rows_to_delete if item["identity"] not in replacement_rows
-        ]
+        rest.rows_to_delete = [item for item in self.rows_to_delete if item["identity"] not in replacement_rows]
         if rest.rows_to_delete or rest.tombstones:
             yield rest
         for row in self.rows_to_upsert:
             batch = WriteBatch()
             batch.rows_to_upsert = [row]
             batch.rows_to_delete = [
-                item
-                for item in self.rows_to_delete
-                if replacement_rows.get(item["identity"]) is row
+                item for item in self.rows_to_delete if replacement_rows.get(item["identity"]) is row
             ]
             yield batch
 
@@ -147,11 +138,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
     rows_per_page: int
 
     def __init__(
-        self,
-        process_context: ChildProcessContext,
-        database: Database,
-        table_id: int,
-        table: SharedHashTable,
+        self, process_context: ChildProcessContext, database: Database, table_id: int, table: SharedHashTable
     ) -> None:
         super().__init__(process_context, database, table_id, table)
         self.database = database
@@ -162,9 +149,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         self.id_column = key.name
         self._is_version_column_binary = isinstance(self.version_column.marker_prefix, bytes)
         self._row_upserter = BulkRowUpserter(self.version_column, database.engine.dialect)
-        self._delete_statement = delete_row_unless_newer(
-            self.version_column, dialect_family(database.engine.dialect)
-        )
+        self._delete_statement = delete_row_unless_newer(self.version_column, dialect_family(database.engine.dialect))
 
     # -- Implemented by subclasses ---------------------------------------------------------------
 
@@ -194,9 +179,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         """Return, for each row that a write batch deletes, the new row that replaces it, keyed by
         the deleted row's ID.
         """
-        return {
-            item["identity"]: row for item in batch.rows_to_delete for row in batch.rows_to_upsert
-        }
+        return {item["identity"]: row for item in batch.rows_to_delete for row in batch.rows_to_upsert}
 
     def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
         """Handle an error that shows a missing SQL table or column: take the database out of use,
@@ -209,9 +192,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         """Start rereading the database table in small steps, so that pending writes are not
         delayed.
         """
-        self.database_rescan_iterator = _rescan_database(
-            self, wall_ms() << _RECORD_VERSION_COUNTER_BITS
-        )
+        self.database_rescan_iterator = _rescan_database(self, wall_ms() << _RECORD_VERSION_COUNTER_BITS)
 
     # -- Writing to the database -----------------------------------------------------------------
 
@@ -276,9 +257,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
             self.add_row_changes_to_batch(batch, key, self.table.read_with_cas_token(key)[0])
         return batch
 
-    def add_row_changes_to_batch(
-        self, batch: WriteBatch, key: bytes, encoded_record: bytes | None
-    ) -> None:
+    def add_row_changes_to_batch(self, batch: WriteBatch, key: bytes, encoded_record: bytes | None) -> None:
         """Add to `batch` the SQL upserts and deletes that bring the database up to date with one
         in-memory record.
         """
@@ -288,9 +267,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
             batch.tombstones += [(key, tombstone) for tombstone in row_changes.unwritten_tombstones]
             batch.expected_rows_by_record_key[key] = row_changes.database_rows_after_write
             for identity, version in row_changes.rows_to_delete.items():
-                batch.rows_to_delete.append(
-                    {"identity": identity, "known": self._record_version_as_hex(version)}
-                )
+                batch.rows_to_delete.append({"identity": identity, "known": self._record_version_as_hex(version)})
 
     def _commit(self, batch: WriteBatch) -> None:
         """Commit a write batch, with rows in key order so that two nodes cannot deadlock."""
@@ -298,25 +275,18 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         batch.refresh_only_updates.sort()
         batch.rows_to_delete.sort(key=itemgetter("identity"))
         try:
-            self.database.run_in_transaction(
-                lambda connection: self.execute_batch(connection, batch)
-            )
+            self.database.run_in_transaction(lambda connection: self.execute_batch(connection, batch))
         except BaseException as error:
             if not isinstance(error, RowChangedExternally):
                 self.counters.add(counter_ids.STORAGE_FAILURES)
             for key, known_rows in batch.expected_rows_by_record_key.items():
-                self.db_state_by_key[key] = merge_cached_row_versions(
-                    self.db_state_by_key.get(key), known_rows
-                )
+                self.db_state_by_key[key] = merge_cached_row_versions(self.db_state_by_key.get(key), known_rows)
             if isinstance(error, SqlSchemaMismatch):
                 raise self.on_bad_schema(error) from None
             raise
         self._remember_written_rows(batch)
         self.counters.add(counter_ids.STORAGE_TRANSACTIONS)
-        self.counters.add(
-            counter_ids.STORAGE_ROWS_WRITTEN,
-            len(batch.rows_to_upsert) + len(batch.refresh_only_updates),
-        )
+        self.counters.add(counter_ids.STORAGE_ROWS_WRITTEN, len(batch.rows_to_upsert) + len(batch.refresh_only_updates))
         self.counters.add(counter_ids.STORAGE_ROWS_DELETED, len(batch.rows_to_delete))
 
     def _remember_written_rows(self, batch: WriteBatch) -> None:

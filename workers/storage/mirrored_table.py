@@ -32,19 +32,13 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
     remote_change_poll_interval_s: ClassVar[float] = 1.0
 
     def __init__(
-        self,
-        process_context: ChildProcessContext,
-        database: MonitoredDatabase,
-        table_id: int,
-        table: SharedHashTable,
+        self, process_context: ChildProcessContext, database: MonitoredDatabase, table_id: int, table: SharedHashTable
     ) -> None:
         self.process_context = process_context
         self.database_name = database.name
         self.table_id = table_id
         self.table = table
-        self.counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self.counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.db_state_by_key: dict[bytes, DatabaseRecordStateT] = {}
         self.keys_to_write: dict[bytes, None] = {}
         self.is_in_sync = False  # whether `db_state_by_key` matches the database
@@ -92,10 +86,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         `flush`.
         """
         self.keys_to_write.update(dict.fromkeys(keys))
-        if (
-            len(self.keys_to_write)
-            > self.table.count + len(self.db_state_by_key) + MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE
-        ):
+        if len(self.keys_to_write) > self.table.count + len(self.db_state_by_key) + MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE:
             self._prune_keys_to_write()
 
     def _prune_keys_to_write(self) -> None:
@@ -117,11 +108,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         table = self.table
         self.queue_changed_keys(key for key, _ in table.records_in_lock_stripe(stripe))
         self.queue_changed_keys(
-            [
-                key
-                for key in self.db_state_by_key
-                if table.hash_key(key) & table.lock_stripe_mask == stripe
-            ]
+            [key for key in self.db_state_by_key if table.hash_key(key) & table.lock_stripe_mask == stripe]
         )
 
     def queue_all_records_for_writing(self) -> None:

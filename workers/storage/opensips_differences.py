@@ -38,9 +38,7 @@ def list_incompatibilities_with_opensips(url: str, config: Config) -> list[str]:
 
     def operation(connection: Connection) -> list[str]:
         kamailio = KamailioSchemaDetector(connection)
-        tables = kamailio.existing_tables - (
-            kamailio.kamailio_table_names - {schema.subscriber_table.name}
-        )
+        tables = kamailio.existing_tables - (kamailio.kamailio_table_names - {schema.subscriber_table.name})
         return [
             message
             for table, check in _COMPATIBILITY_CHECKS
@@ -62,32 +60,22 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
     table, settings = schema.location_table.c, config.registrar
     columns = (table.username, table.domain, table.expires, table.last_modified, table.kv_store)
     rows = [
-        row
-        for row in _sample_rows(connection, *columns)
-        if not str(row.kv_store or "").startswith(KV_STORE_PREFIX)
+        row for row in _sample_rows(connection, *columns) if not str(row.kv_store or "").startswith(KV_STORE_PREFIX)
     ]
     if rows and config.storage.mode == NO_DB:
         yield f'{len(rows)} contacts are not loaded with [storage] mode = "{NO_DB}"'
     no_domain = sum(not row.domain for row in rows)
     if no_domain and config.storage.use_domain:
-        yield (
-            f"{no_domain} contacts have no domain: set [storage] use_domain = false to omit it too"
-        )
+        yield (f"{no_domain} contacts have no domain: set [storage] use_domain = false to omit it too")
     elif len(rows) > no_domain and not config.storage.use_domain:
         yield f"{len(rows) - no_domain} contacts have a domain: set [storage] use_domain = true"
     max_contacts = max(Counter((row.username, row.domain) for row in rows).values(), default=0)
     if max_contacts > settings.max_contacts:
         yield f"a user has {max_contacts} contacts: set [registrar] max_contacts = {max_contacts}"
-    short = sum(
-        0 < _registration_lifetime_s(row) % _UTC_OFFSET_GRANULARITY_S < settings.min_expires
-        for row in rows
-    )
+    short = sum(0 < _registration_lifetime_s(row) % _UTC_OFFSET_GRANULARITY_S < settings.min_expires for row in rows)
     if short and settings.short_expires == "refuse":
         bound = f"less than {settings.min_expires} s"
-        yield (
-            f"{short} phones register for {bound} and would get 423: set [registrar] short_expires "
-            '= "raise"'
-        )
+        yield (f'{short} phones register for {bound} and would get 423: set [registrar] short_expires = "raise"')
 
 
 def _registration_lifetime_s(row: Any) -> int:
@@ -113,24 +101,14 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
     columns = (table.dlg_id, table.callid, table.profiles, table.vars, table.caller_sock)
     rows = [row for row in _sample_rows(connection, *columns) if not read_row_version(row._mapping)]
     if rows and not settings.is_stored_in_database:
-        yield (
-            f"{len(rows)} established calls would not be tracked: set [dialog] enabled = true, "
-            'db_mode = "realtime"'
-        )
+        yield (f'{len(rows)} established calls would not be tracked: set [dialog] enabled = true, db_mode = "realtime"')
     hash_sizes = [
         1 << bits
         for bits in range(_MAX_DIALOG_HASH_SIZE_LOG2 + 1)
-        if all(
-            opensips_hash(_to_bytes(row.callid)) & (1 << bits) - 1 == row.dlg_id >> 32
-            for row in rows
-        )
+        if all(opensips_hash(_to_bytes(row.callid)) & (1 << bits) - 1 == row.dlg_id >> 32 for row in rows)
     ]
     if rows and hash_sizes and settings.hash_size not in hash_sizes:
-        size = (
-            _OPENSIPS_DEFAULT_DIALOG_HASH_SIZE
-            if _OPENSIPS_DEFAULT_DIALOG_HASH_SIZE in hash_sizes
-            else hash_sizes[0]
-        )
+        size = _OPENSIPS_DEFAULT_DIALOG_HASH_SIZE if _OPENSIPS_DEFAULT_DIALOG_HASH_SIZE in hash_sizes else hash_sizes[0]
         yield f"OpenSIPS uses a different dialog hash size: set [dialog] hash_size = {size}"
     used_profiles = {
         (name.partition(b"/")[0].decode(errors="replace"), bool(value))
@@ -143,9 +121,7 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
             setting = "profiles" if has_value else "profiles_no_value"
             yield f'calls are in the profile {name}: set [dialog] {setting} = [..., "{name}"]'
     local_sockets = {str(item) for item in config.listen.udp}
-    foreign_sockets = {
-        str(row.caller_sock) for row in rows if str(row.caller_sock).startswith("udp:")
-    }
+    foreign_sockets = {str(row.caller_sock) for row in rows if str(row.caller_sock).startswith("udp:")}
     for socket in sorted(item for item in foreign_sockets if item[4:] not in local_sockets):
         yield f'calls came in at {socket}: set [listen] udp = [..., "{socket[4:]}"]'
 

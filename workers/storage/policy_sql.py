@@ -37,11 +37,7 @@ class PolicySqlSession:
     """
 
     def __init__(
-        self,
-        url: str,
-        log: Log,
-        is_read_only: bool,
-        count: StatementCounterCallback = lambda _: None,
+        self, url: str, log: Log, is_read_only: bool, count: StatementCounterCallback = lambda _: None
     ) -> None:
         self._statement_counter_callback = count
         self.database = Database(url, log, is_read_only, runs_policy_sql=True)
@@ -104,11 +100,7 @@ class PolicySqlSession:
         self._run(operation)
 
     def _execute(
-        self,
-        connection: Connection,
-        statement: str,
-        parameters: Sequence[SqlParameters],
-        is_typed: bool,
+        self, connection: Connection, statement: str, parameters: Sequence[SqlParameters], is_typed: bool
     ) -> ResultSets:
         if self._postgresql_executor is not None:
             return self._postgresql_executor.query(connection, statement, parameters, is_typed)
@@ -120,10 +112,7 @@ class PolicySqlSession:
             try:
                 return self.database.run_in_transaction(operation, read_only=True)
             except SqlStatementRejected:
-                if (
-                    self._postgresql_executor is None
-                    or not self._postgresql_executor.should_retry_with_type_cast()
-                ):
+                if self._postgresql_executor is None or not self._postgresql_executor.should_retry_with_type_cast():
                     raise
             except DatabaseUnavailable:
                 raise

@@ -76,10 +76,7 @@ class PolicySqlPool:
     """A thread pool for the SQL statements of policies."""
 
     def __init__(
-        self,
-        process_context: ChildProcessContext,
-        databases: Sequence[Database],
-        query_handler: StorageQueryHandler,
+        self, process_context: ChildProcessContext, databases: Sequence[Database], query_handler: StorageQueryHandler
     ) -> None:
         self.process_context = process_context
         # owned by the main loop; used only to check whether they are allowed
@@ -138,9 +135,7 @@ class PolicySqlPool:
         urls = [item.url.render_as_string(hide_password=False) for item in self.databases]
         count = partial(
             add_statement_to_statistics,
-            self.process_context.tables.process_table.counters(
-                self.process_context.process_table_row
-            ),
+            self.process_context.tables.process_table.counters(self.process_context.process_table_row),
         )
         readers = [PolicySqlSession(url, log, is_read_only=True, count=count) for url in urls]
         writers = [PolicySqlSession(url, log, is_read_only=False) for url in urls]
@@ -150,19 +145,14 @@ class PolicySqlPool:
             batch = self.wait_for_next_batch(databases)
             previous = self._batching_state(batch[0].statement, time.monotonic())
             wait_s = MAX_BATCH_WAIT_S if len(batch) < MAX_JOBS_PER_BATCH else 0
-            is_locked = previous is not None and previous.batch_execution_lock.acquire(
-                timeout=wait_s
-            )
+            is_locked = previous is not None and previous.batch_execution_lock.acquire(timeout=wait_s)
             self.stop_adding_to_batch(batch)
             self._run_batch(readers, writers, batch)
             if previous is not None and is_locked:
                 previous.batch_execution_lock.release()
 
     def _run_batch(
-        self,
-        readers: list[PolicySqlSession],
-        writers: list[PolicySqlSession],
-        batch: PolicySqlBatch,
+        self, readers: list[PolicySqlSession], writers: list[PolicySqlSession], batch: PolicySqlBatch
     ) -> None:
         """Execute a batch of a policy's SQL statements, skipping those that have timed out, and
         send the results to the workers.
@@ -206,9 +196,7 @@ class PolicySqlPool:
                 if database.breaker.is_enabled:
                     thread_database.is_available()
             with suppress(queue.Empty):
-                return self.batch_queue.get(
-                    timeout=_FAILED_DATABASE_PROBE_INTERVAL_S if failed else None
-                )
+                return self.batch_queue.get(timeout=_FAILED_DATABASE_PROBE_INTERVAL_S if failed else None)
 
     def stop_adding_to_batch(self, batch: PolicySqlBatch) -> None:
         """Close a batch of SQL queries to further additions, before a thread executes it.
@@ -218,9 +206,7 @@ class PolicySqlPool:
         with self._lock:
             self._queued_query_count -= len(batch)
             self._batches_accepting_jobs = {
-                key: open_batch
-                for key, open_batch in self._batches_accepting_jobs.items()
-                if open_batch is not batch
+                key: open_batch for key, open_batch in self._batches_accepting_jobs.items() if open_batch is not batch
             }
 
     def _record_duration(self, statement: str, started_at: float) -> None:
@@ -233,9 +219,7 @@ class PolicySqlPool:
         if len(self._batching_state_by_statement) >= _MAX_STATEMENTS_TRACKED_FOR_BATCHING:
             self._batching_state_by_statement.clear()
         if now - started_at > MAX_BATCHABLE_QUERY_DURATION_S:
-            self._batching_state_by_statement[statement] = StatementBatchingState(
-                now + _NO_BATCHING_AFTER_SLOW_QUERY_S
-            )
+            self._batching_state_by_statement[statement] = StatementBatchingState(now + _NO_BATCHING_AFTER_SLOW_QUERY_S)
         elif statement not in self._batching_state_by_statement:
             self._batching_state_by_statement[statement] = StatementBatchingState(now)
 
@@ -247,10 +231,7 @@ class PolicySqlPool:
         `database_sessions` holds this thread's session for each database. Read-only servers are
         tried last, because they may not have the policy's latest writes yet.
         """
-        statement, is_typed = (
-            jobs[0].statement,
-            jobs[0].query.kind == QueryKind.POLICY_SQL_QUERY_WITH_TYPES,
-        )
+        statement, is_typed = (jobs[0].statement, jobs[0].query.kind == QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
         parameters = [job.parameters for job in jobs]
         results: list[StatusAndRows] = []
         deadline = time.monotonic() + timeout_s
@@ -269,9 +250,7 @@ class PolicySqlPool:
                     return _pad_results(results, len(jobs), QueryStatus.TIMED_OUT)
         return _pad_results(results, len(jobs), QueryStatus.UNAVAILABLE)
 
-    def run_write(
-        self, writers: list[PolicySqlSession], job: PolicySqlJob, timeout_s: float
-    ) -> StatusAndRows:
+    def run_write(self, writers: list[PolicySqlSession], job: PolicySqlJob, timeout_s: float) -> StatusAndRows:
         """Run a write on the first writable database, and return its status and row count.
 
         A write whose outcome is unknown is not repeated on another database.

@@ -37,12 +37,7 @@ class ConnectionWithReadTimeout(psycopg.Connection[Any]):
 
     timeout_s = 0.0
 
-    def wait(
-        self,
-        gen: PQGen[RV],
-        interval: float = _SIGNAL_CHECK_INTERVAL_S,
-        timeout: float | None = None,
-    ) -> RV:
+    def wait(self, gen: PQGen[RV], interval: float = _SIGNAL_CHECK_INTERVAL_S, timeout: float | None = None) -> RV:
         """Wait for the server's response, and close the connection on timeout."""
         try:
             return super().wait(gen, interval, timeout or self.timeout_s)
@@ -54,13 +49,7 @@ class ConnectionWithReadTimeout(psycopg.Connection[Any]):
 
 
 def make_postgresql_engine(
-    url: URL,
-    is_read_only: bool,
-    timeout_s: float,
-    *,
-    connect_timeout_s: int,
-    idle_transaction_s: int,
-    lock_wait_s: int,
+    url: URL, is_read_only: bool, timeout_s: float, *, connect_timeout_s: int, idle_transaction_s: int, lock_wait_s: int
 ) -> Engine:
     """Create an unpooled PostgreSQL engine with timeouts.
 
@@ -93,11 +82,7 @@ def make_postgresql_engine(
 
 
 def _connect(
-    connection_class: type[ConnectionWithReadTimeout],
-    _: Any,
-    __: Any,
-    connect_args: Any,
-    connect_kwargs: Any,
+    connection_class: type[ConnectionWithReadTimeout], _: Any, __: Any, connect_args: Any, connect_kwargs: Any
 ) -> Any:
     connection = _connect_to_primary(connection_class, connect_args, connect_kwargs)
     if connection.info.encoding == "ascii":

@@ -74,9 +74,7 @@ class PostgresqlStatements:
         result, self._was_parameter_cast_added = self._was_parameter_cast_added, False
         return result
 
-    def execute(
-        self, connection: Connection, statement: str, values: dict[str, SqlParameterValue]
-    ) -> int:
+    def execute(self, connection: Connection, statement: str, values: dict[str, SqlParameterValue]) -> int:
         """Execute a write and return the number of affected rows."""
         with self._open_cursor(connection, statement) as cursor:
             sql, parameters = self._bind(statement, values)
@@ -91,17 +89,11 @@ class PostgresqlStatements:
     ) -> ResultSets:
         """Run an SQL query once for each set of parameter values, and yield each result."""
         for values in parameters:
-            with closing(
-                self._stream_rows(connection, statement, values, preserve_column_types)
-            ) as rows:
+            with closing(self._stream_rows(connection, statement, values, preserve_column_types)) as rows:
                 yield next(rows), rows
 
     def _stream_rows(
-        self,
-        connection: Connection,
-        statement: str,
-        values: dict[str, SqlParameterValue],
-        is_typed: bool,
+        self, connection: Connection, statement: str, values: dict[str, SqlParameterValue], is_typed: bool
     ) -> Generator[Sequence[Any], None, None]:
         """Run a query, and yield first its column names and then each row as it arrives.
 
@@ -123,9 +115,7 @@ class PostgresqlStatements:
             columns = range(result.nfields)
             oids = [result.ftype(index) for index in columns]
             try:
-                yield [
-                    (result.fname(index) or b"").decode(encoding, "replace") for index in columns
-                ]
+                yield [(result.fname(index) or b"").decode(encoding, "replace") for index in columns]
                 for row in chain([first_row], stream):
                     yield [
                         _decode_column_value(data, converters.get(oid), encoding)
@@ -147,9 +137,7 @@ class PostgresqlStatements:
             for oid in _ALL_TYPE_OIDS:
                 driver.adapters.register_loader(oid, _RawBytesLoader)
 
-    def _bind(
-        self, statement: str, values: dict[str, SqlParameterValue]
-    ) -> tuple[str, list[SqlParameterValue]]:
+    def _bind(self, statement: str, values: dict[str, SqlParameterValue]) -> tuple[str, list[SqlParameterValue]]:
         """Replace each :name by a numbered parameter. Return the SQL and the parameter values."""
         parameters: list[SqlParameterValue] = []
         as_text = self._parameters_cast_to_text.get(statement, ())
@@ -161,9 +149,7 @@ class PostgresqlStatements:
         return PLACEHOLDER_PATTERN.sub(to_numbered, statement), parameters
 
     @contextmanager
-    def _open_cursor(
-        self, connection: Connection, statement: str
-    ) -> Iterator[psycopg.RawCursor[Any]]:
+    def _open_cursor(self, connection: Connection, statement: str) -> Iterator[psycopg.RawCursor[Any]]:
         """Provide a raw psycopg cursor on which to run `statement` within a `with` block.
 
         The cursor bypasses SQLAlchemy, so this method fires SQLAlchemy's execute events itself, to
@@ -178,9 +164,7 @@ class PostgresqlStatements:
                 yield cursor
             except psycopg.Error as error:
                 if error.sqlstate in _UNKNOWN_TYPE_SQLSTATES:
-                    self._cast_untyped_parameter_to_text(
-                        statement, error.diag.message_primary or ""
-                    )
+                    self._cast_untyped_parameter_to_text(statement, error.diag.message_primary or "")
                 if driver.closed:
                     connection.invalidate()
                 raise DBAPIError(None, None, error, connection_invalidated=driver.closed) from None
@@ -204,9 +188,7 @@ def _encoding_of(cursor: psycopg.RawCursor[Any]) -> str:
     return "utf-8" if encoding == "ascii" else encoding
 
 
-def _decode_column_value(
-    data: bytes | None, convert: Callable[[bytes], object] | None, encoding: str
-) -> object:
+def _decode_column_value(data: bytes | None, convert: Callable[[bytes], object] | None, encoding: str) -> object:
     if data is None:
         return None
     return convert(data) if convert else data.decode(encoding, "replace")

@@ -23,11 +23,7 @@ import orjson
 from proxy.limits import counters as counter_ids
 from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.table import SharedHashTable
-from proxy.shm.table_ids import (
-    CHANGE_LOG_READER_ID_FOR_STORAGE,
-    DIALOGS_TABLE_ID,
-    LOCATION_TABLE_ID,
-)
+from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE, DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset
 from proxy.storage.modes import (
     DIALOG_MODE_DELAYED,
@@ -36,11 +32,7 @@ from proxy.storage.modes import (
     SQL_ONLY,
     SYNCHRONOUS_WRITE_MODES,
 )
-from proxy.storage.queries import (
-    QueryKind,
-    StorageQuery,
-    decode_storage_query,
-)
+from proxy.storage.queries import QueryKind, StorageQuery, decode_storage_query
 from proxy.storage.rejected_writes import RejectedWriteLog
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
@@ -49,20 +41,14 @@ from workers.runtime.internal_messages import InternalMessage, broadcast_to_work
 from workers.settings import replicated_data
 from workers.settings.sections import Config
 from workers.storage.cdr_tables import CdrTableWriter
-from workers.storage.database import (
-    install_statement_counters,
-)
+from workers.storage.database import install_statement_counters
 from workers.storage.database_set import DatabaseSet
 from workers.storage.gateway_tables import GatewayTableLoader, configured_gateway_tables
 from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import SqlMirror
 from workers.storage.policy_sql_pool import PolicySqlPool
 from workers.storage.provisioning import ProvisioningReplicator
-from workers.storage.query_handlers import (
-    BUILTIN_QUERIES,
-    FIELD_COUNT_OF_USER_QUERY,
-    StorageQueryHandler,
-)
+from workers.storage.query_handlers import BUILTIN_QUERIES, FIELD_COUNT_OF_USER_QUERY, StorageQueryHandler
 from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
@@ -127,9 +113,7 @@ class VirtualIpTakeoverWatcher:
         self._ownership_by_virtual_ip = is_local
         if new_addresses:
             self._process_context.log.info(
-                "virtual IP acquired",
-                address=new_addresses[0],
-                remedy="reloading from the database",
+                "virtual IP acquired", address=new_addresses[0], remedy="reloading from the database"
             )
             self._start_rereading_location_table()
 
@@ -151,9 +135,7 @@ class StorageProcess:
         self.table_change_ring = process_context.tables.change_ring
         self.query_inbox = process_context.tables.storage_query_inbox
         self.shared_status_buffer = process_context.tables.storage_status
-        self.log_of_writes_rejected_by_db = RejectedWriteLog(
-            process_context.tables.registrations_rejected_by_db
-        )
+        self.log_of_writes_rejected_by_db = RejectedWriteLog(process_context.tables.registrations_rejected_by_db)
         process_table = process_context.tables.process_table
         self.counters = process_table.counters(process_context.process_table_row)
         self.wake_fd = process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE]
@@ -161,9 +143,7 @@ class StorageProcess:
         self.write_interval_s_by_table = db_write_interval_by_table(process_context.config)
         self.wakes_on_table_change = 0.0 in self.write_interval_s_by_table.values()
         self.next_write_at_by_table = dict.fromkeys(self.write_interval_s_by_table, 0.0)
-        self.memory_tables_by_id: dict[int, SharedHashTable] = {
-            LOCATION_TABLE_ID: process_context.tables.location
-        }
+        self.memory_tables_by_id: dict[int, SharedHashTable] = {LOCATION_TABLE_ID: process_context.tables.location}
         if process_context.tables.dialogs is not None:
             self.memory_tables_by_id[DIALOGS_TABLE_ID] = process_context.tables.dialogs
         for table in self.memory_tables_by_id.values():
@@ -173,15 +153,11 @@ class StorageProcess:
         self.database_set.loaded_tables.update(
             orjson.loads(self.shared_status_buffer.read() or b"{}").get("tables", ())
         )
-        self.virtual_ip_takeover_watcher = VirtualIpTakeoverWatcher(
-            process_context, self.database_set
-        )
+        self.virtual_ip_takeover_watcher = VirtualIpTakeoverWatcher(process_context, self.database_set)
         self.query_handler = StorageQueryHandler(process_context, self.database_set)
         self.required_table_checker = RequiredSqlTableChecker(process_context, self.database_set)
         self.subscriber_preloader = SubscriberPreloader(process_context, self.database_set)
-        self.policy_sql_pool = PolicySqlPool(
-            process_context, self.database_set.databases, self.query_handler
-        )
+        self.policy_sql_pool = PolicySqlPool(process_context, self.database_set.databases, self.query_handler)
         self.policy_sql_pool.wake_fd = self.wake_fd
         self.cdr_writer = CdrTableWriter(process_context, self.database_set.databases)
         self.gateway_loader = GatewayTableLoader(process_context, self.database_set.databases)
@@ -191,13 +167,9 @@ class StorageProcess:
         )
         self.sql_only_registrar: SqlOnlyRegistrar | None = None
         if settings.mode == SQL_ONLY:
-            self.sql_only_registrar = SqlOnlyRegistrar(
-                process_context, self.database_set, self.query_handler
-            )
+            self.sql_only_registrar = SqlOnlyRegistrar(process_context, self.database_set, self.query_handler)
         self.handler_by_query_kind = self._build_query_handlers()
-        poll_intervals = [
-            table.remote_change_poll_interval_s for table in self.database_set.mirrored_tables
-        ]
+        poll_intervals = [table.remote_change_poll_interval_s for table in self.database_set.mirrored_tables]
         self.idle_sleep_s = min([MAX_IDLE_SLEEP_S, *poll_intervals])
         self.next_active_db_selection_at = 0.0
         self.next_status_publish_at = 0.0
@@ -294,15 +266,9 @@ class StorageProcess:
         messages = self.query_inbox.pop_batch(MAX_QUERIES_PER_TICK)
         is_only_policy_sql = self.dispatch_queries([data for _, _, _, data in messages])
         has_work = False
-        if (
-            not is_only_policy_sql
-            or self.wakes_on_table_change
-            or now >= self.skip_background_tasks_until
-        ):
+        if not is_only_policy_sql or self.wakes_on_table_change or now >= self.skip_background_tasks_until:
             has_work = self._run_background_tasks(now)
-            self.skip_background_tasks_until = (
-                0.0 if has_work else now + MIN_BACKGROUND_TASK_INTERVAL_S
-            )
+            self.skip_background_tasks_until = 0.0 if has_work else now + MIN_BACKGROUND_TASK_INTERVAL_S
         return has_work or len(messages) == MAX_QUERIES_PER_TICK
 
     def _run_background_tasks(self, now: float) -> bool:
@@ -310,25 +276,18 @@ class StorageProcess:
         change_count = 0
         if self.write_interval_s_by_table:
             change_count = self.queue_table_changes_for_db(now)
-            if (
-                now >= self.next_active_db_selection_at
-                or not self.database_set.has_active_databases
-            ):
+            if now >= self.next_active_db_selection_at or not self.database_set.has_active_databases:
                 self.next_active_db_selection_at = now + DATABASE_RETRY_INTERVAL_S
                 active_before = self.database_set.active_databases
                 self.database_set.select_active_databases()
                 if self.database_set.active_databases != active_before:
                     self.publish_status()
             due_tables = {
-                table_id
-                for table_id, next_write_at in self.next_write_at_by_table.items()
-                if now >= next_write_at
+                table_id for table_id, next_write_at in self.next_write_at_by_table.items() if now >= next_write_at
             }
             if due_tables:
                 for table_id in due_tables:
-                    self.next_write_at_by_table[table_id] = (
-                        now + self.write_interval_s_by_table[table_id]
-                    )
+                    self.next_write_at_by_table[table_id] = now + self.write_interval_s_by_table[table_id]
                 self._flush_tables(due_tables)
         if self.sql_only_registrar is not None:
             self.sql_only_registrar.delete_expired_contacts(now)
@@ -358,14 +317,10 @@ class StorageProcess:
         The changes are read from a log in shared memory. If that log has overflowed, all records
         are queued. Return the number of log entries read.
         """
-        changes = self.table_change_reader.read_next_changes(
-            MAX_TABLE_CHANGES_PER_TICK, int(now * 1_000)
-        )
+        changes = self.table_change_reader.read_next_changes(MAX_TABLE_CHANGES_PER_TICK, int(now * 1_000))
         self.database_set.queue_changes(changes)
         if self.table_change_reader.has_missed_changes:
-            self.process_context.log.notice(
-                "change ring overrun", remedy="comparing the whole table"
-            )
+            self.process_context.log.notice("change ring overrun", remedy="comparing the whole table")
             self.table_change_reader.skip_to_ring_head()
             self.database_set.queue_all_records_for_writing()
         if len(changes) < MAX_TABLE_CHANGES_PER_TICK:
@@ -386,13 +341,9 @@ class StorageProcess:
                 self.log_of_writes_rejected_by_db.publish_rejected_writes(
                     self.database_set.pop_rejected_writes(), position
                 )
-                self.table_change_ring.set_processed_position(
-                    CHANGE_LOG_READER_ID_FOR_STORAGE, position
-                )
+                self.table_change_ring.set_processed_position(CHANGE_LOG_READER_ID_FOR_STORAGE, position)
                 if self.is_write_through:
-                    broadcast_to_workers(
-                        self.process_context, InternalMessage.DATABASE_WRITES_COMMITTED, b""
-                    )
+                    broadcast_to_workers(self.process_context, InternalMessage.DATABASE_WRITES_COMMITTED, b"")
         return is_written
 
     def shut_down(self) -> int:
@@ -405,26 +356,20 @@ class StorageProcess:
         while time.monotonic() < deadline and not have_workers_exited:
             self.tick(time.monotonic())
             self.process_context.heartbeat()
-            have_workers_exited = not any(
-                row.role.startswith("udp worker") for row in process_table.occupied_rows()
-            )
+            have_workers_exited = not any(row.role.startswith("udp worker") for row in process_table.occupied_rows())
             if not have_workers_exited:
                 select.select([], [], [], 0.01)
         while self.queue_table_changes_for_db(time.monotonic()):
             pass
         if self._flush_tables(set(self.write_interval_s_by_table)):
             if have_workers_exited and self.database_set.is_memory_synced_with_databases:
-                all_mirrors = [
-                    item for store in self.database_set.active_databases for item in store.mirrors
-                ]
+                all_mirrors = [item for store in self.database_set.active_databases for item in store.mirrors]
                 mirrors = [item for item in all_mirrors if isinstance(item, SqlMirror)]
                 databases = {item.database for item in mirrors}
                 tables = [item.table for item in mirrors]
                 write_shutdown_marker(databases, self.process_context.config.node.id, tables)
         elif self.database_set.pending_write_count:
-            self.process_context.log.error(
-                "changes not written", records=self.database_set.pending_write_count
-            )
+            self.process_context.log.error("changes not written", records=self.database_set.pending_write_count)
         self.database_set.close()
         return 0
 
@@ -450,18 +395,13 @@ class StorageProcess:
             if query.kind in _POLICY_SQL_QUERY_KINDS:
                 policy_sql_count += 1
                 self.policy_sql_pool.submit(query)
-            elif (
-                query.kind == QueryKind.SUBSCRIBER
-                and len(query.fields) == FIELD_COUNT_OF_USER_QUERY
-            ):
+            elif query.kind == QueryKind.SUBSCRIBER and len(query.fields) == FIELD_COUNT_OF_USER_QUERY:
                 users.append(query)
             elif query.kind in self.handler_by_query_kind:
                 self.handler_by_query_kind[query.kind](query)
         if users:
             self.query_handler.handle_subscriber_batch(users)
-            self.subscriber_preloader.count_lookups_and_preload_on_burst(
-                len(users), time.monotonic()
-            )
+            self.subscriber_preloader.count_lookups_and_preload_on_burst(len(users), time.monotonic())
         return 0 < policy_sql_count == len(messages)
 
     def _handle_ul_flush_command(self, _query: StorageQuery) -> None:
@@ -523,9 +463,7 @@ class StorageProcess:
                 {
                     "mode": self.process_context.config.storage.mode,
                     "policy": self.database_set.failover_policy,
-                    "loaded": self.database_set.are_tables_loaded(
-                        set(self.write_interval_s_by_table)
-                    ),
+                    "loaded": self.database_set.are_tables_loaded(set(self.write_interval_s_by_table)),
                     "lists": True,  # this version supports all list queries of workers
                     "away": any(group.is_down for group in self.database_set.failover_groups),
                     "tables": sorted(self.database_set.loaded_tables),
@@ -547,16 +485,9 @@ class StorageProcess:
         """
         impairments = {}
         if missing := ", ".join(self.required_table_checker.missing_tables):
-            impairments["tables"] = (
-                f"the database lacks the table {missing}: run `sipherd db create`"
-            )
-        if (
-            self.gateway_loader.load_error
-            and configured_gateway_tables(self.process_context.config).has_tables
-        ):
-            impairments["gateways"] = (
-                f"the gateway tables cannot be loaded: {self.gateway_loader.load_error}"
-            )
+            impairments["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"
+        if self.gateway_loader.load_error and configured_gateway_tables(self.process_context.config).has_tables:
+            impairments["gateways"] = f"the gateway tables cannot be loaded: {self.gateway_loader.load_error}"
         if failure := self.provisioning_replicator.describe_failure():
             impairments["provisioning"] = f"provisioned rows are not replicated: {failure}"
         for database, failure in self.cdr_writer.write_error_by_database.items():
@@ -572,9 +503,7 @@ def db_write_interval_by_table(config: Config) -> dict[int, float]:
     storage, dialog = config.storage, config.dialog
     schedule = {}
     if storage.mode in MIRRORED_TO_DB_MODES:
-        schedule[LOCATION_TABLE_ID] = (
-            0.0 if storage.mode in SYNCHRONOUS_WRITE_MODES else storage.interval_seconds
-        )
+        schedule[LOCATION_TABLE_ID] = 0.0 if storage.mode in SYNCHRONOUS_WRITE_MODES else storage.interval_seconds
     if dialog.is_stored_in_database:
         periods = {DIALOG_MODE_DELAYED: float(dialog.db_update_period), DIALOG_MODE_SHUTDOWN: inf}
         schedule[DIALOGS_TABLE_ID] = periods.get(dialog.db_mode, 0.0)
@@ -583,8 +512,6 @@ def db_write_interval_by_table(config: Config) -> dict[int, float]:
 
 def serve(process_context: ChildProcessContext) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
-    install_statement_counters(
-        process_context.tables.process_table.counters(process_context.process_table_row)
-    )
+    install_statement_counters(process_context.tables.process_table.counters(process_context.process_table_row))
     use_batch_scheduling()
     return StorageProcess(process_context).serve()

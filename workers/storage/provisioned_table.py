@@ -10,27 +10,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import (
-    Connection,
-    TableClause,
-    and_,
-    bindparam,
-    column,
-    insert,
-    inspect,
-    select,
-    update,
-)
+from sqlalchemy import Connection, TableClause, and_, bindparam, column, insert, inspect, select, update
 from sqlalchemy import delete as delete_from
 from sqlalchemy import table as table_clause
 
 from proxy.errors import SipherdError
-from proxy.storage.provisioned import (
-    RECORD_KEY_COLUMNS,
-    combine_checksums,
-    record_id_for_key,
-    row_checksum,
-)
+from proxy.storage.provisioned import RECORD_KEY_COLUMNS, combine_checksums, record_id_for_key, row_checksum
 from proxy.storage.schema import BINDING_URI_COLUMN_NAME
 
 ROWS_PER_PAGE: Final = 1_000  # rows read per query
@@ -95,9 +80,7 @@ class ReplicatedSqlTable:
         if name == "address" and "ip_addr" in columns:  # Kamailio's table
             key = ("ip_addr", "grp", "mask", "port")
         if not key or not set(key) <= set(columns) or not identity:
-            raise SipherdError(
-                f"table {name} has no unique key that identifies a row across databases"
-            )
+            raise SipherdError(f"table {name} has no unique key that identifies a row across databases")
         self.name = name
         self.key_columns = list(key)
         self.has_one_row_per_record = name not in RECORD_KEY_COLUMNS
@@ -109,10 +92,7 @@ class ReplicatedSqlTable:
         c = self._table.c
         self._all_rows_query = select(*(c[item] for item in (*identity, *self.columns)))
         self._row_match_condition = and_(
-            *(
-                c[item] == bindparam(f"{_CURRENT_VALUE_BIND_PARAM_PREFIX}{item}")
-                for item in identity
-            )
+            *(c[item] == bindparam(f"{_CURRENT_VALUE_BIND_PARAM_PREFIX}{item}") for item in identity)
         )
 
     def record_key_of_row(self, values: Sequence[Any]) -> list[str]:
@@ -122,10 +102,7 @@ class ReplicatedSqlTable:
         return [str(values[index]) for index in self._key_column_indexes]
 
     def scan_for_changed_records(
-        self,
-        connection: Connection,
-        previous_page_checksums: Mapping[int, ScannedRowRange],
-        ids_to_recheck: set[int],
+        self, connection: Connection, previous_page_checksums: Mapping[int, ScannedRowRange], ids_to_recheck: set[int]
     ) -> tuple[dict[int, ScannedRowRange], TableScanResult]:
         """Read a provisioned table to find the records that may have changed since the last scan.
 
@@ -157,9 +134,7 @@ class ReplicatedSqlTable:
         result: TableScanResult,
     ) -> None:
         seen_ids = set(result.record_ids)
-        for page_number, page_rows in groupby(
-            self._iter_raw_rows(connection), self._page_number_of_row
-        ):
+        for page_number, page_rows in groupby(self._iter_raw_rows(connection), self._page_number_of_row):
             rows = list(page_rows)
             # Hash the repr, because -1 and -2 have the same hash and PostgreSQL arrays and JSON
             # have none.
@@ -167,14 +142,10 @@ class ReplicatedSqlTable:
             if page is not None and page.content_hash == content_hash:
                 pages[page_number] = page
                 # Without a unique key, a record may also have rows in other pages.
-                if self.has_one_row_per_record and (
-                    not seen_ids or seen_ids.isdisjoint(page.record_ids)
-                ):
+                if self.has_one_row_per_record and (not seen_ids or seen_ids.isdisjoint(page.record_ids)):
                     continue
             else:
-                page = pages[page_number] = self._checksum_row_range(
-                    content_hash, rows, result.keys_by_record_id
-                )
+                page = pages[page_number] = self._checksum_row_range(content_hash, rows, result.keys_by_record_id)
             result.add_page(page)
         for page_number, page in previous_pages.items():
             if pages.get(page_number) is not page:
@@ -203,30 +174,22 @@ class ReplicatedSqlTable:
         if len(self.primary_key) > 1:
             yield from connection.execute(self._all_rows_query.order_by(key_column)).all()
             return
-        rows = connection.execute(
-            self._all_rows_query.order_by(key_column).limit(ROWS_PER_PAGE)
-        ).all()
+        rows = connection.execute(self._all_rows_query.order_by(key_column).limit(ROWS_PER_PAGE)).all()
         next_page_query = (
-            self._all_rows_query.where(key_column > bindparam("after"))
-            .order_by(key_column)
-            .limit(ROWS_PER_PAGE)
+            self._all_rows_query.where(key_column > bindparam("after")).order_by(key_column).limit(ROWS_PER_PAGE)
         )
         while rows:
             yield from rows
             if len(rows) < ROWS_PER_PAGE:
                 return
-            rows = connection.execute(
-                next_page_query, {"after": _decode_if_bytes(rows[-1][0])}
-            ).all()
+            rows = connection.execute(next_page_query, {"after": _decode_if_bytes(rows[-1][0])}).all()
 
     def _split_primary_key_and_values(self, row: Sequence[Any]) -> ProvisionedRow:
         width = len(self.primary_key)
         values = tuple(map(_decode_if_bytes, row))
         return ProvisionedRow(values[:width], values[width:])
 
-    def fetch_records(
-        self, connection: Connection, keys: Sequence[list[str]]
-    ) -> dict[int, list[ProvisionedRow]]:
+    def fetch_records(self, connection: Connection, keys: Sequence[list[str]]) -> dict[int, list[ProvisionedRow]]:
         """Read the database rows of the provisioned records with these keys, and return them
         grouped by record ID.
         """
@@ -235,9 +198,7 @@ class ReplicatedSqlTable:
         query = self._all_rows_query.where(key_column.in_(sorted({key[0] for key in keys})))
         rows_by_record_id: dict[int, list[ProvisionedRow]] = defaultdict(list)
         for row in map(self._split_primary_key_and_values, connection.execute(query)):
-            if (
-                record_id := record_id_for_key(self.name, self.record_key_of_row(row.values))
-            ) in record_ids:
+            if (record_id := record_id_for_key(self.name, self.record_key_of_row(row.values))) in record_ids:
                 rows_by_record_id[record_id].append(row)
         return rows_by_record_id
 
@@ -260,9 +221,7 @@ class ReplicatedSqlTable:
         (local rows, peer's rows) pair for each. `columns` names the columns of the peer's rows;
         those that the local table lacks are ignored.
         """
-        common_columns = [
-            (index, name) for index, name in enumerate(columns) if name in self.columns
-        ]
+        common_columns = [(index, name) for index, name in enumerate(columns) if name in self.columns]
         old_rows: list[dict[str, Any]] = []
         changed: list[dict[str, Any]] = []
         new_rows: list[dict[str, Any]] = []

@@ -28,11 +28,7 @@ from proxy.storage.row_messages import (
     table_names_hash,
 )
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import (
-    CLUSTERER_PSEUDO_WORKER_INDEX,
-    InternalMessage,
-    send_internal_message,
-)
+from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage, send_internal_message
 from workers.storage.circuit_breaker import DatabaseReadOnlyError, DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioning_state import ChangedKeysByTable, ProvisioningSyncState
@@ -58,17 +54,13 @@ class ProvisioningReplicator:
     It passes messages between the replication thread and the process's main loop.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, readers: RowCacheInvalidator, wake_fd: int
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, readers: RowCacheInvalidator, wake_fd: int) -> None:
         config = process_context.config
         self._process_context = process_context
         self._cache_invalidator = readers
         self._wake_fd = wake_fd
         self._peer_message_queue: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
-        self._thread_output_queue: queue.SimpleQueue[tuple[int, bytes] | ChangedKeysByTable] = (
-            queue.SimpleQueue()
-        )
+        self._thread_output_queue: queue.SimpleQueue[tuple[int, bytes] | ChangedKeysByTable] = queue.SimpleQueue()
         tables = config.cluster.provisioned if config.cluster.is_clustering_enabled else ()
         self._sync_thread: ProvisioningSyncThread | None = None
         if tables:
@@ -107,10 +99,7 @@ class ProvisioningReplicator:
                 node, message = output
                 data = node.to_bytes(2, "little") + message
                 send_internal_message(
-                    self._process_context,
-                    CLUSTERER_PSEUDO_WORKER_INDEX,
-                    InternalMessage.PROVISIONED_ROWS,
-                    data,
+                    self._process_context, CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage.PROVISIONED_ROWS, data
                 )
 
 
@@ -133,9 +122,7 @@ class ProvisioningSyncThread:
             provisioned_tables_by_name=tables,
             log=process_context.log,
         )
-        self._row_replication_state = self._replication_state_factory(
-            next(self._database_url_cycle)
-        )
+        self._row_replication_state = self._replication_state_factory(next(self._database_url_cycle))
         self._table_names_hash = table_names_hash(tables)
         self._next_table_scan_at = self._next_data_hash_broadcast_at = 0.0
         self._sync_requested_at_by_peer: dict[int, float] = {}
@@ -201,9 +188,7 @@ class ProvisioningSyncThread:
         ):
             return ""
         # A full disk fails only the writes, so the scans in between prove nothing.
-        return self._last_error or (
-            "" if self._has_caught_up_with_peer else "they are still being copied"
-        )
+        return self._last_error or ("" if self._has_caught_up_with_peer else "they are still being copied")
 
     def _pause(self, seconds: float) -> None:
         """Suspend the replication thread for `seconds`. Messages that peers send meanwhile are
@@ -236,8 +221,7 @@ class ProvisioningSyncThread:
                 (
                     BROADCAST_NODE_ID,
                     encode_checksum_announcement(
-                        self._table_names_hash,
-                        self._row_replication_state.record_index.overall_checksum,
+                        self._table_names_hash, self._row_replication_state.record_index.overall_checksum
                     ),
                 )
             )
@@ -265,8 +249,7 @@ class ProvisioningSyncThread:
                 (
                     node,
                     encode_database_sync_response(
-                        self._table_names_hash,
-                        self._row_replication_state.build_sync_response(*content),
+                        self._table_names_hash, self._row_replication_state.build_sync_response(*content)
                     ),
                 )
             )
@@ -279,10 +262,7 @@ class ProvisioningSyncThread:
         No request is sent if a recent sync with that peer brought no new rows.
         """
         now = time.monotonic()
-        root_hashes = (
-            self._data_hash_by_peer[node],
-            self._row_replication_state.record_index.overall_checksum,
-        )
+        root_hashes = (self._data_hash_by_peer[node], self._row_replication_state.record_index.overall_checksum)
         if root_hashes[0] == root_hashes[1]:
             self._row_replication_state.clear_record_errors()
             self._has_caught_up_with_peer, self._last_error = True, ""
@@ -291,18 +271,13 @@ class ProvisioningSyncThread:
             or now < self._sync_requested_at_by_peer.get(node, 0.0) + _PEER_SYNC_RESPONSE_TIMEOUT_S
         ):
             return
-        if (
-            self._sync_backoff_by_peer.get(node, ())[:2] != root_hashes
-            or now >= self._sync_backoff_by_peer[node][2]
-        ):
+        if self._sync_backoff_by_peer.get(node, ())[:2] != root_hashes or now >= self._sync_backoff_by_peer[node][2]:
             self._send_sync_request(node, 0)
 
     def _send_sync_request(self, node: int, first_bucket: int) -> None:
         self._sync_requested_at_by_peer[node] = time.monotonic()
         checksums: array[int] = self._row_replication_state.record_index.bucket_checksums
-        self._post_to_main_loop(
-            (node, encode_sync_request(self._table_names_hash, first_bucket, checksums))
-        )
+        self._post_to_main_loop((node, encode_sync_request(self._table_names_hash, first_bucket, checksums)))
 
     def _on_sync_response(self, node: int, response: DatabaseSyncResponse) -> None:
         self._sync_requested_at_by_peer.pop(node, None)

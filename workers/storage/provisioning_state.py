@@ -74,9 +74,7 @@ class ProvisioningSyncState:
     restored backup therefore has matching state, and a killed process resumes where it stopped.
     """
 
-    def __init__(
-        self, url: str, node_id: int, provisioned_tables_by_name: Sequence[str], log: Log
-    ) -> None:
+    def __init__(self, url: str, node_id: int, provisioned_tables_by_name: Sequence[str], log: Log) -> None:
         self.read_only_database = Database(url, log, is_read_only=True)
         self.writable_database = Database(url, log)
         self.node_id, self.log = node_id, log
@@ -135,9 +133,7 @@ class ProvisioningSyncState:
         return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
 
     def _store_record_replication_states(
-        self,
-        connection: Connection,
-        states: Sequence[tuple[str, list[str], ProvisionedRecordVersionAndChecksums]],
+        self, connection: Connection, states: Sequence[tuple[str, list[str], ProvisionedRecordVersionAndChecksums]]
     ) -> None:
         """Write the replication version and checksums of the given provisioned records to the
         replication state table.
@@ -191,9 +187,7 @@ class ProvisioningSyncState:
 
         This runs every second and must be cheap.
         """
-        marker = _read_database_change_token(
-            connection, list(self.record_index.record_states_by_table)
-        )
+        marker = _read_database_change_token(connection, list(self.record_index.record_states_by_table))
         has_changed = bool(marker != self._last_database_change_token)
         self._last_database_change_token = marker
         return has_changed
@@ -203,29 +197,16 @@ class ProvisioningSyncState:
         ids_to_recheck = self._record_ids_to_recheck.pop(name, set())
         if not previous_pages:
             ids_to_recheck.update(self.record_index.record_states_by_table[name])
-        self.provisioned_tables_by_name[name], (pages, scan_result) = (
-            self.read_only_database.run_in_transaction(
-                partial(
-                    _scan_table_for_changes,
-                    name=name,
-                    previous_pages=previous_pages,
-                    ids_to_recheck=ids_to_recheck,
-                )
-            )
+        self.provisioned_tables_by_name[name], (pages, scan_result) = self.read_only_database.run_in_transaction(
+            partial(_scan_table_for_changes, name=name, previous_pages=previous_pages, ids_to_recheck=ids_to_recheck)
         )
-        changed = self.record_index.changed_record_ids(
-            name, scan_result.record_ids, scan_result.checksum_by_record_id
-        )
-        deleted_ids = {
-            record_id for record_id in changed if record_id not in scan_result.checksum_by_record_id
-        }
+        changed = self.record_index.changed_record_ids(name, scan_result.record_ids, scan_result.checksum_by_record_id)
+        deleted_ids = {record_id for record_id in changed if record_id not in scan_result.checksum_by_record_id}
         if self._is_deletion_deferred(
             name, len(deleted_ids), sum(len(page.record_ids) for page in pages.values()), now_ms
         ):
             self._record_ids_to_recheck[name] = deleted_ids
-            changed = [
-                record_id for record_id in changed if record_id in scan_result.checksum_by_record_id
-            ]
+            changed = [record_id for record_id in changed if record_id in scan_result.checksum_by_record_id]
         for chunk in split_into_write_chunks(changed):
             keys = self._update_record_replication_states(name, chunk, scan_result, now_ms)
             self._changed_keys_not_yet_returned.setdefault(name, []).extend(keys)
@@ -233,9 +214,7 @@ class ProvisioningSyncState:
         # stored last, so that a failed scan is repeated
         self._scanned_row_ranges_by_table[name] = pages
 
-    def _is_deletion_deferred(
-        self, name: str, deleted_count: int, remaining_count: int, now_ms: int
-    ) -> bool:
+    def _is_deletion_deferred(self, name: str, deleted_count: int, remaining_count: int, now_ms: int) -> bool:
         """Return True if the deletion of many records from the table `name` must not be replicated
         yet.
 
@@ -248,11 +227,7 @@ class ProvisioningSyncState:
             return False
         if name not in self._mass_delete_time_by_table:
             self.log.notice("many rows are gone", table=name, rows=deleted_count)
-        if (
-            now_ms
-            < self._mass_delete_time_by_table.setdefault(name, now_ms)
-            + _MASS_DELETE_REPLICATION_DELAY_MS
-        ):
+        if now_ms < self._mass_delete_time_by_table.setdefault(name, now_ms) + _MASS_DELETE_REPLICATION_DELAY_MS:
             return True
         del self._mass_delete_time_by_table[name]
         return False
@@ -315,12 +290,8 @@ class ProvisioningSyncState:
             version = initial_record_version(self.node_id)
             if table not in self._never_scanned_tables:
                 previous = states.get(record_id)
-                version = next_record_version(
-                    now_ms, self.node_id, previous.version if previous else 0
-                )
-            new_states.append(
-                (table, key, ProvisionedRecordVersionAndChecksums(version, checksum, checksum))
-            )
+                version = next_record_version(now_ms, self.node_id, previous.version if previous else 0)
+            new_states.append((table, key, ProvisionedRecordVersionAndChecksums(version, checksum, checksum)))
         self.writable_database.run_in_transaction(
             lambda connection: self._store_record_replication_states(connection, new_states)
         )
@@ -329,9 +300,7 @@ class ProvisioningSyncState:
 
     # -- Synchronization with peers ----------------------------------------------------------------
 
-    def build_sync_response(
-        self, first_bucket: int, peer_checksums: Sequence[int]
-    ) -> DatabaseSyncResponse:
+    def build_sync_response(self, first_bucket: int, peer_checksums: Sequence[int]) -> DatabaseSyncResponse:
         """Build the response to a peer's request to synchronize provisioned rows.
 
         Records are grouped into hash buckets, and `peer_checksums` holds the peer's checksum of
@@ -342,16 +311,10 @@ class ProvisioningSyncState:
         records: list[ProvisionedRecord] = []
         size = 0
         # records in an average bucket
-        records_per_bucket = (
-            1
-            + sum(map(len, self.record_index.record_states_by_table.values())) // SYNC_BUCKET_COUNT
-        )
-        buckets_per_query = min(
-            max(RECORDS_PER_QUERY // records_per_bucket, 1), RECORDS_PER_QUERY // 2
-        )
+        records_per_bucket = 1 + sum(map(len, self.record_index.record_states_by_table.values())) // SYNC_BUCKET_COUNT
+        buckets_per_query = min(max(RECORDS_PER_QUERY // records_per_bucket, 1), RECORDS_PER_QUERY // 2)
         for chunk in split_into_write_chunks(
-            list(self.record_index.differing_buckets(peer_checksums, first_bucket)),
-            buckets_per_query,
+            list(self.record_index.differing_buckets(peer_checksums, first_bucket)), buckets_per_query
         ):
             bucket_records = self.read_only_database.run_in_transaction(
                 partial(self._read_records_in_hash_buckets, buckets=chunk)
@@ -362,21 +325,14 @@ class ProvisioningSyncState:
                 for record in bucket_records[bucket]:
                     if (length := encoded_record_size(record)) > _MAX_RECORD_BYTES:
                         reason = f"the rows of {record.key} are too large to replicate"
-                        self._log_not_replicated(
-                            record.table, record_id_for_key(record.table, record.key), reason
-                        )
+                        self._log_not_replicated(record.table, record_id_for_key(record.table, record.key), reason)
                         continue
                     size += length
                     records.append(record)
         return self._make_sync_response(records, 0)
 
-    def _make_sync_response(
-        self, records: list[ProvisionedRecord], next_bucket: int
-    ) -> DatabaseSyncResponse:
-        columns = {
-            item: self.provisioned_tables_by_name[item].columns
-            for item in {r.table for r in records}
-        }
+    def _make_sync_response(self, records: list[ProvisionedRecord], next_bucket: int) -> DatabaseSyncResponse:
+        columns = {item: self.provisioned_tables_by_name[item].columns for item in {r.table for r in records}}
         return DatabaseSyncResponse(columns, records, next_bucket)
 
     def _read_records_in_hash_buckets(
@@ -389,14 +345,9 @@ class ProvisioningSyncState:
         of the tables are skipped.
         """
         in_buckets = or_(
-            *(
-                _replication_state_columns.id.between(*record_id_range_of_bucket(bucket))
-                for bucket in buckets
-            )
+            *(_replication_state_columns.id.between(*record_id_range_of_bucket(bucket)) for bucket in buckets)
         )
-        query = select(
-            _replication_state_columns.table_name, _replication_state_columns.row_key
-        ).where(in_buckets)
+        query = select(_replication_state_columns.table_name, _replication_state_columns.row_key).where(in_buckets)
         keys: dict[str, KeyColumnValuesPerRecord] = defaultdict(list)
         for name, key in connection.execute(query):
             if name in self.provisioned_tables_by_name:
@@ -409,19 +360,13 @@ class ProvisioningSyncState:
                 record_id = record_id_for_key(name, key)
                 state = self.record_index.record_states_by_table[name].get(record_id)
                 record_rows = rows.get(record_id, [])
-                if state is not None and state.local_database_checksum == table.checksum_of_rows(
-                    record_rows
-                ):
+                if state is not None and state.local_database_checksum == table.checksum_of_rows(record_rows):
                     values = [list(row.values) for row in record_rows]
-                    record = ProvisionedRecord(
-                        name, key, state.version, state.origin_node_checksum, values
-                    )
+                    record = ProvisionedRecord(name, key, state.version, state.origin_node_checksum, values)
                     records_by_bucket[record_bucket_index(record_id)].append(record)
         return records_by_bucket
 
-    def apply_sync_response(
-        self, response: DatabaseSyncResponse
-    ) -> dict[str, KeyColumnValuesPerRecord]:
+    def apply_sync_response(self, response: DatabaseSyncResponse) -> dict[str, KeyColumnValuesPerRecord]:
         """Write the records that another node has sent, such as users, to the local database.
 
         Only records that are newer than the local ones are written. Return the keys of the changed
@@ -430,18 +375,13 @@ class ProvisioningSyncState:
         records_by_table: dict[str, list[ProvisionedRecord]] = defaultdict(list)
         for record in response.records:
             record_id = record_id_for_key(record.table, record.key)
-            if (
-                record.table in self.provisioned_tables_by_name
-                and self.record_index.should_accept_peer_record(
-                    record.table, record_id, record.version, record.checksum
-                )
+            if record.table in self.provisioned_tables_by_name and self.record_index.should_accept_peer_record(
+                record.table, record_id, record.version, record.checksum
             ):
                 records_by_table[record.table].append(record)
         for name, records in records_by_table.items():
             for chunk in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
-                self._apply_records(
-                    self.provisioned_tables_by_name[name], response.columns[name], chunk
-                )
+                self._apply_records(self.provisioned_tables_by_name[name], response.columns[name], chunk)
         return self._pop_changed_keys()
 
     def _apply_records(
@@ -461,9 +401,7 @@ class ProvisioningSyncState:
                 for record in records:
                     self._apply_records(table, columns, [record])
             else:
-                self._log_not_replicated(
-                    table.name, record_id_for_key(table.name, records[0].key), error
-                )
+                self._log_not_replicated(table.name, record_id_for_key(table.name, records[0].key), error)
             return
         for _, key, state in states:
             record_id = record_id_for_key(table.name, key)
@@ -499,16 +437,12 @@ class ProvisioningSyncState:
         stored = table.fetch_records(connection, keys)
         new_states = []
         for record in accepted:
-            local_checksum = table.checksum_of_rows(
-                stored.get(record_id_for_key(table.name, record.key), [])
-            )
+            local_checksum = table.checksum_of_rows(stored.get(record_id_for_key(table.name, record.key), []))
             new_states.append(
                 (
                     table.name,
                     record.key,
-                    ProvisionedRecordVersionAndChecksums(
-                        record.version, record.checksum, local_checksum
-                    ),
+                    ProvisionedRecordVersionAndChecksums(record.version, record.checksum, local_checksum),
                 )
             )
         if new_states:
@@ -525,9 +459,7 @@ class ProvisioningSyncState:
         """Forget why individual records could not be replicated, but keep the errors of whole
         tables. Called once this node and a peer have identical data.
         """
-        self.replication_errors = {
-            key: reason for key, reason in self.replication_errors.items() if not key[1]
-        }
+        self.replication_errors = {key: reason for key, reason in self.replication_errors.items() if not key[1]}
 
     def close(self) -> None:
         """Close the database connections."""
@@ -536,10 +468,7 @@ class ProvisioningSyncState:
 
 
 def _scan_table_for_changes(
-    connection: Connection,
-    name: str,
-    previous_pages: dict[int, ScannedRowRange],
-    ids_to_recheck: set[int],
+    connection: Connection, name: str, previous_pages: dict[int, ScannedRowRange], ids_to_recheck: set[int]
 ) -> tuple[ReplicatedSqlTable, tuple[dict[int, ScannedRowRange], TableScanResult]]:
     table = ReplicatedSqlTable(connection, name)
     return table, table.scan_for_changed_records(connection, previous_pages, ids_to_recheck)
@@ -562,11 +491,7 @@ def _read_database_change_token(connection: Connection, tables: list[str]) -> An
             for name in tables
             if name in existing
         ]
-        return (
-            connection.exec_driver_sql(" UNION ALL ".join(checksum_queries)).all()
-            if checksum_queries
-            else []
-        )
+        return connection.exec_driver_sql(" UNION ALL ".join(checksum_queries)).all() if checksum_queries else []
     names = ", ".join(f"`{name}`" for name in tables)
     return connection.exec_driver_sql(f"CHECKSUM TABLE {names}").all()
 

@@ -90,27 +90,15 @@ def _decode_field(field: bytes | None) -> str:
 
 
 # Selected with *, because older tables lack some of these columns and newer ones lack the last.
-SUBSCRIBER_COLUMNS: Final = (
-    "username",
-    "domain",
-    "password",
-    "ha1",
-    "ha1_sha256",
-    "ha1_sha512t256",
-    "ha1b",
-)
-ALL_SUBSCRIBERS_QUERY: Final[Select[Any]] = select(literal_column("*")).select_from(
-    schema.subscriber_table
-)
+SUBSCRIBER_COLUMNS: Final = ("username", "domain", "password", "ha1", "ha1_sha256", "ha1_sha512t256", "ha1b")
+ALL_SUBSCRIBERS_QUERY: Final[Select[Any]] = select(literal_column("*")).select_from(schema.subscriber_table)
 DOMAIN_COLUMNS: Final = ("domain", "attrs", "accept_subdomain")
 ADDRESS_COLUMNS: Final = ("grp", "ip", "mask", "port", "proto", "pattern", "context_info")
 
 
 def _select_subscriber(fields: FieldValues) -> Executable:
     return ALL_SUBSCRIBERS_QUERY.where(
-        *_user_conditions(
-            _subscriber_table_columns.username, _subscriber_table_columns.domain, fields
-        )
+        *_user_conditions(_subscriber_table_columns.username, _subscriber_table_columns.domain, fields)
     )
 
 
@@ -123,9 +111,7 @@ def _select_subscribers_by_name(names: Sequence[str], domain: bytes | None) -> E
     return (
         query
         if domain is None
-        else query.where(
-            domain_sql_condition(_subscriber_table_columns.domain, _decode_field(domain))
-        )
+        else query.where(domain_sql_condition(_subscriber_table_columns.domain, _decode_field(domain)))
     )
 
 
@@ -145,9 +131,7 @@ def _select_aliases(fields: FieldValues) -> Executable:
     if not fields:
         return query
     return query.where(
-        *_user_conditions(
-            _alias_table_columns.alias_username, _alias_table_columns.alias_domain, fields
-        )
+        *_user_conditions(_alias_table_columns.alias_username, _alias_table_columns.alias_domain, fields)
     )
 
 
@@ -160,8 +144,7 @@ def _select_digest_algorithms_in_use(_fields: FieldValues) -> Executable:
 
 # Kamailio has no column for SHA-256 and stores such a hash in `ha1`.
 _SELECT_KAMAILIO_DIGEST_HASH_TYPES: Final[Executable] = select(
-    exists().where(func.length(_subscriber_table_columns.ha1) == SHA256_HEX_DIGITS),
-    literal_column("0"),
+    exists().where(func.length(_subscriber_table_columns.ha1) == SHA256_HEX_DIGITS), literal_column("0")
 )
 
 
@@ -178,11 +161,7 @@ def _select_addresses(_fields: FieldValues) -> Executable:
 
 
 def _select_dialplan(_fields: FieldValues) -> Executable:
-    return (
-        select(literal_column("*"))
-        .select_from(schema.dialplan_table)
-        .order_by(schema.dialplan_table.c.id)
-    )
+    return select(literal_column("*")).select_from(schema.dialplan_table).order_by(schema.dialplan_table.c.id)
 
 
 def _select_cluster_nodes(_fields: FieldValues) -> Executable:
@@ -230,10 +209,7 @@ class StorageQueryHandler:
         result to the worker that asked for it.
         """
         min_fields, query = BUILTIN_QUERIES[storage_query.kind]
-        if (
-            0 < len(storage_query.fields) < max(min_fields, 2)
-            or len(storage_query.fields) < min_fields
-        ):
+        if 0 < len(storage_query.fields) < max(min_fields, 2) or len(storage_query.fields) < min_fields:
             self.send_result(storage_query, QueryStatus.FAILED, [])
             return
         try:
@@ -243,9 +219,7 @@ class StorageQueryHandler:
         except UnsupportedCharacters:  # no row can contain these characters, such as an emoji
             self.send_result(storage_query, QueryStatus.ANSWERED, [])
         except SqlStatementRejected as error:
-            if storage_query.kind in _QUERIES_ON_OPTIONAL_TABLES and isinstance(
-                error, SqlSchemaMismatch
-            ):
+            if storage_query.kind in _QUERIES_ON_OPTIONAL_TABLES and isinstance(error, SqlSchemaMismatch):
                 self.send_result(storage_query, QueryStatus.ANSWERED, [])
                 return
             if isinstance(error, SqlSchemaMismatch):
@@ -258,9 +232,7 @@ class StorageQueryHandler:
             self.send_result(storage_query, QueryStatus.FAILED, [])
         else:
             self.logged_errors.pop(storage_query.kind, None)
-            self.send_result(
-                storage_query, QueryStatus.ANSWERED, [row_to_fields(row) for row in rows]
-            )
+            self.send_result(storage_query, QueryStatus.ANSWERED, [row_to_fields(row) for row in rows])
 
     def _fetch(self, kind: int, statement: Executable) -> Sequence[Any]:
         try:
@@ -279,15 +251,11 @@ class StorageQueryHandler:
         for query in queries:
             by_domain[query.fields[1]].append(query)
         for domain, storage_query_inbox in by_domain.items():
-            if len(storage_query_inbox) == 1 or not self._look_up_subscribers_of_domain(
-                domain, storage_query_inbox
-            ):
+            if len(storage_query_inbox) == 1 or not self._look_up_subscribers_of_domain(domain, storage_query_inbox):
                 for query in storage_query_inbox:
                     self.handle_query(query)
 
-    def _look_up_subscribers_of_domain(
-        self, domain: bytes | None, queries: list[StorageQuery]
-    ) -> bool:
+    def _look_up_subscribers_of_domain(self, domain: bytes | None, queries: list[StorageQuery]) -> bool:
         """Look up several subscribers of one domain with one SQL query, and send each worker its
         result.
 

@@ -104,27 +104,20 @@ class Store(KeyValueLocationStore):
             keys.append(LOCATION_KEY_PREFIX + aor)
             values += (aor, old_version, version, expires_at, text)
         conflicts = self._compare_and_set_script(keys, values)
-        return {
-            changes[index].aor: text
-            for index, text in zip(conflicts[::2], conflicts[1::2], strict=True)
-        }
+        return {changes[index].aor: text for index, text in zip(conflicts[::2], conflicts[1::2], strict=True)}
 
     def read_location_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         """Return the bindings of each AoR, as the JSON document stored in Redis. The document is
         b"" if the AoR's key is missing or does not hold a string.
         """
-        return [
-            item or b"" for item in self._client.mget([LOCATION_KEY_PREFIX + aor for aor in aors])
-        ]
+        return [item or b"" for item in self._client.mget([LOCATION_KEY_PREFIX + aor for aor in aors])]
 
     def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
         """Return the next batch of AoRs and the next cursor, using SCAN."""
         next_cursor, keys = self._client.scan(
             int(cursor or 0), match=LOCATION_KEY_PREFIX + b"*", count=REDIS_READ_BATCH_SIZE
         )
-        return [key.removeprefix(LOCATION_KEY_PREFIX) for key in keys], str(next_cursor) if int(
-            next_cursor
-        ) else ""
+        return [key.removeprefix(LOCATION_KEY_PREFIX) for key in keys], str(next_cursor) if int(next_cursor) else ""
 
     def change_feed_end_position(self) -> str:
         """Return the id of the last entry in the change stream."""
@@ -145,19 +138,13 @@ class Store(KeyValueLocationStore):
         If the entry at that position has been trimmed from the stream, later ones may be lost too,
         so the batch is marked as incomplete.
         """
-        entries = self._client.xrange(
-            _CHANGE_STREAM_KEY, min=feed_position, count=REDIS_READ_BATCH_SIZE + 1
-        )
-        is_complete = feed_position == _STREAM_START_ID or bool(
-            entries and entries[0][0].decode() == feed_position
-        )
+        entries = self._client.xrange(_CHANGE_STREAM_KEY, min=feed_position, count=REDIS_READ_BATCH_SIZE + 1)
+        is_complete = feed_position == _STREAM_START_ID or bool(entries and entries[0][0].decode() == feed_position)
         versions: dict[bytes, bytes] = {}
         for entry_id, fields in entries:
             if entry_id.decode() != feed_position:
                 versions.update(fields)
-        return ChangeFeedBatch(
-            versions, entries[-1][0].decode() if entries else _STREAM_START_ID, is_complete
-        )
+        return ChangeFeedBatch(versions, entries[-1][0].decode() if entries else _STREAM_START_ID, is_complete)
 
     @classmethod
     def find_unsafe_server_settings(cls, url: str) -> list[str]:
@@ -194,8 +181,7 @@ def find_unsafe_redis_settings(info: dict[str, Any]) -> list[str]:
     policy = str(info.get("maxmemory_policy", _NOEVICTION_MEMORY_POLICY))
     if policy != _NOEVICTION_MEMORY_POLICY:
         messages.append(
-            f"maxmemory-policy is {policy}, which can evict registrations: "
-            f"it must be {_NOEVICTION_MEMORY_POLICY}"
+            f"maxmemory-policy is {policy}, which can evict registrations: it must be {_NOEVICTION_MEMORY_POLICY}"
         )
     if info.get("cluster_enabled"):
         messages.append("Redis Cluster is not supported: use a primary with replicas")

@@ -13,17 +13,9 @@ from proxy.storage.queries import QueryKind, StorageQuery
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
-from workers.runtime.user_cache import (
-    clear_subscriber_cache,
-    get_subscriber_cache,
-    subscriber_cache_keys,
-)
+from workers.runtime.user_cache import clear_subscriber_cache, get_subscriber_cache, subscriber_cache_keys
 from workers.storage.gateway_tables import GatewayTableLoader
-from workers.tables.users import (
-    ADDRESS_CACHED_TABLE_ID,
-    DIALPLAN_CACHED_TABLE_ID,
-    DOMAIN_CACHED_TABLE_ID,
-)
+from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 
 CACHED_TABLE_ID_BY_NAME: Final = {
     "domain": DOMAIN_CACHED_TABLE_ID,
@@ -43,9 +35,7 @@ class RowCacheInvalidator:
     after their database rows have changed.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, gateway_loader: GatewayTableLoader
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, gateway_loader: GatewayTableLoader) -> None:
         self._process_context, self._gateway_loader = process_context, gateway_loader
 
     def on_rows_changed(self, changes: ChangedKeysByTable) -> None:
@@ -54,20 +44,11 @@ class RowCacheInvalidator:
             # any active worker will do
             worker = self._process_context.tables.worker_by_call_id_shard.owning_worker(0)
             list_id = bytes((CACHED_TABLE_ID_BY_NAME[name],))
-            send_internal_message(
-                self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, list_id
-            )
+            send_internal_message(self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, list_id)
         config = self._process_context.config
-        gateway_tables = {
-            config.media.table,
-            *(gateway.table for gateway in config.gateways.values()),
-        }
-        if gateway_tables & {
-            DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes
-        }:
-            self._gateway_loader.on_reload_requested(
-                StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])
-            )
+        gateway_tables = {config.media.table, *(gateway.table for gateway in config.gateways.values())}
+        if gateway_tables & {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}:
+            self._gateway_loader.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
         if _KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
             self._invalidate_users(changes)
 

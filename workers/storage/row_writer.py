@@ -32,9 +32,7 @@ class BulkRowUpserter:
     def upsert_rows(self, connection: Connection, rows: Sequence[LocationRow]) -> None:
         """Insert the rows, or update the existing rows with the same keys."""
         for chunk in split_into_write_chunks(rows):
-            connection.exec_driver_sql(
-                self._sql, [self._sql_parameter_getter(row) for row in chunk]
-            )
+            connection.exec_driver_sql(self._sql, [self._sql_parameter_getter(row) for row in chunk])
 
 
 class BulkContactRefresher:
@@ -42,9 +40,7 @@ class BulkContactRefresher:
 
     def __init__(self, dialect: Dialect) -> None:
         kind = dialect_family(dialect)
-        self._sql, names = _compile_positional(
-            statements.build_update_for_contact_refresh(kind), dialect
-        )
+        self._sql, names = _compile_positional(statements.build_update_for_contact_refresh(kind), dialect)
         self._sql_parameter_getter = itemgetter(*map(SQL_PARAMETER_NAMES_FOR_REFRESH.index, names))
         self._expected_rowcount_per_update = 2 if kind == "mysql" else 1
 

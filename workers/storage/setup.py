@@ -8,18 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import orjson
-from sqlalchemy import (
-    Connection,
-    Float,
-    Integer,
-    Numeric,
-    String,
-    Table,
-    insert,
-    inspect,
-    select,
-    update,
-)
+from sqlalchemy import Connection, Float, Integer, Numeric, String, Table, insert, inspect, select, update
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.schema import CreateColumn
@@ -46,10 +35,8 @@ _PASSWORD_TRIGGER_NAME: Final = "sipherd_one_password"
 _NON_HA1_DIGEST_HASH_COLUMNS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
 _TRIGGER_EXISTS_SQL: Final = {
     "sqlite": "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name = '{name}'",
-    "mysql": "SELECT 1 FROM information_schema.triggers"
-    " WHERE trigger_schema = DATABASE() AND trigger_name = '{name}'",
-    "postgresql": "SELECT 1 FROM pg_trigger WHERE tgname = '{name}'"
-    " AND tgrelid = to_regclass('subscriber')",
+    "mysql": "SELECT 1 FROM information_schema.triggers WHERE trigger_schema = DATABASE() AND trigger_name = '{name}'",
+    "postgresql": "SELECT 1 FROM pg_trigger WHERE tgname = '{name}' AND tgrelid = to_regclass('subscriber')",
 }
 
 
@@ -61,15 +48,10 @@ def _create_password_trigger(connection: Connection) -> list[str]:
     """
     kamailio = KamailioSchemaDetector(connection)
     # In Kamailio's database, the table is never created if it is missing.
-    if (
-        kamailio.is_kamailio_database
-        or schema.subscriber_table.name in kamailio.kamailio_table_names
-    ):
+    if kamailio.is_kamailio_database or schema.subscriber_table.name in kamailio.kamailio_table_names:
         return []
     kind = dialect_family(connection.dialect)
-    if connection.exec_driver_sql(
-        _TRIGGER_EXISTS_SQL[kind].format(name=_PASSWORD_TRIGGER_NAME)
-    ).first():
+    if connection.exec_driver_sql(_TRIGGER_EXISTS_SQL[kind].format(name=_PASSWORD_TRIGGER_NAME)).first():
         return []
     columns = {column["name"].lower() for column in inspect(connection).get_columns("subscriber")}
     # the trigger would make every password change fail
@@ -108,8 +90,7 @@ def password_trigger_sql(dialect_name: str) -> str:
         )
     if dialect_name == "postgresql":
         assignments = " ".join(
-            f"IF NEW.{name} = OLD.{name} THEN NEW.{name} := ''; END IF;"
-            for name in _NON_HA1_DIGEST_HASH_COLUMNS
+            f"IF NEW.{name} = OLD.{name} THEN NEW.{name} := ''; END IF;" for name in _NON_HA1_DIGEST_HASH_COLUMNS
         )
         return (
             f"CREATE OR REPLACE FUNCTION {_PASSWORD_TRIGGER_NAME}() "
@@ -122,10 +103,7 @@ def password_trigger_sql(dialect_name: str) -> str:
         f"NEW.{name} = IF(NEW.ha1 <> OLD.ha1 AND NEW.{name} = OLD.{name}, '', NEW.{name})"
         for name in _NON_HA1_DIGEST_HASH_COLUMNS
     )
-    return (
-        f"CREATE TRIGGER {_PASSWORD_TRIGGER_NAME} BEFORE UPDATE "
-        f"ON {table} FOR EACH ROW SET {assignments}"
-    )
+    return f"CREATE TRIGGER {_PASSWORD_TRIGGER_NAME} BEFORE UPDATE ON {table} FOR EACH ROW SET {assignments}"
 
 
 def create_tables(url: str) -> list[str]:
@@ -164,9 +142,7 @@ def filter_writable_database_urls(urls: Sequence[str]) -> Iterator[str]:
     """
     skipped_count = 0
     for url in urls:
-        if run_in_db_transaction(
-            url, lambda item: ["read-only"] if is_read_only_server(item) else []
-        ):
+        if run_in_db_transaction(url, lambda item: ["read-only"] if is_read_only_server(item) else []):
             skipped_count += 1
         else:
             yield url
@@ -230,8 +206,7 @@ def _create_missing_tables(connection: Connection) -> list[str]:
     missing_tables = [
         table
         for table in schema.METADATA.sorted_tables
-        if table.name not in kamailio.existing_tables
-        and not _is_table_name_used_by_kamailio(table, kamailio)
+        if table.name not in kamailio.existing_tables and not _is_table_name_used_by_kamailio(table, kamailio)
     ]
     schema.METADATA.create_all(connection, tables=missing_tables, checkfirst=False)
     for table in missing_tables:
@@ -294,10 +269,7 @@ def _update_table_schema_versions(connection: Connection) -> list[str]:
     messages = []
     for table, version in _managed_table_versions(connection).items():
         min_version = schema.LEGACY_TABLE_VERSIONS.get(table, version)
-        if (
-            table.name in existing_tables - incompatible
-            and versions.get(table.name, 0) < min_version
-        ):
+        if table.name in existing_tables - incompatible and versions.get(table.name, 0) < min_version:
             _set_table_schema_version(connection, table)
             messages.append(f"table {table.name} set to version {version}")
     return messages
@@ -318,9 +290,7 @@ def _schema_problems(connection: Connection) -> list[str]:
     ]
     for table, missing in _missing_columns(connection):
         faults += [
-            f"column {table.name}.{column.name} is missing"
-            for column in missing
-            if not column.info.get("optional")
+            f"column {table.name}.{column.name} is missing" for column in missing if not column.info.get("optional")
         ]
     faults += [problem for _, problem in _incompatible_columns(connection)]
     if schema.version_table.name not in existing_tables:
@@ -329,9 +299,7 @@ def _schema_problems(connection: Connection) -> list[str]:
     for table, version in () if kamailio.is_kamailio_database else managed_versions.items():
         accepted_versions = {version, schema.LEGACY_TABLE_VERSIONS.get(table, version)}
         if table.name in existing_tables and versions.get(table.name) not in accepted_versions:
-            faults.append(
-                f"table {table.name} has version {versions.get(table.name)}, not {version}"
-            )
+            faults.append(f"table {table.name} has version {versions.get(table.name)}, not {version}")
     if repair_sql := "\n    ".join(kamailio.sql_to_restore_original_schema(versions)):
         faults.append(
             "an earlier `sipherd db upgrade` has changed Kamailio's tables. These statements "
@@ -350,14 +318,8 @@ def describe_schema(url: str) -> list[str]:
         kamailio = KamailioSchemaDetector(connection)
         if not kamailio.is_kamailio_database:
             kamailio_note = f", with Kamailio's {', '.join(sorted(kamailio.kamailio_table_names))}"
-            is_empty = not any(
-                table.name in kamailio.existing_tables for table in schema.TABLE_VERSIONS
-            )
-            return (
-                []
-                if is_empty
-                else [f"OpenSIPS' schema{kamailio_note if kamailio.kamailio_table_names else ''}"]
-            )
+            is_empty = not any(table.name in kamailio.existing_tables for table in schema.TABLE_VERSIONS)
+            return [] if is_empty else [f"OpenSIPS' schema{kamailio_note if kamailio.kamailio_table_names else ''}"]
         return ["Kamailio's schema, which sipherd does not alter"]
 
     return [] if store_class_for_url(url) else run_in_db_transaction(url, operation)
@@ -366,11 +328,7 @@ def describe_schema(url: str) -> list[str]:
 def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]]:
     inspector = inspect(connection)
     existing_tables = set(inspector.get_table_names())
-    versions = (
-        _read_table_schema_versions(connection)
-        if schema.version_table.name in existing_tables
-        else {}
-    )
+    versions = _read_table_schema_versions(connection) if schema.version_table.name in existing_tables else {}
     missing_columns = []
     for table in _managed_table_versions(connection):
         is_legacy = versions.get(table.name) == schema.LEGACY_TABLE_VERSIONS.get(table, -1)
@@ -415,14 +373,10 @@ def _set_table_schema_version(connection: Connection, table: Table) -> None:
         .values(table_version=version)
     )
     if not result.rowcount:
-        connection.execute(
-            insert(schema.version_table).values(table_name=table.name, table_version=version)
-        )
+        connection.execute(insert(schema.version_table).values(table_name=table.name, table_version=version))
 
 
-DB_DIFF_USAGE_HINT: Final = (
-    "pipe in the other node's rows: ssh NODE sipherd db rows | sipherd db diff"
-)
+DB_DIFF_USAGE_HINT: Final = "pipe in the other node's rows: ssh NODE sipherd db rows | sipherd db diff"
 
 RecordChecksums = dict[tuple[str, str], str]  # (table, key) -> checksum
 
@@ -443,9 +397,7 @@ def _iter_record_checksum_lines(connection: Connection, names: Sequence[str]) ->
         checksums: dict[str, int] = {}
         for row in table.iter_rows(connection):
             key = orjson.dumps(table.record_key_of_row(row.values)).decode()
-            checksums[key] = combine_checksums(
-                checksums.get(key, 0), row_checksum(table.columns, row.values)
-            )
+            checksums[key] = combine_checksums(checksums.get(key, 0), row_checksum(table.columns, row.values))
         yield from (f"{name} {key} {checksum:016x}" for key, checksum in sorted(checksums.items()))
 
 
@@ -456,16 +408,12 @@ def parse_db_rows_command_output(lines: Iterable[str]) -> RecordChecksums:
         table, _, rest = line.partition(" ")
         key, _, checksum = rest.rpartition(" ")
         if not key.startswith("[") or len(checksum) != 16:
-            raise SipherdError(
-                f'"{line[:60]}" is not output of `sipherd db rows`: {DB_DIFF_USAGE_HINT}'
-            )
+            raise SipherdError(f'"{line[:60]}" is not output of `sipherd db rows`: {DB_DIFF_USAGE_HINT}')
         checksums[table, key] = checksum
     return checksums
 
 
-def diff_record_listings(
-    local_listing: RecordChecksums, remote_listing: RecordChecksums
-) -> list[str]:
+def diff_record_listings(local_listing: RecordChecksums, remote_listing: RecordChecksums) -> list[str]:
     """Compare the provisioned data of two nodes, and return a message for each record that differs.
 
     Each listing is the parsed output of `sipherd db rows`: a checksum per user, gateway or other

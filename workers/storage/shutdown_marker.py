@@ -30,9 +30,7 @@ _MS_TO_RECORD_VERSION_FACTOR: Final = 1 << 16
 _shutdown_marker_table: Final = schema.removed_contacts_table
 
 
-def write_shutdown_marker(
-    databases: Iterable[Database], node: int, tables: Iterable[SharedHashTable]
-) -> None:
+def write_shutdown_marker(databases: Iterable[Database], node: int, tables: Iterable[SharedHashTable]) -> None:
     """Mark a clean shutdown with a random number.
 
     The same number is stored in each database and in each persistent shared-memory table. Call this
@@ -45,13 +43,9 @@ def write_shutdown_marker(
         for database in databases:
             with database.engine.begin() as connection:
                 _shutdown_marker_table.create(connection, checkfirst=True)
+                connection.execute(delete(_shutdown_marker_table).where(_shutdown_marker_table.c.id == node))
                 connection.execute(
-                    delete(_shutdown_marker_table).where(_shutdown_marker_table.c.id == node)
-                )
-                connection.execute(
-                    insert(_shutdown_marker_table).values(
-                        **marker_row, version=0, noted_at=NEVER_EXPIRES
-                    )
+                    insert(_shutdown_marker_table).values(**marker_row, version=0, noted_at=NEVER_EXPIRES)
                 )
     except SQLAlchemyError:
         return  # without a marker, the next start rewrites missing rows
@@ -73,9 +67,7 @@ def consume_shutdown_marker(database: Database, node: int, table: SharedHashTabl
     if not marker:
         return 0
     try:
-        rows = database.fetch_rows(
-            select(_shutdown_marker_table.c.record).where(_shutdown_marker_table.c.id == node)
-        )
+        rows = database.fetch_rows(select(_shutdown_marker_table.c.record).where(_shutdown_marker_table.c.id == node))
     except (SqlStatementRejected, DatabaseUnavailable):
         return 0
     is_same = [bytes(row.record) for row in rows] == [marker.to_bytes(8, "big")]

@@ -20,11 +20,7 @@ from proxy.registrar.binding import Binding, LocationErrorCounts, decode_binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.history_events import RegistrationEventLogger, expiry_event
 from proxy.registrar.opensips_fields import OpensipsColumnCache
-from proxy.registrar.row_differences import (
-    CachedRowVersionsOfAor,
-    compute_row_changes,
-    make_cached_row_versions,
-)
+from proxy.registrar.row_differences import CachedRowVersionsOfAor, compute_row_changes, make_cached_row_versions
 from proxy.registrar.rows import COLUMN_WIDTHS, LocationRowReader, ascii_only_row, split_aor
 from proxy.registrar.save import RegisterResult, Registrar
 from proxy.shm.location_table import LocationTable
@@ -41,11 +37,7 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected, UnsupportedCharacters
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
-from workers.storage.mirror import (
-    default_domain_for_location_rows,
-    default_sip_domain,
-    unix_time_to_record_version,
-)
+from workers.storage.mirror import default_domain_for_location_rows, default_sip_domain, unix_time_to_record_version
 from workers.storage.query_handlers import StorageQueryHandler
 from workers.storage.row_writer import BulkRowUpserter, dialect_family
 from workers.system.clocks import wall_ms
@@ -59,17 +51,12 @@ class SqlOnlyRegistrar:
     """The registrar and location lookup of sql-only mode, working directly on the database."""
 
     def __init__(
-        self,
-        process_context: ChildProcessContext,
-        database_set: DatabaseSet,
-        worker_query_handler: StorageQueryHandler,
+        self, process_context: ChildProcessContext, database_set: DatabaseSet, worker_query_handler: StorageQueryHandler
     ) -> None:
         self.process_context = process_context
         self.database_set = database_set
         self.worker_query_handler = worker_query_handler
-        self.counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self.counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.matches_contacts_by_call_id = process_context.config.registrar.match_call_id
         self.location_table_for_current_aor: LocationTable = create_process_local_location_table(
             process_context.config, f"storage-{process_context.process_table_row}"
@@ -92,11 +79,7 @@ class SqlOnlyRegistrar:
         rules = build_registrar_rules(self.process_context)
         event_logger = RegistrationEventLogger(self.process_context.log).log_change
         self.registrar = Registrar(
-            self.location_table_for_current_aor,
-            rules,
-            HybridClock(),
-            LocationErrorCounts(),
-            event_logger,
+            self.location_table_for_current_aor, rules, HybridClock(), LocationErrorCounts(), event_logger
         )
         self.domains_generation = 0  # generation of the `domain` list in use
 
@@ -119,12 +102,8 @@ class SqlOnlyRegistrar:
             self.worker_query_handler.send_result(query, QueryStatus.FAILED, [])
         except SqlStatementRejected as error:
             self.counters.add(ROWS_REJECTED_BY_DATABASE)
-            self.process_context.log.error(
-                "row refused", table=location_table.name, key=aor, error=error
-            )
-            self.worker_query_handler.send_result(
-                query, QueryStatus.ANSWERED, [[b"500", reason_phrase(500), b""]]
-            )
+            self.process_context.log.error("row refused", table=location_table.name, key=aor, error=error)
+            self.worker_query_handler.send_result(query, QueryStatus.ANSWERED, [[b"500", reason_phrase(500), b""]])
         else:
             row: list[bytes | None] = [b"%d" % result.status, result.reason, result.headers]
             self.worker_query_handler.send_result(query, QueryStatus.ANSWERED, [row])
@@ -136,8 +115,7 @@ class SqlOnlyRegistrar:
         access_tables = self.process_context.tables.access_control_tables
         if (
             access_tables is None
-            or access_tables.domain_and_address_rows.table_version(DOMAIN_CACHED_TABLE_ID)
-            == self.domains_generation
+            or access_tables.domain_and_address_rows.table_version(DOMAIN_CACHED_TABLE_ID) == self.domains_generation
         ):
             return
         domain_rows = access_tables.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID)
@@ -145,9 +123,7 @@ class SqlOnlyRegistrar:
             self.domains_generation, rows = domain_rows
             self.registrar.rules.domains.load_rows(rows)
 
-    def _save_with_ascii_fallback(
-        self, message: Message, aor: bytes, source: bytes, listener: bytes
-    ) -> RegisterResult:
+    def _save_with_ascii_fallback(self, message: Message, aor: bytes, source: bytes, listener: bytes) -> RegisterResult:
         """Process a REGISTER in one SQL transaction and return the registrar's result.
 
         If the database rejects the rows, they are written again with non-ASCII characters escaped.
@@ -195,8 +171,8 @@ class SqlOnlyRegistrar:
             row = dict(result_row._mapping)
             key, binding = reader.read_binding(row)
             if key == aor:
-                binding.replication_version = (
-                    binding.replication_version or unix_time_to_record_version(binding.modified_at)
+                binding.replication_version = binding.replication_version or unix_time_to_record_version(
+                    binding.modified_at
                 )
                 bindings.append(binding)
                 versions[int(row["contact_id"])] = binding.replication_version
@@ -221,12 +197,7 @@ class SqlOnlyRegistrar:
     ) -> None:
         as_time = self._get_time_converter(connection).to_datetime_string
         change = compute_row_changes(
-            aor,
-            stored_rows,
-            bindings,
-            as_time,
-            self.matches_contacts_by_call_id,
-            self.omitted_domain,
+            aor, stored_rows, bindings, as_time, self.matches_contacts_by_call_id, self.omitted_domain
         )
         if change is None:
             return
@@ -237,21 +208,14 @@ class SqlOnlyRegistrar:
                 for identity, version in change.rows_to_delete.items()
             ]
             kind = dialect_family(connection.dialect)
-            connection.execute(
-                statements.delete_row_unless_newer(statements.LOCATION_VERSION_COLUMN, kind),
-                deletions,
-            )
+            connection.execute(statements.delete_row_unless_newer(statements.LOCATION_VERSION_COLUMN, kind), deletions)
         if change.rows_to_write:
             dialect = connection.dialect
             if dialect.name not in self.row_upserter_by_sql_dialect:
                 self.row_upserter_by_sql_dialect[dialect.name] = BulkRowUpserter(
                     statements.LOCATION_VERSION_COLUMN, dialect
                 )
-            rows = (
-                [ascii_only_row(row) for row in change.rows_to_write]
-                if ascii_only
-                else change.rows_to_write
-            )
+            rows = [ascii_only_row(row) for row in change.rows_to_write] if ascii_only else change.rows_to_write
             self.row_upserter_by_sql_dialect[dialect.name].upsert_rows(connection, rows)
 
     def handle_location_lookup(self, query: StorageQuery) -> None:
@@ -259,8 +223,7 @@ class SqlOnlyRegistrar:
         aor = query.fields[0] or b""
         try:
             bindings, _ = self.database_set.run_in_transaction(
-                lambda connection: self._read_bindings(connection, aor, lock_rows=False),
-                writes=False,
+                lambda connection: self._read_bindings(connection, aor, lock_rows=False), writes=False
             )
             rows: list[list[bytes | None]] = [[encode_bindings(bindings)]] if bindings else []
         except DatabaseUnavailable:

@@ -43,9 +43,7 @@ class MirroredDatabase:
         A read-only database is usable only if no in-memory table is mirrored to it.
         """
         database = self.database
-        return bool(
-            database.breaker.consecutive_failure_count or (database.is_read_only and self.mirrors)
-        )
+        return bool(database.breaker.consecutive_failure_count or (database.is_read_only and self.mirrors))
 
     def does_write_failure_disable_database(self, mirrored_table: MirroredTable[Any]) -> bool:
         """Return True if a failure to write the table of `mirrored_table` must take this database
@@ -65,11 +63,7 @@ class DatabaseFailoverGroup:
     """
 
     def __init__(
-        self,
-        mirrored_databases: list[MirroredDatabase],
-        failover_policy: str,
-        log: Log,
-        loaded_tables: set[int],
+        self, mirrored_databases: list[MirroredDatabase], failover_policy: str, log: Log, loaded_tables: set[int]
     ) -> None:
         self.mirrored_databases = mirrored_databases
         self.failover_policy = failover_policy
@@ -80,11 +74,7 @@ class DatabaseFailoverGroup:
 
     def mirrors_any_table(self, tables: set[int]) -> bool:
         """Return True if any of these in-memory tables is stored in this group's databases."""
-        return any(
-            mirror.table_id in tables
-            for store in self.mirrored_databases
-            for mirror in store.mirrors
-        )
+        return any(mirror.table_id in tables for store in self.mirrored_databases for mirror in store.mirrors)
 
     @property
     def is_down(self) -> bool:
@@ -121,10 +111,7 @@ class DatabaseFailoverGroup:
             if not store.database.is_read_only or not store.database.is_available():
                 continue
             for mirror in store.mirrors:
-                if (
-                    mirror.table_id not in self.loaded_tables
-                    and mirror.next_sync_attempt_at <= time.monotonic()
-                ):
+                if mirror.table_id not in self.loaded_tables and mirror.next_sync_attempt_at <= time.monotonic():
                     with suppress(DatabaseUnavailable):
                         self._load_table_from_database(mirror)
 
@@ -195,9 +182,7 @@ class DatabaseFailoverGroup:
                     mirror.flush()
                     mirror.mark_changes_persisted_until(queued_until)
                 except DatabaseUnavailable:
-                    is_written = is_written and not store.does_write_failure_disable_database(
-                        mirror
-                    )
+                    is_written = is_written and not store.does_write_failure_disable_database(mirror)
         if is_written:
             return True
         working = [store for store in self.active_databases if not store.is_unusable]

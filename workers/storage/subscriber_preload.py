@@ -73,18 +73,14 @@ class SubscriberPreloader:
         """Start loading all subscribers into the credential cache. Do nothing if they do not all
         fit, or if authentication or `[auth] use_domain` is off.
         """
-        auth, tables = (
-            self.process_context.config.auth,
-            self.process_context.tables.access_control_tables,
-        )
+        auth, tables = (self.process_context.config.auth, self.process_context.tables.access_control_tables)
         self.next_preload_at = now + auth.cache_ttl * _PRELOAD_INTERVAL_AS_FRACTION_OF_TTL
         if tables is None or not auth.enabled or not auth.use_domain:
             return
         self.cache: UserCache = build_query_cache(auth, tables)
         try:
             if not self.databases.fetch_rows(
-                _SELECT_ROW_BEYOND_CACHE_CAPACITY,
-                room=int(tables.query_cache.capacity * _MAX_PRELOADED_SHARE_OF_CACHE),
+                _SELECT_ROW_BEYOND_CACHE_CAPACITY, room=int(tables.query_cache.capacity * _MAX_PRELOADED_SHARE_OF_CACHE)
             ):
                 self.last_row_id = 0
         except (DatabaseUnavailable, SqlStatementRejected):
@@ -111,15 +107,8 @@ class SubscriberPreloader:
         fields = row_to_fields(row)
         name, domain = fields[0] or b"", normalize_domain(fields[1] or b"")
         query = SubscriberQuery(
-            name,
-            domain,
-            use_domain=True,
-            calculate_ha1=self.process_context.config.auth.calculate_ha1,
+            name, domain, use_domain=True, calculate_ha1=self.process_context.config.auth.calculate_ha1
         )
         cached = self.cache.get_result(query.cache_key)
-        if not self.cache.is_fresh(cached, wall_time) or self.cache.needs_refresh(
-            cached, wall_time
-        ):
-            self.cache.store_result(
-                query.cache_key, RESULT_FOUND, query.encode_result_rows([fields]) or b"", wall_time
-            )
+        if not self.cache.is_fresh(cached, wall_time) or self.cache.needs_refresh(cached, wall_time):
+            self.cache.store_result(query.cache_key, RESULT_FOUND, query.encode_result_rows([fields]) or b"", wall_time)

@@ -96,9 +96,7 @@ def parse_user_at_domain(user: str, domains: Sequence[str]) -> tuple[str, str]:
     if not name or not domain or len(user.encode()) > MAX_AOR_BYTES:
         raise SipherdError(f'"{user}" is not a valid user: write alice@example.com')
     if any(character in name + domain for character in '"\\ ') or not (name + domain).isprintable():
-        raise SipherdError(
-            f'"{user}" contains a character that is not allowed in a SIP user name or domain'
-        )
+        raise SipherdError(f'"{user}" contains a character that is not allowed in a SIP user name or domain')
     return name, domain
 
 
@@ -109,9 +107,7 @@ def _canonical_domain(domain: str, domains: tuple[str, ...]) -> str:
     return (local_domain or normalize_domain(domain.encode())).decode()
 
 
-def add_user(
-    url: str, name: str, domain: str, realm: str, password: str, store_plaintext: bool = False
-) -> str:
+def add_user(url: str, name: str, domain: str, realm: str, password: str, store_plaintext: bool = False) -> str:
     """Add a user, or change the password if the user exists. Return a message for the operator that
     says which of the two was done.
 
@@ -138,9 +134,7 @@ def remove_user(url: str, name: str, domain: str) -> bool:
     return len(run_in_db_transaction(url, operation)) > 0
 
 
-def build_password_update(
-    name: str, domain: str, realm: str, password: str, store_plaintext: bool
-) -> SubscriberUpdate:
+def build_password_update(name: str, domain: str, realm: str, password: str, store_plaintext: bool) -> SubscriberUpdate:
     """Build the `SubscriberUpdate` that sets a user's password, with its HA1 hashes.
 
     Raise SipherdError if the password is empty or too long.
@@ -175,15 +169,10 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[st
     for table in (schema.dbaliases_table, schema.uri_table):
         if table.name in existing_tables:
             columns = table.c
-            is_same_user = and_(
-                columns.username == name, domain_sql_condition(columns.domain, domain)
-            )
+            is_same_user = and_(columns.username == name, domain_sql_condition(columns.domain, domain))
             if table is schema.dbaliases_table:
                 query = select(columns.alias_username, columns.alias_domain).where(is_same_user)
-                aliases = [
-                    (_column_text(user), _column_text(host))
-                    for user, host in connection.execute(query)
-                ]
+                aliases = [(_column_text(user), _column_text(host)) for user, host in connection.execute(query)]
             connection.execute(delete(table).where(is_same_user))
     return aliases
 
@@ -206,10 +195,7 @@ def write_users(
     outcomes: list[SubscriberWriteResult] = []
     # Work in chunks, because the database ends a transaction that is idle for some seconds.
     for chunk in split_into_write_chunks(users, ROWS_PER_STATEMENT):
-        outcomes += [
-            planner.queue_insert_or_update(index, user)
-            for index, user in enumerate(chunk, len(outcomes))
-        ]
+        outcomes += [planner.queue_insert_or_update(index, user) for index, user in enumerate(chunk, len(outcomes))]
         planner.flush()
         if on_progress is not None:
             on_progress(len(outcomes), len(users))
@@ -219,22 +205,15 @@ def write_users(
 class _SubscriberBatchWriter:
     """Compares users with their stored rows, and collects the rows to insert and to update."""
 
-    def __init__(
-        self, connection: Connection, users: Sequence[SubscriberUpdate], needs_plaintext: bool
-    ) -> None:
+    def __init__(self, connection: Connection, users: Sequence[SubscriberUpdate], needs_plaintext: bool) -> None:
         self._connection, self._needs_plaintext_passwords = connection, needs_plaintext
-        types = {
-            column["name"]: column["type"]
-            for column in inspect(connection).get_columns("subscriber")
-        }
+        types = {column["name"]: column["type"] for column in inspect(connection).get_columns("subscriber")}
         # Other schema versions lack some of the credential columns.
         self._blank_value_by_credential_column = {
             name: "" for name in ("password", *DIGEST_HEX_LENGTH_BY_COLUMN) if name in types
         }
         is_unlimited = connection.dialect.name == "sqlite"
-        self._password_column_width = (
-            None if is_unlimited else getattr(types["password"], "length", None)
-        )
+        self._password_column_width = None if is_unlimited else getattr(types["password"], "length", None)
         self._is_writing_only_one_user = len(users) == 1
         self._stored_rows_by_user: dict[tuple[str, str], list[RowMapping]] = {}
         self._stored_users_casefolded: set[tuple[str, str]] = set()
@@ -245,9 +224,7 @@ class _SubscriberBatchWriter:
             *(_subscriber_columns[n] for n in self._blank_value_by_credential_column),
         )
         query = query.where(_subscriber_columns.username.in_(bindparam("names", expanding=True)))
-        for names in split_into_write_chunks(
-            sorted({user.name for user in users}), ROWS_PER_STATEMENT
-        ):
+        for names in split_into_write_chunks(sorted({user.name for user in users}), ROWS_PER_STATEMENT):
             for row in connection.execute(query, {"names": names}).mappings():
                 key = _column_text(row["username"]), _normalize_domain_column(row["domain"])
                 self._stored_rows_by_user.setdefault(key, []).append(row)
@@ -262,9 +239,7 @@ class _SubscriberBatchWriter:
         """
         rows = self._stored_rows_by_user.get((user.name, user.domain), [])
         given = {
-            name: value
-            for name, value in user.credentials.items()
-            if name in self._blank_value_by_credential_column
+            name: value for name, value in user.credentials.items() if name in self._blank_value_by_credential_column
         }
         if user.credentials and not given:
             raise InvalidSubscriberError(index, "ha1", "the table has no column for these hashes")
@@ -278,12 +253,7 @@ class _SubscriberBatchWriter:
             return SubscriberWriteResult.CHANGED
         self._reject_conflicting_username(index, user)
         self.rows_to_insert.append(
-            {
-                "username": user.name,
-                "domain": user.domain,
-                **self._blank_value_by_credential_column,
-                **given,
-            }
+            {"username": user.name, "domain": user.domain, **self._blank_value_by_credential_column, **given}
         )
         return SubscriberWriteResult.ADDED
 
@@ -305,13 +275,9 @@ class _SubscriberBatchWriter:
         if len(self.rows_to_update) > 1 and dialect_family(self._connection.dialect) == "mysql":
             # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
             upsert = mysql.insert(schema.subscriber_table)
-            values = {
-                name: upsert.inserted[name] for name in self._blank_value_by_credential_column
-            }
+            values = {name: upsert.inserted[name] for name in self._blank_value_by_credential_column}
             return [(upsert.on_duplicate_key_update(values), self.rows_to_update), inserts]
-        update_statement = update(schema.subscriber_table).where(
-            _subscriber_columns.id == bindparam("row_id")
-        )
+        update_statement = update(schema.subscriber_table).where(_subscriber_columns.id == bindparam("row_id"))
         rows = [
             {"row_id": row["id"], **{n: row[n] for n in self._blank_value_by_credential_column}}
             for row in self.rows_to_update
@@ -323,16 +289,12 @@ class _SubscriberBatchWriter:
         if not credentials:
             raise InvalidSubscriberError(index, "password", "a new user needs a password or ha1")
         if self._needs_plaintext_passwords and not password and any(credentials.values()):
-            raise InvalidSubscriberError(
-                index, "password", "[auth] calculate_ha1 needs the password itself"
-            )
+            raise InvalidSubscriberError(index, "password", "[auth] calculate_ha1 needs the password itself")
         if width and len(password) > width:
             reason = f"the column password holds at most {width} characters"
             raise InvalidSubscriberError(index, "password", reason)
         if password.endswith(" ") and dialect_family(self._connection.dialect) == "mysql":
-            raise InvalidSubscriberError(
-                index, "password", "the column password drops trailing spaces"
-            )
+            raise InvalidSubscriberError(index, "password", "the column password drops trailing spaces")
 
     def _reject_conflicting_username(self, index: int, user: SubscriberUpdate) -> None:
         """Raise InvalidSubscriberError if the database treats a new username as equal to an
@@ -345,25 +307,16 @@ class _SubscriberBatchWriter:
         case is ignored. The table's unique index catches the other conflicts.
         """
         name, domain = user.name, user.domain
-        if (
-            not self._is_writing_only_one_user
-            and (name.casefold(), domain) not in self._stored_users_casefolded
-        ):
+        if not self._is_writing_only_one_user and (name.casefold(), domain) not in self._stored_users_casefolded:
             return
         if conflicting_name := _conflicting_username(self._connection, name, domain):
-            reason = (
-                f"the database cannot distinguish {name}@{domain} from {conflicting_name}@{domain}"
-            )
+            reason = f"the database cannot distinguish {name}@{domain} from {conflicting_name}@{domain}"
             raise InvalidSubscriberError(index, "id", reason)
 
 
 def _column_text(value: Any) -> str:
     """Return a column value as a string, decoding it as UTF-8 if the column is binary."""
-    return (
-        value
-        if isinstance(value, str)
-        else (encode_column_value(value) or b"").decode("utf-8", "replace")
-    )
+    return value if isinstance(value, str) else (encode_column_value(value) or b"").decode("utf-8", "replace")
 
 
 def _normalize_domain_column(domain: Any) -> str:
@@ -375,19 +328,14 @@ def list_subscribers(url: str) -> list[str]:
 
     def operation(connection: Connection) -> list[str]:
         rows = connection.execute(select(_subscriber_columns.username, _subscriber_columns.domain))
-        users = sorted(
-            (normalize_domain(f"{domain}".encode()).decode(), name) for name, domain in rows
-        )
+        users = sorted((normalize_domain(f"{domain}".encode()).decode(), name) for name, domain in rows)
         return [f"{name}@{domain}" for domain, name in users]
 
     return run_in_db_transaction(url, operation)
 
 
 def _user_condition(name: str, domain: str) -> ColumnElement[bool]:
-    return and_(
-        _subscriber_columns.username == name,
-        domain_sql_condition(_subscriber_columns.domain, domain),
-    )
+    return and_(_subscriber_columns.username == name, domain_sql_condition(_subscriber_columns.domain, domain))
 
 
 def _conflicting_username(connection: Connection, name: str, domain: str) -> str:
@@ -395,9 +343,7 @@ def _conflicting_username(connection: Connection, name: str, domain: str) -> str
 
     The database may ignore case, but SIP usernames are case-sensitive.
     """
-    rows = connection.execute(
-        select(_subscriber_columns.username).where(_user_condition(name, domain))
-    ).scalars()
+    rows = connection.execute(select(_subscriber_columns.username).where(_user_condition(name, domain))).scalars()
     names = [(encode_column_value(item) or b"").decode("utf-8", "replace") for item in rows]
     return names[0] if names and name not in names else ""
 

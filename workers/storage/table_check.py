@@ -47,37 +47,26 @@ class RequiredSqlTableChecker:
                 is removed from this set once its table can be read.
         """
         failed = {
-            kind: _OPTIONAL_TABLE_BY_QUERY_KIND[kind]
-            for kind in failed_queries & _OPTIONAL_TABLE_BY_QUERY_KIND.keys()
+            kind: _OPTIONAL_TABLE_BY_QUERY_KIND[kind] for kind in failed_queries & _OPTIONAL_TABLE_BY_QUERY_KIND.keys()
         }
         tables = {item.name: item for item in (*self._required_tables(), *failed.values())}
         is_known = [*tables] == self._table_names_in_last_check
         self._table_names_in_last_check = [*tables]
-        delay = (
-            0.0
-            if failed or self.missing_tables
-            else _TABLE_CHECK_INTERVAL_S - _CHECK_INTERVAL_AFTER_FAILURE_S
-        )
+        delay = 0.0 if failed or self.missing_tables else _TABLE_CHECK_INTERVAL_S - _CHECK_INTERVAL_AFTER_FAILURE_S
         if is_known and now < self._next_check_at + delay:
             return False
         self._next_check_at = now + _CHECK_INTERVAL_AFTER_FAILURE_S
         previously_missing = self.missing_tables
         try:
-            self.missing_tables = [
-                name for name, table in tables.items() if not self._can_read(table)
-            ]
+            self.missing_tables = [name for name, table in tables.items() if not self._can_read(table)]
         except (DatabaseUnavailable, SqlStatementRejected):  # an outage is reported separately
             return False
-        failed_queries -= {
-            kind for kind, table in failed.items() if table.name not in self.missing_tables
-        }
+        failed_queries -= {kind for kind, table in failed.items() if table.name not in self.missing_tables}
         return self.missing_tables != previously_missing
 
     def _required_tables(self) -> list[Table]:
         tables = []
-        if read_health_indicator(
-            self._process_context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY
-        ):
+        if read_health_indicator(self._process_context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY):
             tables.append(schema.subscriber_table)
         if self._process_context.config.storage.mode == SQL_ONLY:
             tables.append(schema.location_table)
@@ -85,9 +74,7 @@ class RequiredSqlTableChecker:
 
     def _can_read(self, table: Table) -> bool:
         try:
-            self._databases.fetch_rows(
-                select(literal_column("1")).select_from(table).where(false())
-            )
+            self._databases.fetch_rows(select(literal_column("1")).select_from(table).where(false()))
         except SqlSchemaMismatch:
             return False
         return True

@@ -46,13 +46,7 @@ class StreamConnection(TimerOwner):
     """
 
     def __init__(
-        self,
-        loop: ConnectionCallbacks,
-        fd: int,
-        listener: int,
-        peer_address: Address,
-        is_outbound: bool,
-        now: float,
+        self, loop: ConnectionCallbacks, fd: int, listener: int, peer_address: Address, is_outbound: bool, now: float
     ) -> None:
         self.loop = loop
         self.fd = fd
@@ -118,9 +112,7 @@ class StreamConnection(TimerOwner):
         """Return True if a call is still ringing over this connection."""
         if self.ringing_deadline_by_branch:
             self.ringing_deadline_by_branch = {
-                branch: deadline
-                for branch, deadline in self.ringing_deadline_by_branch.items()
-                if deadline > now
+                branch: deadline for branch, deadline in self.ringing_deadline_by_branch.items() if deadline > now
             }
         return bool(self.ringing_deadline_by_branch)
 
@@ -132,18 +124,11 @@ class StreamConnection(TimerOwner):
         """
         if self.state != STATE_OPEN or self.bytes_awaiting_writable_socket:
             return b""
-        if (
-            self.websocket_reader is not None
-            and self.websocket_reader.close_code != websocket.CLOSE_NORMAL
-        ):
+        if self.websocket_reader is not None and self.websocket_reader.close_code != websocket.CLOSE_NORMAL:
             reason = self.websocket_reader.close_code or websocket.CLOSE_GOING_AWAY
-            self.queue_bytes(
-                websocket.build_frame(websocket.OPCODE_CLOSE, reason.to_bytes(2, "big"))
-            )
+            self.queue_bytes(websocket.build_frame(websocket.OPCODE_CLOSE, reason.to_bytes(2, "big")))
         output = self.take_output()
-        return (
-            output if self.tls_layer is None else output + self.tls_layer.build_close_notify_alert()
-        )
+        return output if self.tls_layer is None else output + self.tls_layer.build_close_notify_alert()
 
     def framing_error(self) -> BadMessage | None:
         """Return the framing error that prevents further reading, or None."""
@@ -198,6 +183,4 @@ class StreamConnection(TimerOwner):
 
     def has_output(self) -> bool:
         """Return True if there is output to write."""
-        return len(self.output) > 0 or (
-            self.tls_layer is not None and len(self.tls_layer.pending_output) > 0
-        )
+        return len(self.output) > 0 or (self.tls_layer is not None and len(self.tls_layer.pending_output) > 0)

@@ -21,20 +21,9 @@ from proxy.sip.parse_error_response import build_parse_error_response
 from proxy.sip.stun import stun_binding_response
 from proxy.streams.admission import ConnectionAdmission
 from proxy.streams.framing import KEEPALIVE_PING
-from proxy.streams.header_scan import (
-    ensure_content_length,
-    is_response,
-    scan_headers,
-    scan_transaction_key,
-)
+from proxy.streams.header_scan import ensure_content_length, is_response, scan_headers, scan_transaction_key
 from proxy.streams.websocket import CLOSE_NORMAL
-from workers.streams.connection import (
-    CRLF_KEEPALIVE_PONG,
-    STATE_CLOSED,
-    STATE_CONNECTING,
-    STATE_OPEN,
-    StreamConnection,
-)
+from workers.streams.connection import CRLF_KEEPALIVE_PONG, STATE_CLOSED, STATE_CONNECTING, STATE_OPEN, StreamConnection
 from workers.streams.open_connections import (
     HANDSHAKE_STALLED_AFTER_S,
     HANDSHAKE_TIMER_ID,
@@ -43,14 +32,7 @@ from workers.streams.open_connections import (
     PARTIAL_MESSAGE_TIMER_ID,
     OpenConnections,
 )
-from workers.streams.socket_calls import (
-    accept_connection,
-    connect_error,
-    receive,
-    send_quick_ack,
-    transmit,
-    wait_epoll,
-)
+from workers.streams.socket_calls import accept_connection, connect_error, receive, send_quick_ack, transmit, wait_epoll
 
 if TYPE_CHECKING:
     from proxy.shm.flows import FlowTable
@@ -152,9 +134,7 @@ class ConnectionEventLoop(OpenConnections):
             self.accept_connections(listener)
         for _ in range(min(len(self.pending_handshakes), _ACCEPTS_PER_ITERATION)):
             self._continue_handshake(self.pending_handshakes.popleft())
-        is_busy = (
-            len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit
-        )
+        is_busy = len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit
         if is_busy:
             self.release_slots_of_stalled_handshakes()
             is_busy = self.connection_limiter.is_at_handshake_limit
@@ -190,9 +170,7 @@ class ConnectionEventLoop(OpenConnections):
             peer = uncached_address_from_sockaddr(accepted[1])
             connection = self.add_connection(accepted[0], listener, peer, is_outbound=False)
             if connection is not None:
-                connection.state = self.connection_handshaker.start_inbound_handshake(
-                    connection, listener
-                )
+                connection.state = self.connection_handshaker.start_inbound_handshake(connection, listener)
                 if connection.state != STATE_OPEN:
                     self.begin_handshake(connection, _HANDSHAKE_TIMEOUT_S)
                     # the client's first bytes have arrived (see `open_socket`)
@@ -296,9 +274,7 @@ class ConnectionEventLoop(OpenConnections):
             connection.partial_message_since = 0.0
         elif messages or not connection.partial_message_since:  # a new partial message has started
             connection.partial_message_since = self.now
-            self.timers.start(
-                self.now, _PARTIAL_MESSAGE_TIMEOUT_S, connection, PARTIAL_MESSAGE_TIMER_ID
-            )
+            self.timers.start(self.now, _PARTIAL_MESSAGE_TIMEOUT_S, connection, PARTIAL_MESSAGE_TIMER_ID)
 
     def _on_message(self, connection: StreamConnection, message: bytes) -> None:
         """Reply to a CRLF or STUN keepalive, or dispatch a complete SIP message to a worker."""
@@ -316,15 +292,11 @@ class ConnectionEventLoop(OpenConnections):
         call = scan.call_id_hash
         if scan.branch_start and scan.ack_or_cancel_marker != _ACK_METHOD_FIRST_BYTE:
             if not is_response(message):
-                self.pending_received_sip_requests.track_request(
-                    connection, scan, message, self.now
-                )
+                self.pending_received_sip_requests.track_request(connection, scan, message, self.now)
             elif connection.last_request_at > 0:
                 self.pending_sent_sip_requests.on_response(connection, scan, message)
                 self._update_ringing_calls(connection, scan, message)
-        self.dispatcher.dispatch(
-            call, connection.listener, connection.peer_address, self.wall_ns, message
-        )
+        self.dispatcher.dispatch(call, connection.listener, connection.peer_address, self.wall_ns, message)
 
     def _on_framing_error(self, connection: StreamConnection, framing_error: BadMessage) -> None:
         """Close a connection whose input cannot be split into SIP messages.
@@ -340,10 +312,7 @@ class ConnectionEventLoop(OpenConnections):
         )
         if response:
             connection.queue_message(response)
-        if (
-            connection.websocket_reader is None
-            or connection.websocket_reader.close_code != CLOSE_NORMAL
-        ):
+        if connection.websocket_reader is None or connection.websocket_reader.close_code != CLOSE_NORMAL:
             self.counters.add(counter_ids.CONNECTIONS_CLOSED_FOR_BAD_SIP, 1)
         self.write(connection, self._pop_pending_output(connection))
         self.close(connection, framing_error.reason)
@@ -362,9 +331,7 @@ class ConnectionEventLoop(OpenConnections):
                 continue
             connection = self.find_or_connect(inbox.last_read_sockaddr, inbox.last_read_listener)
             if connection is None and is_response(data):
-                connection = self.connect_for_response(
-                    data, inbox.last_read_sockaddr, inbox.last_read_listener
-                )
+                connection = self.connect_for_response(data, inbox.last_read_sockaddr, inbox.last_read_listener)
             if connection is None or (connection.is_half_closed and not is_response(data)):
                 self.counters.add(counter_ids.MESSAGES_TO_CLOSED_CONNECTIONS, 1)
                 self.dispatcher.notify_worker_of_send_failure(data)
@@ -377,9 +344,7 @@ class ConnectionEventLoop(OpenConnections):
         """Close the connection with this flow ID at an operator's request."""
         slot = flow >> 32 & 0xFFFFFF
         connection = (
-            self.connection_by_flow_table_slot[slot]
-            if slot < len(self.connection_by_flow_table_slot)
-            else None
+            self.connection_by_flow_table_slot[slot] if slot < len(self.connection_by_flow_table_slot) else None
         )
         if connection is not None and connection.peer_address.flow == flow:
             self.close(connection, "closed by an operator")
@@ -393,9 +358,7 @@ class ConnectionEventLoop(OpenConnections):
         This process retransmits each inbound request to a worker until the worker responds.
         An outgoing response ends these retransmissions for the matching request.
         """
-        scan = scan_transaction_key(
-            data, self.pending_received_sip_requests.pending_cancel_count > 0
-        )
+        scan = scan_transaction_key(data, self.pending_received_sip_requests.pending_cancel_count > 0)
         if scan.branch_start == 0 or scan.ack_or_cancel_marker == _ACK_METHOD_FIRST_BYTE:
             return
         if is_response(data):
@@ -405,9 +368,7 @@ class ConnectionEventLoop(OpenConnections):
             connection.last_request_at = self.now
             self.pending_sent_sip_requests.track_request(connection, scan, data, self.now)
 
-    def _update_ringing_calls(
-        self, connection: StreamConnection, scan: HeaderScanner, data: bytes
-    ) -> None:
+    def _update_ringing_calls(self, connection: StreamConnection, scan: HeaderScanner, data: bytes) -> None:
         """Record from a SIP response whether a call is still ringing on this connection.
 
         A provisional response starts the ringing state and a final one ends it. It is tracked
@@ -416,13 +377,8 @@ class ConnectionEventLoop(OpenConnections):
         if data[_STATUS_CODE_OFFSET] == _PROVISIONAL_STATUS_FIRST_DIGIT:
             deadline = self.now + self.connection_limiter.limits.ringing_call_idle_timeout_s
             connection.track_ringing_call(data[scan.branch_start : scan.branch_end], deadline)
-        elif (
-            connection.ringing_deadline_by_branch
-            and scan.ack_or_cancel_marker != CANCEL_METHOD_FIRST_BYTE
-        ):
-            connection.ringing_deadline_by_branch.pop(
-                data[scan.branch_start : scan.branch_end], None
-            )
+        elif connection.ringing_deadline_by_branch and scan.ack_or_cancel_marker != CANCEL_METHOD_FIRST_BYTE:
+            connection.ringing_deadline_by_branch.pop(data[scan.branch_start : scan.branch_end], None)
 
     def _queue_outgoing_message(self, connection: StreamConnection, message: bytes) -> None:
         """Queue a message to be written at the end of this loop iteration."""
@@ -464,8 +420,7 @@ class ConnectionEventLoop(OpenConnections):
                 self._update_epoll_mask(connection)
         if (
             connection.bytes_awaiting_writable_socket
-            and len(connection.bytes_awaiting_writable_socket)
-            > self.connection_limiter.limits.max_unsent_bytes
+            and len(connection.bytes_awaiting_writable_socket) > self.connection_limiter.limits.max_unsent_bytes
         ):
             self.counters.add(counter_ids.STALLED_CONNECTIONS_CLOSED, 1)
             self.close(connection, "peer is not reading")
@@ -511,8 +466,7 @@ class ConnectionEventLoop(OpenConnections):
         if connection.state != STATE_CLOSED:
             mask = 0 if connection.is_half_closed else select.EPOLLIN
             self.poller.modify(
-                connection.fd,
-                mask | (_EPOLL_WRITABLE if connection.bytes_awaiting_writable_socket else 0),
+                connection.fd, mask | (_EPOLL_WRITABLE if connection.bytes_awaiting_writable_socket else 0)
             )
 
     # -- closing -------------------------------------------------------------------------------
@@ -556,9 +510,7 @@ class ConnectionEventLoop(OpenConnections):
             return
         if connection.is_half_closed:
             self._close_if_drained(connection)
-            self.idle_check_timers.start(
-                now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID
-            )
+            self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
             return
         idle_s = now - connection.last_received_at
         if self.flows.has_registration(connection.peer_address.flow):

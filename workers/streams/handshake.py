@@ -38,9 +38,7 @@ class ConnectionHandshaker:
         self.allowed_websocket_origins = settings.origins
         self.certificates = certificates
 
-    def start_inbound_handshake(
-        self, connection: StreamConnection, listener: StreamListener
-    ) -> int:
+    def start_inbound_handshake(self, connection: StreamConnection, listener: StreamListener) -> int:
         """Start the handshakes of a newly accepted connection, and return its initial `STATE_*`
         value. A connection from a trusted load balancer first waits for the PROXY protocol header.
         """
@@ -60,9 +58,7 @@ class ConnectionHandshaker:
             if connection.outbound_connect_address
             else None
         )
-        connection.tls_layer = TlsLayer(
-            self.certificates.client, is_server=False, name=name or None
-        )
+        connection.tls_layer = TlsLayer(self.certificates.client, is_server=False, name=name or None)
         connection.tls_layer.do_handshake(b"")
         return STATE_TLS_HANDSHAKE
 
@@ -78,9 +74,7 @@ class ConnectionHandshaker:
         if TRANSPORT_SPECS[connection.peer_address.transport].is_websocket:
             from workers.streams import websocket_upgrade  # import h11 only if WebSocket is used
 
-            connection.websocket_upgrade_handler = websocket_upgrade.WebSocketUpgrade(
-                self.allowed_websocket_origins
-            )
+            connection.websocket_upgrade_handler = websocket_upgrade.WebSocketUpgrade(self.allowed_websocket_origins)
             return STATE_WEBSOCKET_UPGRADE
         return STATE_OPEN
 
@@ -132,9 +126,7 @@ class ConnectionHandshaker:
         source, names = connection.peer_address, tls.peer_subject_alt_names
         if names and not connection.is_outbound:
             name = ",".join(names).encode()
-            connection.peer_address = address_with_transport(
-                source, source.transport, source.flow, name
-            )
+            connection.peer_address = address_with_transport(source, source.transport, source.flow, name)
 
     def _continue_websocket_upgrade(self, connection: StreamConnection, data: bytes) -> bytes:
         upgrade = connection.websocket_upgrade_handler
@@ -142,11 +134,7 @@ class ConnectionHandshaker:
         is_upgraded = upgrade.feed(data) if data else None
         if is_upgraded is None:
             return b""
-        if (
-            is_upgraded
-            and upgrade.forwarded_for
-            and connection.peer_ip_key_for_limits in self.trusted_proxies
-        ):
+        if is_upgraded and upgrade.forwarded_for and connection.peer_ip_key_for_limits in self.trusted_proxies:
             is_upgraded = self._apply_forwarded_for(connection, upgrade)
         connection.queue_bytes(upgrade.response)
         connection.state = STATE_OPEN  # so that the HTTP response is written

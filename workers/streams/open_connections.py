@@ -15,24 +15,13 @@ from proxy.constants import UDP
 from proxy.errors import BadMessage
 from proxy.limits import counters as counter_ids
 from proxy.limits.source_keys import source_key_from_sockaddr
-from proxy.sip.address import (
-    Address,
-    address_from_sockaddr,
-    address_with_transport,
-    sockaddr_with_transport,
-)
+from proxy.sip.address import Address, address_from_sockaddr, address_with_transport, sockaddr_with_transport
 from proxy.sip.patching import response_address_for_closed_flow
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.streams.admission import ConnectionAdmission
 from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S, StreamRequestRetryQueue
 from proxy.transaction.timers import Timers
-from workers.streams.connection import (
-    STATE_CLOSED,
-    STATE_CONNECTING,
-    STATE_OPEN,
-    ConnectionCallbacks,
-    StreamConnection,
-)
+from workers.streams.connection import STATE_CLOSED, STATE_CONNECTING, STATE_OPEN, ConnectionCallbacks, StreamConnection
 from workers.streams.socket_calls import transmit
 
 if not cython.compiled:
@@ -89,10 +78,7 @@ class OpenConnections(ConnectionCallbacks):
         )
         # requests that we sent; never retransmitted
         self.pending_sent_sip_requests = StreamRequestRetryQueue(
-            self.timers,
-            max_pending_request_bytes,
-            self._resend_request_to_worker,
-            RETRANSMIT_TIMEOUT_S,
+            self.timers, max_pending_request_bytes, self._resend_request_to_worker, RETRANSMIT_TIMEOUT_S
         )
         self.poller = select.epoll()
         self.epoll_fd = self.poller.fileno()
@@ -134,16 +120,12 @@ class OpenConnections(ConnectionCallbacks):
         if self.connection_limiter.is_full or not self.connection_limiter.try_admit(source_key):
             self.counters.add(counter_ids.CONNECTIONS_REJECTED, 1)
             self.log.warning(
-                "connection limit reached",
-                source=peer.hostport,
-                open=self.connection_limiter.open_connection_count,
+                "connection limit reached", source=peer.hostport, open=self.connection_limiter.open_connection_count
             )
             os.close(fd)
             return None
         slot = (
-            self.free_flow_table_slots.pop()
-            if self.free_flow_table_slots
-            else len(self.connection_by_flow_table_slot)
+            self.free_flow_table_slots.pop() if self.free_flow_table_slots else len(self.connection_by_flow_table_slot)
         )
         wall_s = self.wall_ns // 1_000_000_000
         flow_id = self.flows.add_connection(
@@ -157,17 +139,11 @@ class OpenConnections(ConnectionCallbacks):
         else:
             self.connection_by_flow_table_slot[slot] = connection
         self.connections[connection.fd] = connection
-        self.connection_by_address.setdefault(
-            sockaddr_with_transport(peer, listener.transport), connection
-        )
-        self.poller.register(
-            connection.fd, _EPOLL_READ_WRITE_MASK if is_outbound else _EPOLL_READ_MASK
-        )
+        self.connection_by_address.setdefault(sockaddr_with_transport(peer, listener.transport), connection)
+        self.poller.register(connection.fd, _EPOLL_READ_WRITE_MASK if is_outbound else _EPOLL_READ_MASK)
         self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
         self.counters.add(counter_ids.CONNECTIONS_OPENED, 1)
-        self.counters.set(
-            counter_ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count
-        )
+        self.counters.set(counter_ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count)
         return connection
 
     def begin_handshake(self, connection: StreamConnection, timeout_s: float) -> None:
@@ -211,15 +187,9 @@ class OpenConnections(ConnectionCallbacks):
         source = connection.peer_address
         connection.peer_ip_key_for_limits = source_key
         self.remove_from_address_index(connection)
-        connection.peer_address = address_with_transport(
-            client_address, source.transport, source.flow
-        )
-        self.connection_by_address.setdefault(
-            sockaddr_with_transport(client_address, source.transport), connection
-        )
-        self.flows.set_peer_address(
-            connection.flow_table_slot, sockaddr_with_transport(client_address, UDP)
-        )
+        connection.peer_address = address_with_transport(client_address, source.transport, source.flow)
+        self.connection_by_address.setdefault(sockaddr_with_transport(client_address, source.transport), connection)
+        self.flows.set_peer_address(connection.flow_table_slot, sockaddr_with_transport(client_address, UDP))
 
     def find_or_connect(self, sockaddr: bytes, listener: int) -> StreamConnection | None:
         """Return the connection on which to send to the destination `sockaddr`.
@@ -235,9 +205,7 @@ class OpenConnections(ConnectionCallbacks):
             )
         slot = flow >> 32 & 0xFFFFFF
         connection = (
-            self.connection_by_flow_table_slot[slot]
-            if slot < len(self.connection_by_flow_table_slot)
-            else None
+            self.connection_by_flow_table_slot[slot] if slot < len(self.connection_by_flow_table_slot) else None
         )
         if connection is None or connection.peer_address.flow != flow:
             return None
@@ -259,9 +227,7 @@ class OpenConnections(ConnectionCallbacks):
                 return existing
         return self.connect(destination, listener)
 
-    def connect_for_response(
-        self, response: bytes, sockaddr: bytes, listener: int
-    ) -> StreamConnection | None:
+    def connect_for_response(self, response: bytes, sockaddr: bytes, listener: int) -> StreamConnection | None:
         """Find or open a connection for a response after the request's connection has closed.
 
         The destination is derived from the response's Via and from `sockaddr`, the peer of the
@@ -318,10 +284,7 @@ class OpenConnections(ConnectionCallbacks):
 
     def awaits_response(self, connection: StreamConnection, now: float) -> bool:
         """Return True if a request sent on this connection may still get a response."""
-        return (
-            connection.last_request_at > 0
-            and now - connection.last_request_at < RETRANSMIT_TIMEOUT_S
-        )
+        return connection.last_request_at > 0 and now - connection.last_request_at < RETRANSMIT_TIMEOUT_S
 
     def may_peer_expect_more_data(self, connection: StreamConnection) -> bool:
         """Return True if the peer may still be waiting for data on this connection."""
@@ -334,11 +297,7 @@ class OpenConnections(ConnectionCallbacks):
 
     def remove_from_address_index(self, connection: StreamConnection) -> None:
         """Remove a connection from the address index, so that it is not reused."""
-        host_name = (
-            b""
-            if connection.outbound_connect_address is None
-            else connection.outbound_connect_address.sockaddr
-        )
+        host_name = b"" if connection.outbound_connect_address is None else connection.outbound_connect_address.sockaddr
         for destination in (
             sockaddr_with_transport(connection.peer_address, connection.peer_address.transport),
             host_name,
@@ -382,9 +341,7 @@ class OpenConnections(ConnectionCallbacks):
         self.fail_pending_requests(connection)
         connection.free_buffers()
         self.counters.add(counter_ids.CONNECTIONS_CLOSED, 1)
-        self.counters.set(
-            counter_ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count
-        )
+        self.counters.set(counter_ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count)
 
 
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:

@@ -73,24 +73,19 @@ class StreamTransportProcess:
         self.update_cert_days_left()
         process_context.reload_prepare_callback = self.prepare_reload
 
-    def build_connection_handshaker(
-        self, process_context: ChildProcessContext
-    ) -> ConnectionHandshaker:
+    def build_connection_handshaker(self, process_context: ChildProcessContext) -> ConnectionHandshaker:
         """Build the object that performs the PROXY, TLS and WebSocket handshakes of new
         connections. Raise CertificateError if a configured certificate cannot be used.
         """
         assert process_context.stream_tables is not None
         uses_tls = any(
-            TRANSPORT_SPECS[listener.transport].is_secure
-            for listener in process_context.stream_tables.listeners
+            TRANSPORT_SPECS[listener.transport].is_secure for listener in process_context.stream_tables.listeners
         )
         config = process_context.config
         if not uses_tls:
             return ConnectionHandshaker(config.streams, None)
         certificates = TlsContexts(config.tls)
-        set_session_ticket_key(
-            certificates.server_contexts, process_context.stream_tables.tls_ticket_key
-        )
+        set_session_ticket_key(certificates.server_contexts, process_context.stream_tables.tls_ticket_key)
         return ConnectionHandshaker(config.streams, certificates)
 
     def reload_certificates(self) -> None:
@@ -105,9 +100,7 @@ class StreamTransportProcess:
         except (SipherdError, OSError) as error:
             self.process_context.log.error("cannot reload certificate", reason=error)
             return
-        self.process_context.log.notice(
-            "certificate reloaded", days_left=self.update_cert_days_left()
-        )
+        self.process_context.log.notice("certificate reloaded", days_left=self.update_cert_days_left())
 
     def enforce_bans(self) -> None:
         """Close the connections of sources that the flood guard has banned, and reject new ones."""
@@ -173,12 +166,7 @@ class StreamTransportProcess:
 
 def stat_tls_files(config: Config) -> tuple[tuple[int, ...], ...]:
     """Return the mtime, mode and owner of each [tls] file; () for an inaccessible one."""
-    paths = [
-        path
-        for pair in config.tls.certificate_pairs
-        for path in (pair.certificate, pair.key)
-        if path
-    ]
+    paths = [path for pair in config.tls.certificate_pairs for path in (pair.certificate, pair.key) if path]
     return tuple(map(_file_stat_signature, paths))
 
 

@@ -27,9 +27,7 @@ class WebSocketUpgrade:
 
     def __init__(self, allowed_origins: tuple[str, ...]) -> None:
         self.allowed_origins = {origin.lower().encode() for origin in allowed_origins}
-        self.http_connection = h11.Connection(
-            h11.SERVER, max_incomplete_event_size=_MAX_REQUEST_BYTES
-        )
+        self.http_connection = h11.Connection(h11.SERVER, max_incomplete_event_size=_MAX_REQUEST_BYTES)
         self.response = b""
         self.trailing_data = b""
         self.forwarded_for: list[bytes] = []  # hosts from X-Forwarded-For
@@ -55,9 +53,7 @@ class WebSocketUpgrade:
             return self.reject(400)
         if self.allowed_origins and headers.get(b"origin", b"").lower() not in self.allowed_origins:
             return self.reject(403)
-        self.forwarded_for = list(
-            map(_parse_forwarded_host, _header_values(event, b"x-forwarded-for"))
-        )
+        self.forwarded_for = list(map(_parse_forwarded_host, _header_values(event, b"x-forwarded-for")))
         accept = b64encode(sha1(key + _WEBSOCKET_GUID, usedforsecurity=False).digest())
         self.response = self._format_response(
             101,

@@ -11,11 +11,7 @@ from proxy.shm.inbox import InterProcessQueue
 from proxy.sip.address import Address
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import (
-    InternalMessage,
-    get_call_ids_of_draining_worker,
-    get_worker_inbox,
-)
+from workers.runtime.internal_messages import InternalMessage, get_call_ids_of_draining_worker, get_worker_inbox
 from workers.system.wakeups import wake_inbox_owners
 
 SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
@@ -34,9 +30,7 @@ class WorkerDispatcher:
         self.worker_table = process_context.tables.worker_table
         self.inboxes = process_context.tables.inboxes
         self.call_id_shard_table = process_context.tables.worker_by_call_id_shard
-        self.counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self.counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.draining_workers: list[tuple[int, CallIdsOfDrainingWorker]] = []
         self.inboxes_to_wake: dict[int, InterProcessQueue] = {}
         self.seen_worker_table_version = -1
@@ -51,9 +45,7 @@ class WorkerDispatcher:
                 for n in self.worker_table.draining_slots()
             ]
 
-    def dispatch(
-        self, call_id_hash: int, listener: int, source: Address, received_ns: int, data: bytes
-    ) -> None:
+    def dispatch(self, call_id_hash: int, listener: int, source: Address, received_ns: int, data: bytes) -> None:
         """Put a SIP message into the inbox of the worker that owns its call, as determined by
         `call_id_hash`.
         """

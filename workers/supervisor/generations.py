@@ -92,9 +92,7 @@ class RollingWorkerRestart:
         that enough worker slots are free.
         """
         has_free_slots = (
-            MAX_WORKER_SLOTS
-            - sum(len(all_generation.slots) for all_generation in self.all_generations)
-            >= _MAX_WORKERS
+            MAX_WORKER_SLOTS - sum(len(all_generation.slots) for all_generation in self.all_generations) >= _MAX_WORKERS
         )
         return (
             self.starting_generation is None
@@ -106,16 +104,11 @@ class RollingWorkerRestart:
     def is_new_generation_ready(self) -> bool:
         """True if all newly started workers are ready to take over from the serving ones."""
         slots = self.starting_generation.slots if self.starting_generation is not None else []
-        return bool(slots) and all(
-            slot.pid and self._worker_table.lifecycle_phase(slot.index) for slot in slots
-        )
+        return bool(slots) and all(slot.pid and self._worker_table.lifecycle_phase(slot.index) for slot in slots)
 
     def is_starting_replacement_worker(self, child_slot: ChildProcessSlot) -> bool:
         """Return True if a child process is one of the new workers that are starting up."""
-        return (
-            self.starting_generation is not None
-            and child_slot.generation == self.starting_generation.number
-        )
+        return self.starting_generation is not None and child_slot.generation == self.starting_generation.number
 
     @property
     def are_all_workers_drained(self) -> bool:
@@ -125,8 +118,7 @@ class RollingWorkerRestart:
         worker_table = self._worker_table
         return all(
             worker_table.lifecycle_phase(slot.index) is WorkerPhase.EMPTY
-            and worker_table.last_acknowledged_command_number(slot.index)
-            >= self.serving_generation.version
+            and worker_table.last_acknowledged_command_number(slot.index) >= self.serving_generation.version
             for all_generation in self.all_generations
             for slot in all_generation.running_workers
         )
@@ -140,11 +132,7 @@ class RollingWorkerRestart:
     # -- starting a generation ---------------------------------------------------------------------
 
     def start_generation(
-        self,
-        reason: str,
-        worker_count: int,
-        endpoints: tuple[Endpoint, ...],
-        wait_for_explicit_handover: bool = False,
+        self, reason: str, worker_count: int, endpoints: tuple[Endpoint, ...], wait_for_explicit_handover: bool = False
     ) -> None:
         """Start a new generation of worker processes to replace the serving ones.
 
@@ -164,9 +152,7 @@ class RollingWorkerRestart:
             create_worker_process_slot(spec, worker_index, number, index)
             for index, worker_index in enumerate(worker_indexes)
         ]
-        incoming = WorkerGeneration(
-            number, endpoints, slots, WorkerGenerationState.PREPARING, now + BOOT_DEADLINE_S
-        )
+        incoming = WorkerGeneration(number, endpoints, slots, WorkerGenerationState.PREPARING, now + BOOT_DEADLINE_S)
         for slot in slots:
             slot.respawn_at = now  # retried if the fork below fails
             self._worker_table.init_slot(slot.index, number, WorkerCommand.INITIALIZE)
@@ -176,12 +162,7 @@ class RollingWorkerRestart:
             self.last_generation_number,
             self.new_generation_abort_reason,
             self._must_wait_for_start_handover,
-        ) = (
-            incoming,
-            number,
-            "",
-            wait_for_explicit_handover,
-        )
+        ) = (incoming, number, "", wait_for_explicit_handover)
         self.target_worker_count = len(slots)  # later requests change the count from here
         self._log.notice("workers starting", generation=number, workers=len(slots), why=reason)
         for slot in slots:
@@ -192,11 +173,7 @@ class RollingWorkerRestart:
         return [index for index in range(MAX_WORKER_SLOTS) if index not in used][:count]
 
     def _endpoints_in_use(self) -> set[Endpoint]:
-        return {
-            endpoint
-            for all_generation in self.all_generations
-            for endpoint in all_generation.endpoints
-        }
+        return {endpoint for all_generation in self.all_generations for endpoint in all_generation.endpoints}
 
     def abandon_new_generation(self, reason: str) -> None:
         """Give up the new generation of workers that is starting; the serving workers continue."""
@@ -226,9 +203,7 @@ class RollingWorkerRestart:
         new_endpoints = set(incoming.endpoints)
         for slot in old.slots:
             dropped_listeners = [
-                listener_id
-                for listener_id, endpoint in enumerate(old.endpoints)
-                if endpoint not in new_endpoints
+                listener_id for listener_id, endpoint in enumerate(old.endpoints) if endpoint not in new_endpoints
             ]
             slot.is_expected_to_exit, slot.respawn_at = True, None
             self._worker_table.set_listeners_of_draining_worker(
@@ -237,9 +212,7 @@ class RollingWorkerRestart:
             self._worker_table.set_command(slot.index, WorkerCommand.DRAIN)
         for generation in self.draining_generations:
             reused_listeners = [
-                listener_id
-                for listener_id, endpoint in enumerate(generation.endpoints)
-                if endpoint in new_endpoints
+                listener_id for listener_id, endpoint in enumerate(generation.endpoints) if endpoint in new_endpoints
             ]
             for slot in generation.slots:
                 listeners = self._worker_table.listener_mask_of_draining_worker(slot.index)
@@ -262,9 +235,7 @@ class RollingWorkerRestart:
         old, new = self.serving_generation, self.starting_generation
         assert new is not None
         self._supervisor_resources.bind_sockets(len(new.slots))
-        self._supervisor_resources.tables.worker_by_call_id_shard.distribute_shards(
-            [slot.index for slot in new.slots]
-        )
+        self._supervisor_resources.tables.worker_by_call_id_shard.distribute_shards([slot.index for slot in new.slots])
         for slot in new.slots:
             self._worker_table.set_command(slot.index, command)
         self.publish_worker_commands()
@@ -295,10 +266,7 @@ class RollingWorkerRestart:
 
     def apply_target_worker_count(self) -> None:
         """Start a new generation if the requested worker count differs from the current one."""
-        if (
-            self.target_worker_count == len(self.serving_generation.slots)
-            or not self.can_start_generation
-        ):
+        if self.target_worker_count == len(self.serving_generation.slots) or not self.can_start_generation:
             return
         try:
             self.start_generation(
@@ -308,9 +276,7 @@ class RollingWorkerRestart:
             )
         except SipherdError as error:
             self.target_worker_count = len(self.serving_generation.slots)
-            self._log.error(
-                "new workers aborted", generation=self.last_generation_number + 1, reason=error
-            )
+            self._log.error("new workers aborted", generation=self.last_generation_number + 1, reason=error)
 
     def adjust_target_worker_count(self, delta: int) -> None:
         """Change the requested worker count by `delta`, within 1 and `_MAX_WORKERS`."""
@@ -329,10 +295,7 @@ class RollingWorkerRestart:
         if not generation.running_workers:
             self._remove_generation(generation)
         elif generation.state is WorkerGenerationState.DRAINING:
-            phases = {
-                self._worker_table.lifecycle_phase(slot.index)
-                for slot in generation.running_workers
-            }
+            phases = {self._worker_table.lifecycle_phase(slot.index) for slot in generation.running_workers}
             if phases == {WorkerPhase.EMPTY} or now >= generation.deadline:
                 self._begin_closing_generation(generation, now)
         elif generation.state is WorkerGenerationState.STOPPING_MESSAGE_DELIVERY:
@@ -347,9 +310,7 @@ class RollingWorkerRestart:
             generation.deadline = NO_DEADLINE
 
     def _begin_closing_generation(self, generation: WorkerGeneration, now: float) -> None:
-        active_calls = sum(
-            self._worker_table.active_calls(slot.index) for slot in generation.running_workers
-        )
+        active_calls = sum(self._worker_table.active_calls(slot.index) for slot in generation.running_workers)
         for slot in generation.running_workers:
             self._worker_table.set_command(slot.index, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES)
         generation.version = self.publish_worker_commands()
@@ -358,11 +319,7 @@ class RollingWorkerRestart:
             now + _GENERATION_CLOSE_TIMEOUT_S,
         )
         if active_calls:
-            self._log.warning(
-                "workers stop with calls in progress",
-                generation=generation.number,
-                calls=active_calls,
-            )
+            self._log.warning("workers stop with calls in progress", generation=generation.number, calls=active_calls)
 
     def _stop_generation(self, generation: WorkerGeneration, now: float) -> None:
         for slot in generation.slots:
@@ -479,10 +436,7 @@ def create_initial_process_slots(
     Row 0 of the process table is not assigned, because it belongs to the supervisor.
     """
     other_children = [
-        (spec, index)
-        for spec in process_specs
-        if not spec.reads_sip_udp_sockets
-        for index in range(spec.process_count)
+        (spec, index) for spec in process_specs if not spec.reads_sip_udp_sockets for index in range(spec.process_count)
     ]
     workers = [
         create_worker_process_slot(spec, worker_index, 1, worker_index)
@@ -490,8 +444,6 @@ def create_initial_process_slots(
         if spec.reads_sip_udp_sockets
         for worker_index in range(spec.process_count)
     ]
-    slots = [
-        ChildProcessSlot(spec, index, row) for row, (spec, index) in enumerate(other_children, 1)
-    ]
+    slots = [ChildProcessSlot(spec, index, row) for row, (spec, index) in enumerate(other_children, 1)]
     first_generation = WorkerGeneration(1, listen_endpoints, workers, WorkerGenerationState.SERVING)
     return ChildProcesses([*slots, *workers], [first_generation])

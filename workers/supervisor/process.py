@@ -68,9 +68,7 @@ class ReloadAndUpgradeQueue:
     ) -> None:
         self._worker_generations = generations
         self._validation_process = ReloadOrUpgradeValidator(system)
-        self._reload_procedure = ReloadProcedure(
-            resources, generations, slots, self._validation_process
-        ).run_steps
+        self._reload_procedure = ReloadProcedure(resources, generations, slots, self._validation_process).run_steps
         self._upgrade_procedure = LiveUpgradeProcedure(
             resources,
             generations,
@@ -119,9 +117,7 @@ class ReloadAndUpgradeQueue:
         self._worker_generations.tick(now)
         if self._running_reload_or_upgrade is None:
             self._resume_reload_or_upgrade(None, now)
-        while (
-            condition_met := self._condition_for_next_step.condition()
-        ) or now >= self._deadline_for_next_step:
+        while (condition_met := self._condition_for_next_step.condition()) or now >= self._deadline_for_next_step:
             self._resume_reload_or_upgrade(condition_met, now)
 
     def _resume_reload_or_upgrade(self, condition_met: bool | None, now: float) -> None:
@@ -134,9 +130,7 @@ class ReloadAndUpgradeQueue:
             self._running_reload_or_upgrade or self._run_queued_reloads_and_upgrades(),
             None,
         )
-        self._condition_for_next_step = (
-            next(steps) if condition_met is None else steps.send(condition_met)
-        )
+        self._condition_for_next_step = next(steps) if condition_met is None else steps.send(condition_met)
         self._deadline_for_next_step = now + self._condition_for_next_step.timeout_s
         self._running_reload_or_upgrade = steps
 
@@ -149,10 +143,7 @@ class ReloadAndUpgradeQueue:
     def _can_start_reload_or_upgrade(self) -> bool:
         if not self._queued_reloads_and_upgrades:
             self._worker_generations.apply_target_worker_count()
-        return (
-            bool(self._queued_reloads_and_upgrades)
-            and self._worker_generations.can_start_generation
-        )
+        return bool(self._queued_reloads_and_upgrades) and self._worker_generations.can_start_generation
 
 
 class SupervisorLifecycleStage(enum.Enum):
@@ -165,9 +156,7 @@ class SupervisorLifecycleStage(enum.Enum):
     STOPPED = "stopped"
 
 
-_SHUTDOWN_STAGES: Final = frozenset(
-    {SupervisorLifecycleStage.DRAINING, SupervisorLifecycleStage.STOPPING}
-)
+_SHUTDOWN_STAGES: Final = frozenset({SupervisorLifecycleStage.DRAINING, SupervisorLifecycleStage.STOPPING})
 
 
 @dataclass(slots=True)
@@ -186,9 +175,7 @@ class _SupervisorState:
 class Supervisor:
     """The parent process of the server, which starts, monitors, restarts and stops all others."""
 
-    def __init__(
-        self, children: ChildProcesses, resources: SupervisorResources, system: SystemCalls
-    ) -> None:
+    def __init__(self, children: ChildProcesses, resources: SupervisorResources, system: SystemCalls) -> None:
         self.resources = resources
         self.log = resources.log
         self.child_process_slots = children.slots
@@ -196,8 +183,7 @@ class Supervisor:
         has_children = any(slot.pid for slot in self.child_process_slots)
         self.lifecycle_state = (
             _SupervisorState(
-                SupervisorLifecycleStage.RUNNING,
-                last_announced_lifecycle_stage=SupervisorLifecycleStage.RUNNING,
+                SupervisorLifecycleStage.RUNNING, last_announced_lifecycle_stage=SupervisorLifecycleStage.RUNNING
             )
             if has_children
             else _SupervisorState()
@@ -235,13 +221,7 @@ class Supervisor:
         """
 
         def start_order(slot: ChildProcessSlot) -> int:
-            return (
-                0
-                if slot.spec.starts_before_workers
-                else 1
-                if slot.spec.reads_sip_udp_sockets
-                else 2
-            )
+            return 0 if slot.spec.starts_before_workers else 1 if slot.spec.reads_sip_udp_sockets else 2
 
         for slot in sorted(self.child_process_slots, key=start_order):
             self._spawn(slot)
@@ -293,9 +273,7 @@ class Supervisor:
             self._unhandled_child_exits.clear()
         with contextlib.suppress(Exception):
             trace = "".join(traceback.format_tb(error.__traceback__))
-            self.log.error(
-                "supervisor recovered from error", error=repr(error), trace=trace[-2_500:]
-            )
+            self.log.error("supervisor recovered from error", error=repr(error), trace=trace[-2_500:])
 
     # Waiting
 
@@ -304,9 +282,7 @@ class Supervisor:
             return PAUSE_AFTER_LOOP_ERROR_S
         now = self._os_interface.now()
         deadlines = [self._heartbeats_checked_at + HEARTBEAT_CHECK_INTERVAL_S]
-        deadlines += [
-            slot.respawn_at for slot in self.child_process_slots if slot.respawn_at is not None
-        ]
+        deadlines += [slot.respawn_at for slot in self.child_process_slots if slot.respawn_at is not None]
         if self.lifecycle_state.stage_deadline is not None:
             deadlines.append(self.lifecycle_state.stage_deadline)
         if self.lifecycle_state.stage is SupervisorLifecycleStage.DRAINING:
@@ -332,9 +308,7 @@ class Supervisor:
         elif signal_number in signals.REOPEN_LOG_SIGNALS:
             self._reopen_log()
         elif signal_number in signals.ADD_WORKER_SIGNALS | signals.REMOVE_WORKER_SIGNALS:
-            self.worker_generations.adjust_target_worker_count(
-                1 if signal_number in signals.ADD_WORKER_SIGNALS else -1
-            )
+            self.worker_generations.adjust_target_worker_count(1 if signal_number in signals.ADD_WORKER_SIGNALS else -1)
 
     def _on_stop_signal(self, signal_number: int) -> None:
         name = signal.Signals(signal_number).name
@@ -344,9 +318,7 @@ class Supervisor:
             return
         config = self.resources.config
         # If the addresses have failed over to another node, no response can arrive here.
-        drain_s = (
-            config.workers.drain_seconds if is_any_listen_address_local(config.listen.udp) else 0.0
-        )
+        drain_s = config.workers.drain_seconds if is_any_listen_address_local(config.listen.udp) else 0.0
         self.log.notice("stopping", signal=name, drain_s=drain_s, grace_s=self._shutdown_grace_s)
         self.lifecycle_state.stage_deadline = self._os_interface.now() + drain_s
         self.lifecycle_state.stage = SupervisorLifecycleStage.DRAINING
@@ -365,10 +337,7 @@ class Supervisor:
         Each stage is announced once. If that fails, the next loop iteration tries again.
         """
         stage = self.lifecycle_state.stage
-        if stage in {
-            SupervisorLifecycleStage.STARTING,
-            self.lifecycle_state.last_announced_lifecycle_stage,
-        }:
+        if stage in {SupervisorLifecycleStage.STARTING, self.lifecycle_state.last_announced_lifecycle_stage}:
             return
         if stage is SupervisorLifecycleStage.RUNNING:
             self.resources.store_sockets_in_systemd()
@@ -399,24 +368,15 @@ class Supervisor:
     # Child exits and restarts
 
     def _on_child_exit(self, exit: ProcessExit, now: float) -> None:
-        slot = next(
-            (child_slot for child_slot in self.child_process_slots if child_slot.pid == exit.pid),
-            None,
-        )
+        slot = next((child_slot for child_slot in self.child_process_slots if child_slot.pid == exit.pid), None)
         self.reload_scheduler.on_process_exit(exit)
         if slot is None:  # an inherited process that is not one of the supervised children
             return
         if slot.exit_deadline is not None and self.lifecycle_state.stage not in _SHUTDOWN_STAGES:
             self._restart_after_upgrade(slot, exit)
             return
-        stopping = (
-            self.lifecycle_state.stage is SupervisorLifecycleStage.STOPPING
-            or slot.is_expected_to_exit
-        )
-        stopping |= (
-            self.lifecycle_state.stage is SupervisorLifecycleStage.DRAINING
-            and exit.code == ExitCode.OK
-        )
+        stopping = self.lifecycle_state.stage is SupervisorLifecycleStage.STOPPING or slot.is_expected_to_exit
+        stopping |= self.lifecycle_state.stage is SupervisorLifecycleStage.DRAINING and exit.code == ExitCode.OK
         decision = decide_restart(exit, slot, stopping, now)
         self.resources.tables.process_table.release_row(slot.row)
         # it may have died just before waking the reader of its messages
@@ -435,9 +395,7 @@ class Supervisor:
                 lived_s=round(uptime_s, 3),
                 wait_s=decision.delay_s,
             )
-        elif isinstance(
-            decision, StopServerDecision
-        ) and self.worker_generations.is_starting_replacement_worker(slot):
+        elif isinstance(decision, StopServerDecision) and self.worker_generations.is_starting_replacement_worker(slot):
             self.worker_generations.abandon_new_generation(decision.reason)
         elif isinstance(decision, StopServerDecision):
             self.log.error("giving up", reason=decision.reason)
@@ -506,9 +464,7 @@ class Supervisor:
             )
             return run_child_entry_point(child, slot.spec)
         except RESOURCE_SHORTAGE_ERRORS as error:
-            self.log.error(
-                "process failed to start", what=slot.process_title, reason=describe_error(error)
-            )
+            self.log.error("process failed to start", what=slot.process_title, reason=describe_error(error))
         return ExitCode.CRASHED
 
     # Heartbeat monitoring
@@ -519,9 +475,7 @@ class Supervisor:
             if slot.pid in self._ready_pids:
                 slot.ready_at = slot.heartbeat_at = now
                 slot.was_ever_ready = True
-                self.log.debug(
-                    "process is up", what=slot.process_title, after_s=now - slot.started_at
-                )
+                self.log.debug("process is up", what=slot.process_title, after_s=now - slot.started_at)
         self._ready_pids.clear()
         if self.lifecycle_state.stage is SupervisorLifecycleStage.STARTING and all(
             slot.ready_at for slot in self.child_process_slots
@@ -552,34 +506,22 @@ class Supervisor:
         for slot in self.child_process_slots:
             if not slot.pid:
                 continue
-            last_heartbeat_at = self.resources.tables.process_table.read_row(
-                slot.row
-            ).last_heartbeat_at
+            last_heartbeat_at = self.resources.tables.process_table.read_row(slot.row).last_heartbeat_at
             if was_suspended or last_heartbeat_at != slot.last_heartbeat_value:
                 slot.last_heartbeat_value, slot.heartbeat_at = last_heartbeat_at, now
                 slot.is_slow_heartbeat_logged = False
-            self._kill_child_if_hung(
-                slot, now, hang_s if slot.ready_at is not None else BOOT_DEADLINE_S
-            )
+            self._kill_child_if_hung(slot, now, hang_s if slot.ready_at is not None else BOOT_DEADLINE_S)
         self._feed_watchdog(now)
 
     def _feed_watchdog(self, now: float) -> None:
         """Ping the systemd watchdog if every child has sent a heartbeat since the last ping."""
-        if (
-            now - self._watchdog_pinged_at
-            < self.resources.systemd_notifier.watchdog_ping_interval_s
-        ):
+        if now - self._watchdog_pinged_at < self.resources.systemd_notifier.watchdog_ping_interval_s:
             return
-        if all(
-            slot.heartbeat_at > self._watchdog_pinged_at or not slot.pid
-            for slot in self.child_process_slots
-        ):
+        if all(slot.heartbeat_at > self._watchdog_pinged_at or not slot.pid for slot in self.child_process_slots):
             self._watchdog_pinged_at = now
             self.resources.systemd_notifier.notify_watchdog()
 
-    def _kill_child_if_hung(
-        self, slot: ChildProcessSlot, now: float, hang_timeout_s: float
-    ) -> None:
+    def _kill_child_if_hung(self, slot: ChildProcessSlot, now: float, hang_timeout_s: float) -> None:
         if slot.exit_deadline is not None and now >= slot.exit_deadline:
             self._os_interface.kill(slot.pid, signal.SIGKILL)
         elif slot.sigabrt_sent_at is not None:
@@ -587,16 +529,10 @@ class Supervisor:
                 self._os_interface.kill(slot.pid, signal.SIGKILL)
         elif now - slot.heartbeat_at > hang_timeout_s:
             slot.sigabrt_sent_at = now
-            self.log.error(
-                "process hangs", what=slot.process_title, silent_s=now - slot.heartbeat_at
-            )
+            self.log.error("process hangs", what=slot.process_title, silent_s=now - slot.heartbeat_at)
             self.resources.tables.process_table.counters(0).add(counters.PROCESS_HANGS)
             self._os_interface.kill(slot.pid, signal.SIGABRT)
-        elif (
-            slot.spec.reads_sip_udp_sockets
-            and slot.ready_at is not None
-            and not slot.is_slow_heartbeat_logged
-        ):
+        elif slot.spec.reads_sip_udp_sockets and slot.ready_at is not None and not slot.is_slow_heartbeat_logged:
             self._dump_stack_if_slow(slot, now - slot.heartbeat_at)
 
     def _dump_stack_if_slow(self, slot: ChildProcessSlot, heartbeat_age_s: float) -> None:
@@ -616,8 +552,7 @@ class Supervisor:
     def _advance_lifecycle_stage(self, now: float) -> None:
         self._announce_lifecycle_stage(now)
         if self.lifecycle_state.stage is SupervisorLifecycleStage.DRAINING and (
-            self.worker_generations.are_all_workers_drained
-            or now >= (self.lifecycle_state.stage_deadline or now)
+            self.worker_generations.are_all_workers_drained or now >= (self.lifecycle_state.stage_deadline or now)
         ):
             self._enter_stopping_stage(self._shutdown_grace_s)
             self._announce_lifecycle_stage(now)
@@ -626,19 +561,13 @@ class Supervisor:
         running = [slot for slot in self.child_process_slots if slot.pid]
         if not running:
             self._finish_shutdown()
-        elif (
-            self.lifecycle_state.stage_deadline is not None
-            and now >= self.lifecycle_state.stage_deadline
-        ):
+        elif self.lifecycle_state.stage_deadline is not None and now >= self.lifecycle_state.stage_deadline:
             for slot in running:
                 self._os_interface.kill(slot.pid, signal.SIGKILL)
             self.lifecycle_state.stage_deadline = None  # the kernel does the rest
 
     def _finish_shutdown(self) -> None:
-        self.lifecycle_state.stage, self.lifecycle_state.is_finished = (
-            SupervisorLifecycleStage.STOPPED,
-            True,
-        )
+        self.lifecycle_state.stage, self.lifecycle_state.is_finished = (SupervisorLifecycleStage.STOPPED, True)
         self.resources.log_output.forward_child_lines()
         self.resources.tables.process_table.release_row(0)
         self.resources.tables.close(is_clean_shutdown=self.lifecycle_state.is_clean_shutdown)

@@ -21,19 +21,11 @@ from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script, run_script
-from workers.settings.reloadable import (
-    changed_settings,
-    restart_only_settings,
-    restart_required_errors,
-)
+from workers.settings.reloadable import changed_settings, restart_only_settings, restart_required_errors
 from workers.supervisor.slots import ChildProcessSlot
 from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
-from workers.supervisor.validation import (
-    EXIT_OUT_OF_MEMORY,
-    MAX_OUTPUT_BYTES,
-    ReloadOrUpgradeValidator,
-)
+from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, ReloadOrUpgradeValidator
 from workers.system import memory, priority
 
 if TYPE_CHECKING:
@@ -114,9 +106,7 @@ class ReloadProcedure:
         if (config.listen.udp, count) == (serving.endpoints, len(serving.slots)):
             self.worker_generations.target_worker_count = count
             return False
-        self.worker_generations.start_generation(
-            "reload", count, config.listen.udp, wait_for_explicit_handover=True
-        )
+        self.worker_generations.start_generation("reload", count, config.listen.udp, wait_for_explicit_handover=True)
         return True
 
     def _ask_processes_to_prepare(self, replaces_workers: bool) -> ReloadOrUpgradeSteps[None]:
@@ -130,8 +120,7 @@ class ReloadProcedure:
         self.supervisor_resources.wake_all_children()
         yield WaitCondition(
             lambda: (
-                bool(self._rejection_reason(replaces_workers))
-                or not self._unprepared_process_names(replaces_workers)
+                bool(self._rejection_reason(replaces_workers)) or not self._unprepared_process_names(replaces_workers)
             ),
             RELOAD_PREPARE_TIMEOUT_S,
             _RELOAD_PROGRESS_POLL_INTERVAL_S,
@@ -139,18 +128,14 @@ class ReloadProcedure:
         if reason := self._rejection_reason(replaces_workers):
             raise SipherdError(reason)
         if unprepared := self._unprepared_process_names(replaces_workers):
-            raise SipherdError(
-                f"{unprepared} did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s"
-            )
+            raise SipherdError(f"{unprepared} did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s")
 
     def _rejection_reason(self, replaces_workers: bool) -> str:
         """Return why a process could not apply the new configuration, or "" if none failed."""
         if replaces_workers and self.worker_generations.starting_generation is None:
             return f"new workers: {self.worker_generations.new_generation_abort_reason}"
         rejecting = self._process_names_with_prepare_result(False)
-        return (
-            f"{rejecting} cannot apply the configuration: see its log message" if rejecting else ""
-        )
+        return f"{rejecting} cannot apply the configuration: see its log message" if rejecting else ""
 
     def _unprepared_process_names(self, replaces_workers: bool) -> str:
         """Return the names of the processes that have not yet prepared for the new configuration.
@@ -158,9 +143,7 @@ class ReloadProcedure:
         The result is "" if all of them have.
         """
         awaits_workers = replaces_workers and not self.worker_generations.is_new_generation_ready
-        return self._process_names_with_prepare_result(None) or (
-            "the new workers" if awaits_workers else ""
-        )
+        return self._process_names_with_prepare_result(None) or ("the new workers" if awaits_workers else "")
 
     def _process_names_with_prepare_result(self, vote: bool | None) -> str:
         """Return the comma-separated names of the processes that gave a certain response to a
@@ -182,9 +165,7 @@ class ReloadProcedure:
     def _commit(self, revision: ConfigRevision, replaces_workers: bool) -> bool:
         resources = self.supervisor_resources
         old_config = resources.config
-        changes_policy = not is_same_policy_bytecode(
-            resources.policy_bytecode, revision.policy_bytecode
-        )
+        changes_policy = not is_same_policy_bytecode(resources.policy_bytecode, revision.policy_bytecode)
         resources.apply_config_revision(revision)
         resources.config_reload_state.commit_or_abort_reload(should_commit=True)
         resources.wake_all_children()
@@ -193,16 +174,12 @@ class ReloadProcedure:
         resources.systemd_notifier.notify_ready(
             f"running, edition {resources.config_reload_state.committed_revision_number}"
         )
-        changed = [
-            f"{section}.{name}" for section, name in changed_settings(old_config, revision.config)
-        ]
+        changed = [f"{section}.{name}" for section, name in changed_settings(old_config, revision.config)]
         if omitted := changed[_MAX_REPORTED_SETTING_CHANGES:]:
             changed[_MAX_REPORTED_SETTING_CHANGES:] = [f"{len(omitted)} more"]
         summary = ",".join([*changed, *(["policy"] if changes_policy else [])]) or "nothing"
         resources.log.notice(
-            "reloaded",
-            edition=resources.config_reload_state.committed_revision_number,
-            changed=summary,
+            "reloaded", edition=resources.config_reload_state.committed_revision_number, changed=summary
         )
         self._publish_outcome(change_summary=summary)
         for slot in self.child_slots:
@@ -225,21 +202,15 @@ class ReloadProcedure:
         resources.systemd_notifier.notify_ready("running, last reload rejected")
         for reason in reasons[:MAX_REPORTED_ERRORS]:
             resources.log.error(
-                "reload refused",
-                reason=reason,
-                edition=resources.config_reload_state.committed_revision_number,
+                "reload refused", reason=reason, edition=resources.config_reload_state.committed_revision_number
             )
         self._publish_outcome(
-            rejection_reasons=tuple(
-                item[:MAX_ERROR_MESSAGE_CHARS] for item in reasons[:MAX_REPORTED_ERRORS]
-            )
+            rejection_reasons=tuple(item[:MAX_ERROR_MESSAGE_CHARS] for item in reasons[:MAX_REPORTED_ERRORS])
         )
         resources.tables.process_table.counters(0).add(counters.CONFIG_RELOADS_REJECTED)
         return True
 
-    def _publish_outcome(
-        self, change_summary: str = "", rejection_reasons: tuple[str, ...] = ()
-    ) -> None:
+    def _publish_outcome(self, change_summary: str = "", rejection_reasons: tuple[str, ...] = ()) -> None:
         """Write the result of the reload to shared memory, where `sipherd reload` reads it."""
         resources = self.supervisor_resources
         started_count = ReloadOutcome.read(resources.tables.reload_outcome).begun
@@ -279,9 +250,7 @@ def load_config_revision(running_config: Config, running_bytecode: bytes) -> Con
     # an unchanged policy may keep its existing lint errors
     if lint_errors and marshal.loads(code) == marshal.loads(running_bytecode):
         existing_errors = lint_script(code, script, file, running_config)
-        lint_errors = [
-            lint_error for lint_error in lint_errors if lint_error not in existing_errors
-        ]
+        lint_errors = [lint_error for lint_error in lint_errors if lint_error not in existing_errors]
     if lint_errors:
         raise ConfigError(lint_errors)
     script.run_self_test()

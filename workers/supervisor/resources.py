@@ -30,12 +30,7 @@ from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
 from workers.supervisor.slots import ChildProcessSlot, WorkerGeneration
-from workers.supervisor.sockets import (
-    ReuseportSocketGroup,
-    fd_store_name,
-    is_local_address,
-    open_socket_group,
-)
+from workers.supervisor.sockets import ReuseportSocketGroup, fd_store_name, is_local_address, open_socket_group
 from workers.supervisor.steering import attach_call_id_steering
 from workers.supervisor.systemd import SystemdNotifier, close_unused_fds
 from workers.supervisor.upgrade_state import LiveUpgradeHistory
@@ -43,11 +38,7 @@ from workers.system import priority
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 from workers.system.wakeups import signal_eventfd
 from workers.tables.limits import create_configured_rate_limiters
-from workers.tables.runtime_dir import (
-    load_or_create_node_secret,
-    lock_runtime_dir,
-    prepare_runtime_dir,
-)
+from workers.tables.runtime_dir import load_or_create_node_secret, lock_runtime_dir, prepare_runtime_dir
 from workers.tables.shared_files import SharedTables, open_shared_tables
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME, StreamListenersAndQueues
 
@@ -82,15 +73,9 @@ class LogOutput:
 
     def create_supervisor_log(self) -> Log:
         """Create the supervisor's logger, which writes directly to stderr or the log file."""
-        return Log(
-            LoggerSettings(_SUPERVISOR_PROCESS_TITLE, 0, self.is_json),
-            self.log_levels,
-            self.sink.write,
-        )
+        return Log(LoggerSettings(_SUPERVISOR_PROCESS_TITLE, 0, self.is_json), self.log_levels, self.sink.write)
 
-    def create_child_log(
-        self, slot: ChildProcessSlot, on_lines_dropped: Callable[[], object]
-    ) -> Log:
+    def create_child_log(self, slot: ChildProcessSlot, on_lines_dropped: Callable[[], object]) -> Log:
         """Create a child's logger, which writes to the pipe and counts dropped lines."""
 
         def write(line: bytes) -> bool:
@@ -99,9 +84,7 @@ class LogOutput:
                 on_lines_dropped()
             return is_written
 
-        return Log(
-            LoggerSettings(slot.process_title, slot.row, self.is_json), self.log_levels, write
-        )
+        return Log(LoggerSettings(slot.process_title, slot.row, self.is_json), self.log_levels, write)
 
     def forward_child_lines(self) -> None:
         """Copy the child processes' pending log lines from the pipe to stderr or the log file."""
@@ -143,11 +126,7 @@ class SupervisorResources:
 
     @classmethod
     def open(
-        cls,
-        config: Config,
-        log_output: LogOutput,
-        systemd: SystemdNotifier,
-        systemd_fds: dict[str, list[int]],
+        cls, config: Config, log_output: LogOutput, systemd: SystemdNotifier, systemd_fds: dict[str, list[int]]
     ) -> SupervisorResources:
         """Lock the runtime directory, bind the sockets and open the shared files."""
         log = log_output.create_supervisor_log()
@@ -158,12 +137,7 @@ class SupervisorResources:
         attach_call_id_steering(groups.values(), config.workers.udp, log)
         tables = open_shared_tables(config, log)
         tables.process_table.claim_row(
-            0,
-            os.getpid(),
-            _SUPERVISOR_PROCESS_TITLE,
-            int(time.time()),
-            VERSION,
-            INSTALLATION_DIRECTORY,
+            0, os.getpid(), _SUPERVISOR_PROCESS_TITLE, int(time.time()), VERSION, INSTALLATION_DIRECTORY
         )
         return cls(
             config=config,
@@ -172,9 +146,7 @@ class SupervisorResources:
             runtime_dir_lock_fd=lock_fd,
             reuseport_groups_by_endpoint=groups,
             inbox_eventfds=[_create_eventfd() for _ in range(MAX_WORKER_SLOTS)],
-            lookups_mailbox=IpcMailbox.open(_LOOKUPS_MAILBOX_BYTES)
-            if config.needs_lookup_process
-            else None,
+            lookups_mailbox=IpcMailbox.open(_LOOKUPS_MAILBOX_BYTES) if config.needs_lookup_process else None,
             clusterer_mailbox=IpcMailbox.open(_CLUSTERER_MAILBOX_BYTES)
             if config.cluster.is_clustering_enabled
             else None,
@@ -209,24 +181,15 @@ class SupervisorResources:
         while has_more:
             if not self._unread_byte_count_in_buffer:
                 try:
-                    self._unread_byte_count_in_buffer = os.readv(
-                        self.readiness_pipe[0], [self._readiness_pipe_buffer]
-                    )
+                    self._unread_byte_count_in_buffer = os.readv(self.readiness_pipe[0], [self._readiness_pipe_buffer])
                 except BlockingIOError:
                     return
             has_more = self._unread_byte_count_in_buffer == len(self._readiness_pipe_buffer)
             offsets = range(0, self._unread_byte_count_in_buffer, _PID_STRUCT.size)
-            ready_pids.update(
-                [
-                    _PID_STRUCT.unpack_from(self._readiness_pipe_buffer, start)[0]
-                    for start in offsets
-                ]
-            )
+            ready_pids.update([_PID_STRUCT.unpack_from(self._readiness_pipe_buffer, start)[0] for start in offsets])
             self._unread_byte_count_in_buffer = 0
 
-    def open_worker_sockets_and_files(
-        self, endpoints: Iterable[Endpoint], worker_indexes: list[int]
-    ) -> None:
+    def open_worker_sockets_and_files(self, endpoints: Iterable[Endpoint], worker_indexes: list[int]) -> None:
         """Open the sockets and shared-memory files that a new generation of workers needs.
 
         `worker_indexes` holds the new workers' indexes in the worker table. May raise
@@ -243,9 +206,7 @@ class SupervisorResources:
             else:
                 group.ensure_socket_count(len(worker_indexes))
         for index in worker_indexes:
-            self.tables.prepare_worker_slot(
-                index, self.config.node.runtime_dir, workers.inbox_bytes
-            )
+            self.tables.prepare_worker_slot(index, self.config.node.runtime_dir, workers.inbox_bytes)
 
     def bind_sockets(self, worker_count: int) -> None:
         """Bind the UDP sockets that were created for additional workers.
@@ -271,10 +232,7 @@ class SupervisorResources:
                 del self.reuseport_groups_by_endpoint[endpoint]
 
     def init_forked_child(
-        self,
-        slot: ChildProcessSlot,
-        siblings: list[ChildProcessSlot],
-        generations: list[WorkerGeneration],
+        self, slot: ChildProcessSlot, siblings: list[ChildProcessSlot], generations: list[WorkerGeneration]
     ) -> ChildProcessContext:
         """Set up a newly forked child process, close the inherited file descriptors that it does
         not need, and return its `ChildProcessContext`.
@@ -305,9 +263,7 @@ class SupervisorResources:
             sockets=sockets,
             other_worker_sockets_by_fd=neighbours,
             listeners=[Address.parse(e.host.encode(), e.port) for e in generation.endpoints],
-            listener_ids_by_draining_worker=_listener_numbers_by_old_worker(
-                generation, generations
-            ),
+            listener_ids_by_draining_worker=_listener_numbers_by_old_worker(generation, generations),
             inbox_eventfds=self.inbox_eventfds,
             lookups_mailbox=self.lookups_mailbox,
             clusterer_mailbox=self.clusterer_mailbox,
@@ -319,17 +275,13 @@ class SupervisorResources:
             stop_fd=slot.stop_fd,
             supervisor_liveness_fd=self.supervisor_liveness_pipe[0],
             secret=self.node_secret,
-            log=self.log_output.create_child_log(
-                slot, partial(process_counters.add, counters.LOG_LINES_DROPPED)
-            ),
+            log=self.log_output.create_child_log(slot, partial(process_counters.add, counters.LOG_LINES_DROPPED)),
             log_levels=self.log_output.log_levels,
             config_reload_state=self.config_reload_state,
             policy_bytecode=self.policy_bytecode,
         )
 
-    def _close_supervisor_fds(
-        self, slot: ChildProcessSlot, siblings: list[ChildProcessSlot]
-    ) -> None:
+    def _close_supervisor_fds(self, slot: ChildProcessSlot, siblings: list[ChildProcessSlot]) -> None:
         """In a new child, close the supervisor's pipe ends and the other children's eventfds."""
         os.close(self.supervisor_liveness_pipe[1])
         os.close(self.readiness_pipe[0])
@@ -408,12 +360,8 @@ def _listener_numbers_by_old_worker(
     listener_maps: dict[int, tuple[int, ...]] = {}
     for older in generations:
         if older.number < generation.number:
-            id_by_endpoint = {
-                endpoint: listener_id for listener_id, endpoint in enumerate(older.endpoints)
-            }
-            listener_ids = tuple(
-                id_by_endpoint.get(endpoint, -1) for endpoint in generation.endpoints
-            )
+            id_by_endpoint = {endpoint: listener_id for listener_id, endpoint in enumerate(older.endpoints)}
+            listener_ids = tuple(id_by_endpoint.get(endpoint, -1) for endpoint in generation.endpoints)
             listener_maps |= {slot.index: listener_ids for slot in older.slots}
     return listener_maps
 
@@ -424,10 +372,7 @@ def _open_reuseport_socket_groups(
     receive_buffer = config.listen.receive_buffer
     groups = {
         endpoint: open_socket_group(
-            endpoint,
-            config.workers.udp,
-            receive_buffer,
-            systemd_fds.pop(fd_store_name(endpoint), []),
+            endpoint, config.workers.udp, receive_buffer, systemd_fds.pop(fd_store_name(endpoint), [])
         )
         for endpoint in config.listen.udp
     }

@@ -40,17 +40,11 @@ class StopServerDecision:
 
 
 RestartDecision = DecisionNotToRestart | DecisionToRestartChild | StopServerDecision
-_FATAL_STARTUP_EXIT_CODES: Final = {
-    ExitCode.BOOT_FAILED,
-    ExitCode.CONFIG_ERROR,
-    ExitCode.SHM_CORRUPT,
-}
+_FATAL_STARTUP_EXIT_CODES: Final = {ExitCode.BOOT_FAILED, ExitCode.CONFIG_ERROR, ExitCode.SHM_CORRUPT}
 _EXTERNAL_KILL_SIGNALS: Final = {signal.SIGKILL, signal.SIGTERM}
 
 
-def decide_restart(
-    exit: ProcessExit, slot: ChildProcessSlot, stopping: bool, now: float
-) -> RestartDecision:
+def decide_restart(exit: ProcessExit, slot: ChildProcessSlot, stopping: bool, now: float) -> RestartDecision:
     """Decide what to do after a child process has exited: restart it after a delay, stop the whole
     server, or do nothing. `slot` is the supervisor's record of the child, and `stopping` is True if
     the child was meant to stop.
@@ -60,19 +54,13 @@ def decide_restart(
     if not slot.was_ever_ready and exit.code in _FATAL_STARTUP_EXIT_CODES:
         return StopServerDecision(f"{slot.process_title} could not start")
     if not slot.was_ever_ready and slot.sigabrt_sent_at is not None:
-        return StopServerDecision(
-            f"{slot.process_title} did not start within {BOOT_DEADLINE_S:.0f} s"
-        )
+        return StopServerDecision(f"{slot.process_title} did not start within {BOOT_DEADLINE_S:.0f} s")
     if _was_killed_externally(exit, slot) and slot.ready_at is not None:
         # an external kill does not suggest that the next process will fail
         return DecisionToRestartChild(0.0)
-    recent_failures = 1 + sum(
-        1 for failed_at in slot.failures if now - failed_at <= _CRASH_COUNT_WINDOW_S
-    )
+    recent_failures = 1 + sum(1 for failed_at in slot.failures if now - failed_at <= _CRASH_COUNT_WINDOW_S)
     if not slot.was_ever_ready and recent_failures > _MAX_RESTARTS_BEFORE_BACKOFF:
-        return StopServerDecision(
-            f"{slot.process_title} exited {recent_failures} times during startup: {exit}"
-        )
+        return StopServerDecision(f"{slot.process_title} exited {recent_failures} times during startup: {exit}")
     max_immediate = _max_restarts_before_backoff(exit, slot)
     if recent_failures <= max_immediate:
         return DecisionToRestartChild(0.0)

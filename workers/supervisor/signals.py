@@ -126,7 +126,5 @@ class SupervisorPoller:
                 except BlockingIOError:
                     return
             offsets = range(0, self._siginfo_byte_count, _SIGINFO_BYTES)
-            signal_numbers.extend(
-                [struct.unpack_from("=I", self._siginfo_buffer, start)[0] for start in offsets]
-            )
+            signal_numbers.extend([struct.unpack_from("=I", self._siginfo_buffer, start)[0] for start in offsets])
             self._siginfo_byte_count = 0

@@ -42,9 +42,7 @@ class ReuseportSocketGroup:
         """Create unbound sockets until the group has at least `count`."""
         try:
             while len(self.fds) < count:
-                self.fds.append(
-                    _create_reuseport_socket(self.endpoint, self.receive_buffer_bytes).detach()
-                )
+                self.fds.append(_create_reuseport_socket(self.endpoint, self.receive_buffer_bytes).detach())
         except OSError as error:
             raise SocketError(describe_bind_error(f"udp {self.endpoint}", error)) from None
 
@@ -90,9 +88,7 @@ def open_socket_group(
         for sock in sockets:
             sock.close()
         raise SocketError(describe_bind_error(f"udp {endpoint}", error)) from None
-    return ReuseportSocketGroup(
-        endpoint, [sock.detach() for sock in sockets], granted_bytes, len(sockets)
-    )
+    return ReuseportSocketGroup(endpoint, [sock.detach() for sock in sockets], granted_bytes, len(sockets))
 
 
 def adopt_inherited_socket_group(endpoint: Endpoint, fds: Sequence[int]) -> ReuseportSocketGroup:

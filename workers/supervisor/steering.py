@@ -41,10 +41,7 @@ class BpfSearchLimits(NamedTuple):
 
 
 # Linux before 6.7 accepts only the second, shorter program
-CALL_ID_SEARCH_LIMITS_TO_TRY: Final = (
-    BpfSearchLimits(1_024, 512, 96),
-    BpfSearchLimits(576, 128, 56),
-)
+CALL_ID_SEARCH_LIMITS_TO_TRY: Final = (BpfSearchLimits(1_024, 512, 96), BpfSearchLimits(576, 128, 56))
 _CALL_ID_HEADER_PREFIX: Final = b"\r\nCall-ID: "
 _CALL_ID_SEARCH_START_OFFSET: Final = 64  # bytes skipped: the start line and the first Via
 # one of any 8 consecutive offsets has four bytes of the header name
@@ -76,31 +73,14 @@ def build_bpf_program_to_select_worker(
     ]
     code += [_BPF_LET_KERNEL_CHOOSE_SOCKET, (bpf.OP_LOAD_PACKET_WORD, 0, 0, 0)]
     for method_prefix in (b"REGI", b"OPTI"):
-        code += [
-            (bpf.OP_JUMP_IF_EQUAL, 0, 1, bpf.bytes_to_bpf_word(method_prefix)),
-            _BPF_LET_KERNEL_CHOOSE_SOCKET,
-        ]
-    code += [
-        (
-            bpf.OP_SET_INDEX_REGISTER,
-            0,
-            0,
-            _CALL_ID_SEARCH_START_OFFSET - _CALL_ID_SEARCH_STRIDE_BYTES,
-        )
-    ]
+        code += [(bpf.OP_JUMP_IF_EQUAL, 0, 1, bpf.bytes_to_bpf_word(method_prefix)), _BPF_LET_KERNEL_CHOOSE_SOCKET]
+    code += [(bpf.OP_SET_INDEX_REGISTER, 0, 0, _CALL_ID_SEARCH_START_OFFSET - _CALL_ID_SEARCH_STRIDE_BYTES)]
     for search, search_bytes in (
         ("first", search_limits.max_bytes_from_message_start - _CALL_ID_SEARCH_START_OFFSET),
         ("second", search_limits.max_bytes_after_partial_name_match),
     ):
-        code += [
-            *_bpf_search_call_id_header(search, search_bytes),
-            *_bpf_check_call_id_header_name(),
-        ]
-    code += [
-        _BPF_LET_KERNEL_CHOOSE_SOCKET,
-        "hash",
-        *_bpf_hash_call_id(search_limits.max_call_id_bytes),
-    ]
+        code += [*_bpf_search_call_id_header(search, search_bytes), *_bpf_check_call_id_header_name()]
+    code += [_BPF_LET_KERNEL_CHOOSE_SOCKET, "hash", *_bpf_hash_call_id(search_limits.max_call_id_bytes)]
     code += [(bpf.OP_AND, 0, 0, SHARD_COUNT - 1), (bpf.OP_MODULO, 0, 0, worker_count)]
     return _resolve_bpf_jump_labels([*code, (bpf.OP_RETURN_ACCUMULATOR, 0, 0, 0)])
 
@@ -116,22 +96,12 @@ def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[_Instructi
     for block in range(search_bytes // _BYTES_SEARCHED_PER_LENGTH_CHECK):
         code += [(bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0), (bpf.OP_SUBTRACT_INDEX_REGISTER, 0, 0, 0)]
         # a load past the end makes the program return 0
-        min_length = (
-            _CALL_ID_SEARCH_STRIDE_BYTES
-            + _BYTES_SEARCHED_PER_LENGTH_CHECK
-            + len(_CALL_ID_HEADER_PREFIX)
-        )
+        min_length = _CALL_ID_SEARCH_STRIDE_BYTES + _BYTES_SEARCHED_PER_LENGTH_CHECK + len(_CALL_ID_HEADER_PREFIX)
         code += [(bpf.OP_JUMP_IF_AT_LEAST, 1, 0, min_length), _BPF_LET_KERNEL_CHOOSE_SOCKET]
         match_label = f"{label} {block}"
         for _ in range(_BYTES_SEARCHED_PER_LENGTH_CHECK // _CALL_ID_SEARCH_STRIDE_BYTES):
-            code += [
-                *_bpf_advance_offset(_CALL_ID_SEARCH_STRIDE_BYTES),
-                (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, 0),
-            ]
-            code += [
-                (bpf.OP_JUMP_IF_EQUAL, match_label, 0, word)
-                for word in _CALL_ID_HEADER_AS_32_BIT_WORDS
-            ]
+            code += [*_bpf_advance_offset(_CALL_ID_SEARCH_STRIDE_BYTES), (bpf.OP_LOAD_PACKET_WORD_INDEXED, 0, 0, 0)]
+            code += [(bpf.OP_JUMP_IF_EQUAL, match_label, 0, word) for word in _CALL_ID_HEADER_AS_32_BIT_WORDS]
         # conditional jumps reach at most 255 instructions
         code += [(bpf.OP_JUMP, 0, 0, 1), match_label, (bpf.OP_JUMP, 0, 0, label)]
     return [*code, _BPF_LET_KERNEL_CHOOSE_SOCKET, label]
@@ -158,11 +128,7 @@ def _bpf_check_call_id_header_name() -> list[_InstructionOrLabel]:
     code: list[_InstructionOrLabel] = []
     for offset, word in enumerate(_CALL_ID_HEADER_AS_32_BIT_WORDS):
         skip_count = 5 * (len(_CALL_ID_HEADER_AS_32_BIT_WORDS) - offset - 1)
-        code += [
-            (bpf.OP_JUMP_IF_EQUAL, 0, 4, word),
-            *_bpf_advance_offset(-offset),
-            (bpf.OP_JUMP, 0, 0, skip_count),
-        ]
+        code += [(bpf.OP_JUMP_IF_EQUAL, 0, 4, word), *_bpf_advance_offset(-offset), (bpf.OP_JUMP, 0, 0, skip_count)]
     parts = (0, 4, len(_CALL_ID_HEADER_PREFIX) - _BPF_WORD_BYTES)
     for remaining_instructions, offset in zip((4, 2, 0), parts, strict=True):
         part = bpf.bytes_to_bpf_word(_CALL_ID_HEADER_PREFIX[offset : offset + _BPF_WORD_BYTES])
@@ -190,10 +156,7 @@ def _bpf_hash_call_id(max_bytes: int) -> list[_InstructionOrLabel]:
         ]
         code += [(bpf.OP_LOAD_INDEX_REGISTER, 0, 0, _BPF_SLOT_FOR_CALL_ID_HASH)]
         for shift in (24, 16, 8, 0):
-            code += [
-                (bpf.OP_LOAD_SCRATCH, 0, 0, _BPF_SLOT_FOR_CALL_ID_LENGTH),
-                (bpf.OP_SHIFT_RIGHT, 0, 0, shift),
-            ]
+            code += [(bpf.OP_LOAD_SCRATCH, 0, 0, _BPF_SLOT_FOR_CALL_ID_LENGTH), (bpf.OP_SHIFT_RIGHT, 0, 0, shift)]
             code += [(bpf.OP_AND, 0, 0, 0xFF), (bpf.OP_JUMP_IF_ABOVE, 1, 0, ord(" "))]
             code += [(bpf.OP_JUMP, 0, 0, "hashed"), (bpf.OP_XOR_INDEX_REGISTER, 0, 0, 0)]
             code += [(bpf.OP_MULTIPLY, 0, 0, FNV_PRIME), (bpf.OP_COPY_TO_INDEX_REGISTER, 0, 0, 0)]
@@ -227,9 +190,7 @@ def _resolve_bpf_jump_labels(code: Sequence[_InstructionOrLabel]) -> list[bpf.In
     ]
 
 
-def attach_call_id_steering(
-    groups: Iterable[ReuseportSocketGroup], worker_count: int, log: Log
-) -> None:
+def attach_call_id_steering(groups: Iterable[ReuseportSocketGroup], worker_count: int, log: Log) -> None:
     """Attach a BPF program to each SO_REUSEPORT socket group, so that the kernel distributes
     datagrams among `worker_count` workers by Call-ID. A failure is only logged, because workers can
     also pass messages to each other.
@@ -250,9 +211,7 @@ def _attach_steering_program(fd: int, worker_count: int) -> None:
     for limits in CALL_ID_SEARCH_LIMITS_TO_TRY:
         try:
             bpf.attach_bpf_program(
-                fd,
-                bpf.SO_ATTACH_REUSEPORT_CBPF,
-                build_bpf_program_to_select_worker(worker_count, limits),
+                fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_bpf_program_to_select_worker(worker_count, limits)
             )
             return
         except OSError as error:

@@ -25,9 +25,7 @@ class SystemdNotifier:
 
     def __init__(self, address: str = "", watchdog_ping_interval_s: float = 0.0) -> None:
         self.environment = (
-            {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": str(round(watchdog_ping_interval_s * 1e6))}
-            if address
-            else {}
+            {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": str(round(watchdog_ping_interval_s * 1e6))} if address else {}
         )
         self.watchdog_ping_interval_s = watchdog_ping_interval_s / _PINGS_PER_WATCHDOG_TIMEOUT
         self._socket: socket.socket | None = None
@@ -69,9 +67,7 @@ class SystemdNotifier:
         """Put descriptors into systemd's descriptor store, so the next supervisor inherits them."""
         for start in range(0, len(fds), MAX_FDS_PER_MESSAGE):
             rights = array.array("i", fds[start : start + MAX_FDS_PER_MESSAGE])
-            self._notify(
-                f"FDSTORE=1\nFDNAME={name}", [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)]
-            )
+            self._notify(f"FDSTORE=1\nFDNAME={name}", [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)])
 
     def remove_stored_fds(self, name: str) -> None:
         """Remove the descriptors with this name from systemd's descriptor store."""

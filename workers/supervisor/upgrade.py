@@ -26,12 +26,7 @@ from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR
 from workers.supervisor.upgrade_restore import build_upgrade_state
-from workers.supervisor.upgrade_state import (
-    ServerCommandLine,
-    UpgradeState,
-    build_rollback_state,
-    exec_with_state,
-)
+from workers.supervisor.upgrade_state import ServerCommandLine, UpgradeState, build_rollback_state, exec_with_state
 from workers.supervisor.validation import ReloadOrUpgradeValidator
 from workers.system.pure_python import unset_pure_python_env_var
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
@@ -72,9 +67,7 @@ class LiveUpgradeProcedure:
         resources, log = self.supervisor_resources, self.supervisor_resources.log
         try:
             version = yield from self._dry_run(
-                resources.live_upgrade_history.start_command,
-                self._build_upgrade_state(),
-                _DRY_RUN_TIMEOUT_S,
+                resources.live_upgrade_history.start_command, self._build_upgrade_state(), _DRY_RUN_TIMEOUT_S
             )
             log.notice("upgrading", version=VERSION, to=version)
             exec_with_state(
@@ -86,27 +79,18 @@ class LiveUpgradeProcedure:
             log.error("upgrade refused", reason=describe_error(error), version=VERSION)
             self._increment_counter(counters.SERVER_UPGRADES_REJECTED)
 
-    def _dry_run(
-        self, program: ServerCommandLine, state: UpgradeState, timeout_s: float
-    ) -> ReloadOrUpgradeSteps[str]:
+    def _dry_run(self, program: ServerCommandLine, state: UpgradeState, timeout_s: float) -> ReloadOrUpgradeSteps[str]:
         """Test in a separate process whether another program version could take over this server.
 
         Return the version that it reports, or raise `SipherdError` if the test fails.
         """
-        exit, lines = yield from self.dry_run_process.run(
-            partial(_exec_dry_run, program, state), timeout_s
-        )
+        exit, lines = yield from self.dry_run_process.run(partial(_exec_dry_run, program, state), timeout_s)
         return parse_version_from_upgrade_dry_run(exit, lines)
 
     def _build_upgrade_state(self) -> UpgradeState:
-        generations = [
-            *self.worker_generations.draining_generations,
-            self.worker_generations.serving_generation,
-        ]
+        generations = [*self.worker_generations.draining_generations, self.worker_generations.serving_generation]
         return build_upgrade_state(
-            self.supervisor_resources,
-            ChildProcesses(self.child_slots, generations),
-            self.is_reload_pending(),
+            self.supervisor_resources, ChildProcesses(self.child_slots, generations), self.is_reload_pending()
         )
 
     # -- the new version ---------------------------------------------------------------------------
@@ -117,10 +101,7 @@ class LiveUpgradeProcedure:
         If a new child fails to start, the upgrade is rolled back. Do nothing if this program was
         not started by an upgrade.
         """
-        resources, history = (
-            self.supervisor_resources,
-            self.supervisor_resources.live_upgrade_history,
-        )
+        resources, history = (self.supervisor_resources, self.supervisor_resources.live_upgrade_history)
         if history.inherited_upgrade_state is None:
             return
         if history.rollback_reason:
@@ -132,10 +113,7 @@ class LiveUpgradeProcedure:
             yield from self._replace_all_children()
             if previous is not None:
                 resources.log.notice(
-                    "upgraded",
-                    version=VERSION,
-                    before=previous.command.version,
-                    folder=INSTALLATION_DIRECTORY,
+                    "upgraded", version=VERSION, before=previous.command.version, folder=INSTALLATION_DIRECTORY
                 )
                 self._increment_counter(counters.SERVER_UPGRADES)
         except SipherdError as error:
@@ -153,23 +131,15 @@ class LiveUpgradeProcedure:
         Roles that are new in this version start first, because they replace nothing. Then come the
         workers, as one generation, and then the other children one at a time.
         """
-        while remaining := [
-            slot for slot in self.child_slots if not self._is_child_upgrade_done(slot)
-        ]:
-            slot = min(
-                remaining,
-                key=lambda slot: (not self._child_runs_current_version(slot), not slot.generation),
-            )
+        while remaining := [slot for slot in self.child_slots if not self._is_child_upgrade_done(slot)]:
+            slot = min(remaining, key=lambda slot: (not self._child_runs_current_version(slot), not slot.generation))
             if slot.generation and not self._child_runs_current_version(slot):
                 yield from self._replace_workers()
             else:
                 yield from self._replace_child(slot)
 
     def _child_runs_current_version(self, slot: ChildProcessSlot) -> bool:
-        return (
-            slot.program_number
-            == self.supervisor_resources.live_upgrade_history.exec_sequence_number
-        )
+        return slot.program_number == self.supervisor_resources.live_upgrade_history.exec_sequence_number
 
     def _is_child_upgrade_done(self, slot: ChildProcessSlot) -> bool:
         """Return True if a live upgrade has nothing left to do for this child process.

@@ -81,9 +81,7 @@ def build_upgrade_state(
     streams = resources.stream_tables
     if streams is not None:
         files.update(streams.file_descriptors())
-        events[STREAMS_PROCESS_ROLE_NAME] = tuple(
-            item.eventfd for item in streams.outgoing_message_queues
-        )
+        events[STREAMS_PROCESS_ROLE_NAME] = tuple(item.eventfd for item in streams.outgoing_message_queues)
     log_output = resources.log_output
     return UpgradeState(
         format_version=UPGRADE_STATE_FORMAT_VERSION,
@@ -91,8 +89,7 @@ def build_upgrade_state(
         pid=os.getpid(),
         program_number=resources.live_upgrade_history.exec_sequence_number + 1,
         command=resources.live_upgrade_history.start_command,
-        rollback_target=resources.live_upgrade_history.rollback_target
-        or capture_state_for_rollback(resources),
+        rollback_target=resources.live_upgrade_history.rollback_target or capture_state_for_rollback(resources),
         restored_program=None,
         rollback_reason="",
         is_reload_pending=is_reload_pending,
@@ -102,10 +99,7 @@ def build_upgrade_state(
         nice=resources.child_nice_value,
         lock_fd=resources.runtime_dir_lock_fd,
         files={**files, _STATE_KEY_FOR_LOG_LEVELS_FD: log_output.log_levels.fd},
-        sockets={
-            str(item): tuple(group.fds)
-            for item, group in resources.reuseport_groups_by_endpoint.items()
-        },
+        sockets={str(item): tuple(group.fds) for item, group in resources.reuseport_groups_by_endpoint.items()},
         eventfds=events,
         pipes={
             "log": log_output.pipe.fds,
@@ -142,9 +136,7 @@ def adopt_inherited_resources(
         lookups_mailbox=_restore_ipc_mailbox(upgrade_state, _STATE_KEY_FOR_LOOKUPS_MAILBOX),
         clusterer_mailbox=_restore_ipc_mailbox(upgrade_state, _STATE_KEY_FOR_CLUSTERER_MAILBOX),
         stream_tables=_restore_tcp_listeners_and_tables(config, upgrade_state),
-        eventfds_of_change_readers=list(
-            upgrade_state.eventfds[_STATE_KEY_FOR_CHANGE_READER_EVENTFDS]
-        ),
+        eventfds_of_change_readers=list(upgrade_state.eventfds[_STATE_KEY_FOR_CHANGE_READER_EVENTFDS]),
         tables=inherit_tables(upgrade_state.files, TableSetupContext(directory, config, log)),
         node_secret=load_or_create_node_secret(config),
         supervisor_liveness_pipe=upgrade_state.pipes["life"],
@@ -157,9 +149,7 @@ def adopt_inherited_resources(
     )
 
 
-def _adopt_config_revision(
-    config: Config, upgrade_state: UpgradeState
-) -> tuple[ConfigReloadCoordinator, bytes]:
+def _adopt_config_revision(config: Config, upgrade_state: UpgradeState) -> tuple[ConfigReloadCoordinator, bytes]:
     """Set up configuration reloads in the program that has taken over in an upgrade or rollback.
 
     Return the shared memory that records which configuration revision each child runs, and the
@@ -175,14 +165,10 @@ def _adopt_config_revision(
         ), decode_config_saved_for_rollback(upgrade_state.restored_program).policy_bytecode
     reload_state = ConfigReloadCoordinator(first=upgrade_state.revision_number + 1)
     if upgrade_state.rollback_target is not None:
-        previous_board = ConfigReloadCoordinator(
-            fd=upgrade_state.rollback_target.config_reload_state_fd
-        )
+        previous_board = ConfigReloadCoordinator(fd=upgrade_state.rollback_target.config_reload_state_fd)
         # some old children run on for long, with their current revision
         for child in upgrade_state.children:
-            reload_state.set_active_revision(
-                child.row, previous_board.get_active_revision(child.row)
-            )
+            reload_state.set_active_revision(child.row, previous_board.get_active_revision(child.row))
     return reload_state, compile_script(config.routing.script)
 
 
@@ -197,22 +183,16 @@ def decode_config_saved_for_rollback(saved_program_state: PreviousServerVersion)
 def _restore_log_pipe_and_sink(config: Config, upgrade_state: UpgradeState) -> LogOutput:
     log_levels = SharedLogLevels(fd=upgrade_state.files[_STATE_KEY_FOR_LOG_LEVELS_FD])
     sink = LogSink(config.log.file, upgrade_state.log_backlog.encode("latin-1"))
-    return LogOutput(
-        log_levels, LogPipe(upgrade_state.pipes["log"]), sink, config.log.format == "json"
-    )
+    return LogOutput(log_levels, LogPipe(upgrade_state.pipes["log"]), sink, config.log.format == "json")
 
 
 def _restore_ipc_mailbox(upgrade_state: UpgradeState, name: str) -> IpcMailbox | None:
     if name not in upgrade_state.files:
         return None
-    return IpcMailbox.from_inherited_fds(
-        (upgrade_state.files[name], *upgrade_state.eventfds[name]), name
-    )
+    return IpcMailbox.from_inherited_fds((upgrade_state.files[name], *upgrade_state.eventfds[name]), name)
 
 
-def _restore_tcp_listeners_and_tables(
-    config: Config, upgrade_state: UpgradeState
-) -> StreamListenersAndQueues | None:
+def _restore_tcp_listeners_and_tables(config: Config, upgrade_state: UpgradeState) -> StreamListenersAndQueues | None:
     """Take over the previous version's listeners and shared tables for TCP, TLS and WebSocket.
 
     If the previous version had none, create them from the configuration.
@@ -220,55 +200,34 @@ def _restore_tcp_listeners_and_tables(
     if not upgrade_state.streams:
         return StreamListenersAndQueues.open(config)
     return StreamListenersAndQueues.from_descriptors(
-        config,
-        upgrade_state.streams,
-        upgrade_state.files,
-        upgrade_state.eventfds[STREAMS_PROCESS_ROLE_NAME],
+        config, upgrade_state.streams, upgrade_state.files, upgrade_state.eventfds[STREAMS_PROCESS_ROLE_NAME]
     )
 
 
 def _adopt_socket_groups(upgrade_state: UpgradeState) -> dict[Endpoint, ReuseportSocketGroup]:
     fds_by_endpoint = {parse_endpoint(name): fds for name, fds in upgrade_state.sockets.items()}
-    return {
-        endpoint: adopt_inherited_socket_group(endpoint, fds)
-        for endpoint, fds in fds_by_endpoint.items()
-    }
+    return {endpoint: adopt_inherited_socket_group(endpoint, fds) for endpoint, fds in fds_by_endpoint.items()}
 
 
-def adopt_inherited_children(
-    upgrade_state: UpgradeState, specs: Sequence[ChildProcessSpec]
-) -> ChildProcesses:
+def adopt_inherited_children(upgrade_state: UpgradeState, specs: Sequence[ChildProcessSpec]) -> ChildProcesses:
     """Rebuild the supervisor's records of the child processes inherited in a live upgrade.
 
     Records are added for the kinds of process that are new in this version.
     """
     spec_by_role = {spec.role: spec for spec in specs}
     if unknown := {child.role for child in upgrade_state.children} - spec_by_role.keys():
-        raise SipherdError(
-            f"this version has no {unknown.pop()} process: restart the server instead"
-        )
-    slots = [
-        _restore_child_slot(child, spec_by_role[child.role]) for child in upgrade_state.children
-    ]
+        raise SipherdError(f"this version has no {unknown.pop()} process: restart the server instead")
+    slots = [_restore_child_slot(child, spec_by_role[child.role]) for child in upgrade_state.children]
     row = max(slot.row for slot in slots if not slot.generation)
     known_roles = {slot.spec.role for slot in slots}
-    added = [
-        (spec, index)
-        for spec in specs
-        if spec.role not in known_roles
-        for index in range(spec.process_count)
-    ]
+    added = [(spec, index) for spec in specs if spec.role not in known_roles for index in range(spec.process_count)]
     for new_row, (spec, index) in enumerate(added, row + 1):
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
         slots.append(ChildProcessSlot(spec, index, new_row, was_ever_ready=True, respawn_at=0.0))
-    return ChildProcesses(
-        slots, [_restore_worker_generation(saved, slots) for saved in upgrade_state.generations]
-    )
+    return ChildProcesses(slots, [_restore_worker_generation(saved, slots) for saved in upgrade_state.generations])
 
 
-def _restore_worker_generation(
-    saved: SavedWorkerGeneration, slots: Sequence[ChildProcessSlot]
-) -> WorkerGeneration:
+def _restore_worker_generation(saved: SavedWorkerGeneration, slots: Sequence[ChildProcessSlot]) -> WorkerGeneration:
     child_slots = [slot for slot in slots if slot.generation == saved.number]
     endpoints = tuple(map(parse_endpoint, saved.endpoints))
     return WorkerGeneration(**{**dict(saved), "endpoints": endpoints}, slots=child_slots)

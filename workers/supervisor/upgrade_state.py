@@ -71,10 +71,7 @@ class ServerCommandLine(UpgradeStateBase):
         if arguments[:1] == sys.argv[:1] and os.access(sys.argv[0], os.X_OK):
             executable, *arguments = arguments
         return cls(
-            executable=executable,
-            arguments=tuple(arguments),
-            path=os.environ.get("PYTHONPATH", ""),
-            version=VERSION,
+            executable=executable, arguments=tuple(arguments), path=os.environ.get("PYTHONPATH", ""), version=VERSION
         )
 
     def with_symlinks_resolved(self) -> ServerCommandLine:
@@ -183,9 +180,7 @@ class UpgradeState(UpgradeStateBase):
         "pipe:".
         """
         programs = self.rollback_target, self.restored_program
-        reload_state_fds = [
-            program.config_reload_state_fd for program in programs if program is not None
-        ]
+        reload_state_fds = [program.config_reload_state_fd for program in programs if program is not None]
         stop_fds = [child.stop_fd for child in self.children if child.stop_fd >= 0]
         return {
             "/": [self.lock_fd, *self.files.values(), *reload_state_fds],
@@ -203,13 +198,10 @@ class UpgradeState(UpgradeStateBase):
         """
         if (self.format_version, self.ipc_version) != (UPGRADE_STATE_FORMAT_VERSION, IPC_VERSION):
             raise SipherdError(
-                "the running version uses a different inter-process protocol: restart the server "
-                "instead"
+                "the running version uses a different inter-process protocol: restart the server instead"
             )
         if self.counters != counters.COUNTER_NAMES[: len(self.counters)]:
-            raise SipherdError(
-                "the running version has incompatible counters: restart the server instead"
-            )
+            raise SipherdError("the running version has incompatible counters: restart the server instead")
         fds_by_type = self.fds_to_keep_open()
         all_fds = [*chain(*fds_by_type.values())]
         if len(set(all_fds)) != len(all_fds):
@@ -236,21 +228,14 @@ def write_upgrade_state(upgrade_state: UpgradeState) -> int:
     return fd
 
 
-def exec_with_state(
-    program: ServerCommandLine, state: UpgradeState, environment: Mapping[str, str]
-) -> NoReturn:
+def exec_with_state(program: ServerCommandLine, state: UpgradeState, environment: Mapping[str, str]) -> NoReturn:
     """Exec `program` and pass it `state`; raise OSError if it cannot be executed.
 
     The supervisor keeps its PID and so its children; sockets and files survive because they are
     made inheritable. The state is passed in a memfd.
     """
     fd, kept_fds = write_upgrade_state(state), [*chain(*state.fds_to_keep_open().values())]
-    variables = {
-        **os.environ,
-        **environment,
-        UPGRADE_STATE_FD_ENV_VAR: str(fd),
-        "PYTHONPATH": program.path,
-    }
+    variables = {**os.environ, **environment, UPGRADE_STATE_FD_ENV_VAR: str(fd), "PYTHONPATH": program.path}
     if not program.path:
         del variables["PYTHONPATH"]
     priority.restore_priority(state.nice)  # loading a program is not urgent
@@ -283,9 +268,7 @@ def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
     return state
 
 
-def close_or_adopt_inherited_fds(
-    upgrade_state: UpgradeState, environment: MutableMapping[str, str]
-) -> None:
+def close_or_adopt_inherited_fds(upgrade_state: UpgradeState, environment: MutableMapping[str, str]) -> None:
     """Finish taking over the file descriptors inherited in a live upgrade.
 
     Those that are no longer needed are closed, and the rest are marked close-on-exec again.
@@ -299,9 +282,7 @@ def close_or_adopt_inherited_fds(
             os.set_inheritable(fd, False)
 
 
-def build_rollback_state(
-    state: UpgradeState, received_state: UpgradeState, reason: str
-) -> UpgradeState:
+def build_rollback_state(state: UpgradeState, received_state: UpgradeState, reason: str) -> UpgradeState:
     """Build the state to hand back to the previous program version when an upgrade has failed.
 
     `state` is the current state, and `received_state` is the state that the previous version passed
@@ -351,26 +332,13 @@ class LiveUpgradeHistory:
         None if there is no such version, for example because this program was not started by an
         upgrade.
         """
-        return (
-            None
-            if self.inherited_upgrade_state is None
-            else self.inherited_upgrade_state.rollback_target
-        )
+        return None if self.inherited_upgrade_state is None else self.inherited_upgrade_state.rollback_target
 
     @classmethod
     def from_upgrade_state(cls, state: UpgradeState) -> LiveUpgradeHistory:
         """Create the supervisor's record of live upgrades from the state that the previous program
         handed over in an upgrade or rollback.
         """
-        command = (
-            ServerCommandLine.from_current_process()
-            if state.restored_program is None
-            else state.command
-        )
+        command = ServerCommandLine.from_current_process() if state.restored_program is None else state.command
         command = command.model_copy(update={"version": VERSION})
-        return cls(
-            state.program_number,
-            command,
-            inherited_upgrade_state=state,
-            rollback_reason=state.rollback_reason,
-        )
+        return cls(state.program_number, command, inherited_upgrade_state=state, rollback_reason=state.rollback_reason)

@@ -36,10 +36,7 @@ class ReloadOrUpgradeValidator:
         self._exit_status: ProcessExit | None = None
 
     def run(
-        self,
-        validate: Callable[[int], int],
-        timeout_s: float,
-        max_time_at_idle_priority_s: float = 0.0,
+        self, validate: Callable[[int], int], timeout_s: float, max_time_at_idle_priority_s: float = 0.0
     ) -> ReloadOrUpgradeSteps[tuple[ProcessExit, list[str]]]:
         """Run `validate` in a forked process; return its exit status and the lines it wrote.
 
@@ -50,9 +47,7 @@ class ReloadOrUpgradeValidator:
         output_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             self._fork(validate, write_fd)
-            if max_time_at_idle_priority_s and not (
-                yield WaitCondition(self._has_exited, max_time_at_idle_priority_s)
-            ):
+            if max_time_at_idle_priority_s and not (yield WaitCondition(self._has_exited, max_time_at_idle_priority_s)):
                 self.system_calls.restore_normal_priority(self._pid)
             if not (yield WaitCondition(self._has_exited, timeout_s - max_time_at_idle_priority_s)):
                 self.kill()

@@ -83,12 +83,7 @@ class LocalAddressTable:
         body = _IFINFOMSG.pack(0, 0, 0, 0, 0, 0)
         length = _NLMSGHDR.size + len(body)
         flags = NLM_F_REQUEST | NLM_F_DUMP
-        return (
-            _NLMSGHDR.pack(
-                length, self._pending_netlink_dumps[0], flags, self._netlink_sequence_number, 0
-            )
-            + body
-        )
+        return _NLMSGHDR.pack(length, self._pending_netlink_dumps[0], flags, self._netlink_sequence_number, 0) + body
 
     def has_address(self, address: IpAddress) -> bool:
         """Return True if an address is usable on this machine."""
@@ -150,9 +145,7 @@ class LocalAddressTable:
                 self._link_state_by_interface.pop(interface, None)
                 self._addresses_by_interface.pop(interface, None)
             else:
-                self._link_state_by_interface[interface] = (
-                    flags & IFF_UP_AND_RUNNING == IFF_UP_AND_RUNNING
-                )
+                self._link_state_by_interface[interface] = flags & IFF_UP_AND_RUNNING == IFF_UP_AND_RUNNING
         elif kind in (RTM_NEWADDR, RTM_DELADDR) and len(body) >= _IFADDRMSG.size:
             self._apply_address_message(kind == RTM_NEWADDR, body)
 

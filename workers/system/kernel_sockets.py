@@ -35,10 +35,7 @@ def describe_bind_error(listener_name: str, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return f"{listener_name} is already in use by another program."
     if error.errno == errno.EACCES:
-        return (
-            f"{listener_name} is a privileged port: "
-            "grant CAP_NET_BIND_SERVICE or use a port above 1023."
-        )
+        return f"{listener_name} is a privileged port: grant CAP_NET_BIND_SERVICE or use a port above 1023."
     return f"{listener_name} cannot be bound: {os.strerror(error.errno or 0)}."
 
 

@@ -58,8 +58,7 @@ class MemoryTrimmer:
             self._peak_transaction_count = transaction_count
         elif (
             self._peak_transaction_count >= MIN_PEAK_TRANSACTIONS_FOR_TRIM
-            and transaction_count * _USAGE_DROP_FACTOR_TRIGGERING_TRIM
-            < self._peak_transaction_count
+            and transaction_count * _USAGE_DROP_FACTOR_TRIGGERING_TRIM < self._peak_transaction_count
         ):
             self._peak_transaction_count = transaction_count
             self._trim_function(0)

@@ -49,9 +49,7 @@ class StreamListener:
         return self._endpoint_to_address(self.endpoint.advertised or self.endpoint)
 
     def _endpoint_to_address(self, endpoint: Endpoint) -> Address:
-        return address_with_transport(
-            parse_address(endpoint.host.encode(), endpoint.port), self.transport
-        )
+        return address_with_transport(parse_address(endpoint.host.encode(), endpoint.port), self.transport)
 
     def bind_outgoing_socket(self, sock: socket.socket) -> None:
         """Set the options of an outgoing socket and bind it to this listener's IP address."""
@@ -79,10 +77,7 @@ def open_stream_listeners(config: Config) -> list[StreamListener]:
     """Open all stream listeners; raise `SocketError` if an address cannot be bound."""
     return [
         StreamListener(
-            FIRST_STREAM_LISTENER_ID + index,
-            transport,
-            endpoint,
-            open_listening_socket(transport, endpoint),
+            FIRST_STREAM_LISTENER_ID + index, transport, endpoint, open_listening_socket(transport, endpoint)
         )
         for index, (transport, endpoint) in enumerate(stream_endpoints(config))
     ]

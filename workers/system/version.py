@@ -28,9 +28,7 @@ def version_of_git_checkout(checkout_dir: Path) -> str:
     for commits in (f"{LAST_RELEASE_COMMIT}..HEAD", "--max-count=1 HEAD"):
         command = [*git, "--abbrev=8", *commits.split()]
         try:
-            fields = subprocess.run(
-                command, capture_output=True, text=True, check=True
-            ).stdout.split()
+            fields = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
         except (OSError, subprocess.CalledProcessError):
             continue
         commit_count = len(fields) if LAST_RELEASE_COMMIT in commits else 0
@@ -46,6 +44,4 @@ def _installed_package_version() -> str:
 
 
 VERSION: Final = version_of_git_checkout(_SOURCE_ROOT) or _installed_package_version()
-INSTALLATION_DIRECTORY: Final = (
-    sys.prefix if _SOURCE_ROOT.is_relative_to(sys.prefix) else str(_SOURCE_ROOT)
-)
+INSTALLATION_DIRECTORY: Final = sys.prefix if _SOURCE_ROOT.is_relative_to(sys.prefix) else str(_SOURCE_ROOT)

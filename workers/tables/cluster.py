@@ -9,11 +9,7 @@ from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS
 from workers.settings.sections import Config
-from workers.tables.file_specs import (
-    SharedFileSpec,
-    TableSetupContext,
-    make_reopen_function_for_upgrade,
-)
+from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 
 _CLUSTER_STATE_FILE: Final = "cluster.state"
 _CLUSTER_STATUS_FILE: Final = "cluster.status"
@@ -32,9 +28,7 @@ def _create_tag_and_sync_state_file(context: TableSetupContext) -> SharedCluster
     # Until the clocks have been compared, assume the maximum allowed skew.
     grace_s = DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 2 * cluster.max_clock_lead_seconds
     path = context.delete_old_file_and_get_path(_CLUSTER_STATE_FILE)
-    return SharedClusterState.create(
-        path, node, cluster.sharing_tag_names, cluster.cluster_ids, grace_s
-    )
+    return SharedClusterState.create(path, node, cluster.sharing_tag_names, cluster.cluster_ids, grace_s)
 
 
 def reopen_cluster_state_after_upgrade(arena: Arena, config: Config) -> SharedClusterState:
@@ -43,26 +37,19 @@ def reopen_cluster_state_after_upgrade(arena: Arena, config: Config) -> SharedCl
     `arena` is the inherited memory mapping of its file.
     """
     cluster = config.cluster
-    return SharedClusterState.from_shared_memory(
-        arena, config.node.id, cluster.sharing_tag_names, cluster.cluster_ids
-    )
+    return SharedClusterState.from_shared_memory(arena, config.node.id, cluster.sharing_tag_names, cluster.cluster_ids)
 
 
 def _create_status_report_file(context: TableSetupContext) -> SharedByteString | None:
     """Create the shared file for the clusterer's status report; None if clustering is off."""
     if not context.config.cluster.is_clustering_enabled:
         return None
-    return SharedByteString.create(
-        context.delete_old_file_and_get_path(_CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
-    )
+    return SharedByteString.create(context.delete_old_file_and_get_path(_CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES)
 
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        "cluster_state",
-        _CLUSTER_STATE_FILE,
-        _create_tag_and_sync_state_file,
-        reopen_cluster_state_after_upgrade,
+        "cluster_state", _CLUSTER_STATE_FILE, _create_tag_and_sync_state_file, reopen_cluster_state_after_upgrade
     ),
     SharedFileSpec(
         "cluster_status",

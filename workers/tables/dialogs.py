@@ -27,11 +27,7 @@ from proxy.shm.profile_table import DialogProfileTable
 from workers.settings.cluster_rules import clusters_sharing_profile_counts, gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.tables.file_specs import (
-    SharedFileSpec,
-    TableSetupContext,
-    make_reopen_function_for_upgrade,
-)
+from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 from workers.tables.persistent import open_persistent_table
 
 _DIALOGS_FILE: Final = "dialogs.table"
@@ -56,9 +52,7 @@ def _open_dialogs(context: TableSetupContext) -> DialogTable | None:
     settings = context.config.dialog
     if not settings.enabled:
         return None
-    table = open_persistent_table(
-        context, _DIALOGS_FILE, DialogTable, settings.capacity, _dialog_count_increment
-    )
+    table = open_persistent_table(context, _DIALOGS_FILE, DialogTable, settings.capacity, _dialog_count_increment)
     table.arena.cache_as_single_pages()
     table.reseed_dialog_id_generator(int(time.time()))
     table.set_opensips_hash_size(opensips_hash_size(settings))
@@ -95,9 +89,7 @@ def _create_dialog_profile_table(context: TableSetupContext) -> DialogProfileTab
     # also leave space for values used only on peer nodes
     if clusters_sharing_profile_counts(config):
         value_profile_count *= 2
-    profiles_per_call = min(
-        1 + len(settings.profiles) + len(settings.profiles_no_value), MAX_PROFILES_PER_DIALOG
-    )
+    profiles_per_call = min(1 + len(settings.profiles) + len(settings.profiles_no_value), MAX_PROFILES_PER_DIALOG)
     uses_quotas = gateway_quota_cluster_id(config) > 0
     profiles_per_call += uses_quotas
     profiles = DialogProfileTable.create(
@@ -125,12 +117,7 @@ def _rebuild_dialog_profiles(
             except CorruptRecord:
                 continue
             membership_count += add_dialog_to_profiles(
-                profiles,
-                configured_profiles,
-                record,
-                read_dialog_id(payload),
-                table.hash_key(key),
-                now,
+                profiles, configured_profiles, record, read_dialog_id(payload), table.hash_key(key), now
             )
     return membership_count
 
@@ -152,9 +139,7 @@ def add_dialog_to_profiles(
     for name, value in record.profiles if record.state != DialogState.DELETED else ():
         if configured_profiles.takes_value_by_profile_name.get(name) == (len(value) > 0):
             try:
-                profile_table.add_dialog_within_limit(
-                    name + b"\0" + value, dialog_id, dialog_key_hash, 0, now, True
-                )
+                profile_table.add_dialog_within_limit(name + b"\0" + value, dialog_id, dialog_key_hash, 0, now, True)
             except TableFull:
                 continue
             membership_count += 1

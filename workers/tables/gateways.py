@@ -26,12 +26,7 @@ def _one_unless_gateway_state_deleted(body: bytes) -> int:
 
 SHARED_FILE_SPECS: Final = (
     make_persistent_file_spec(
-        *(
-            "gateway_states",
-            "destinations.table",
-            DestinationHealthTable,
-            bounds.MAX_GATEWAY_TABLE_ROWS,
-        ),
+        *("gateway_states", "destinations.table", DestinationHealthTable, bounds.MAX_GATEWAY_TABLE_ROWS),
         *(_one_unless_gateway_state_deleted, table_ids.GATEWAY_STATES_TABLE_ID),
     ),
     make_non_persistent_file_spec("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),

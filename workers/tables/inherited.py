@@ -32,9 +32,7 @@ def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     """Return the memory mapping (`Arena`) of each of the node's shared-memory files, by file
     name.
     """
-    files = {
-        file.file_name: getattr(tables, file.shared_tables_field_name) for file in SHARED_FILE_SPECS
-    }
+    files = {file.file_name: getattr(tables, file.shared_tables_field_name) for file in SHARED_FILE_SPECS}
     overflow_table = tables.process_table.extra_counters_table
     for number in count(2):
         if overflow_table is None:
@@ -42,9 +40,7 @@ def mapped_files(tables: SharedTables) -> dict[str, Arena]:
         files[_counters_file_name(number)] = overflow_table
         overflow_table = overflow_table.extra_counters_table
     files |= {script_table_file_name(name): item for name, item in tables.script_tables.items()}
-    files |= {
-        inbox_file_name(worker_index): item for worker_index, item in enumerate(tables.inboxes)
-    }
+    files |= {inbox_file_name(worker_index): item for worker_index, item in enumerate(tables.inboxes)}
     files |= {
         draining_calls_file_name(worker_index): item
         for worker_index, item in enumerate(tables.calls_of_draining_workers)
@@ -76,17 +72,13 @@ def inherit_tables(fds: Mapping[str, int], context: TableSetupContext) -> Shared
 
     def table_in(file: SharedFileSpec) -> Any:
         if file.file_name in fds:
-            return inherit_file(
-                file.file_name, lambda arena: file.upgrade_opener(arena, context.config)
-            )
+            return inherit_file(file.file_name, lambda arena: file.upgrade_opener(arena, context.config))
         return file.startup_opener(context)
 
     tables = open_all_shared_tables(context, table_in)
     for index in range(MAX_WORKER_SLOTS):
         if inbox_file_name(index) in fds and draining_calls_file_name(index) in fds:
-            tables.inboxes[index] = inherit_file(
-                inbox_file_name(index), InterProcessQueue.from_shared_memory
-            )
+            tables.inboxes[index] = inherit_file(inbox_file_name(index), InterProcessQueue.from_shared_memory)
             tables.calls_of_draining_workers[index] = inherit_file(
                 draining_calls_file_name(index), CallIdsOfDrainingWorker.from_shared_memory
             )

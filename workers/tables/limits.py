@@ -13,11 +13,7 @@ from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import RateLimitTable
 from workers.settings.limits import RatelimitSettings
 from workers.settings.sections import Config
-from workers.tables.file_specs import (
-    SharedFileSpec,
-    TableSetupContext,
-    make_reopen_function_for_upgrade,
-)
+from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 
 _RATE_LIMIT_TABLE_FILE: Final = "limits.table"
 _FLOOD_SOURCE_TABLE_FILE: Final = "sources.table"
@@ -30,10 +26,7 @@ def _open_rate_limit_table(context: TableSetupContext) -> RateLimitTable:
     `[ratelimit]`.
     """
     settings = context.config.ratelimit
-    path, timing = (
-        context.delete_old_file_and_get_path(_RATE_LIMIT_TABLE_FILE),
-        build_rate_limit_intervals(settings),
-    )
+    path, timing = (context.delete_old_file_and_get_path(_RATE_LIMIT_TABLE_FILE), build_rate_limit_intervals(settings))
     pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
     rate_limit_admin.set_pid_controller_gains(pipes, PidGains())
     create_configured_rate_limiters(pipes, context.config)
@@ -58,9 +51,7 @@ def create_configured_rate_limiters(rate_limiters: RateLimitTable, config: Confi
     settings = config.ratelimit
     for pipe in settings.pipes:
         algorithm = rate_limit_algorithm_id(pipe.algorithm or settings.default_algorithm)
-        rate_limit_admin.create_configured_rate_limiter(
-            rate_limiters, pipe.name.encode(), pipe.limit, algorithm, 0
-        )
+        rate_limit_admin.create_configured_rate_limiter(rate_limiters, pipe.name.encode(), pipe.limit, algorithm, 0)
 
 
 def _open_flood_source_table(context: TableSetupContext) -> FloodSourceTable | None:
@@ -75,19 +66,14 @@ def _open_flood_source_table(context: TableSetupContext) -> FloodSourceTable | N
         context.delete_old_file_and_get_path(_FLOOD_SOURCE_TABLE_FILE),
         settings.capacity,
         sampling_interval_ms=settings.sampling_time_unit * 1_000,
-        max_datagrams_per_interval=settings.reqs_density_per_unit
-        if settings.enabled
-        else _UNLIMITED_REQUEST_COUNT,
+        max_datagrams_per_interval=settings.reqs_density_per_unit if settings.enabled else _UNLIMITED_REQUEST_COUNT,
         seed=secrets.randbits(63),
     )
 
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        "rate_limits",
-        _RATE_LIMIT_TABLE_FILE,
-        _open_rate_limit_table,
-        make_reopen_function_for_upgrade(RateLimitTable),
+        "rate_limits", _RATE_LIMIT_TABLE_FILE, _open_rate_limit_table, make_reopen_function_for_upgrade(RateLimitTable)
     ),
     SharedFileSpec(
         "flood_sources",

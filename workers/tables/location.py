@@ -32,9 +32,7 @@ def create_process_local_location_table(config: Config, name: str) -> LocationTa
     """
     path = config.node.runtime_dir / f"{name}.private"
     path.unlink(missing_ok=True)
-    table = LocationTable.create(
-        str(path), _PRIVATE_LOCATION_TABLE_CAPACITY, bytes_per_record=2_048
-    )
+    table = LocationTable.create(str(path), _PRIVATE_LOCATION_TABLE_CAPACITY, bytes_per_record=2_048)
     path.unlink()
     return table
 
@@ -72,6 +70,6 @@ SHARED_FILE_SPECS: Final = (
             _pending_sip_request_table_capacity,
             _count_contacts,
             table_ids.STORED_REQUESTS_TABLE_ID,
-        ),
+        )
     ),
 )

@@ -14,11 +14,7 @@ from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.table_integrity import copy_data_loss_detection_fields, init_intact_since_timestamp
 from workers.settings.sections import Config
-from workers.tables.file_specs import (
-    SharedFileSpec,
-    TableSetupContext,
-    make_reopen_function_for_upgrade,
-)
+from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 
 _MAX_QUARANTINED_FILES: Final = 3
 _RECORDS_PER_COPY_BATCH: Final = 1_000
@@ -51,9 +47,7 @@ def make_persistent_file_spec(
     def open_table(context: TableSetupContext) -> TableType | None:
         table_capacity = capacity if isinstance(capacity, int) else capacity(context.config)
         return (
-            open_persistent_table(
-                context, file_name, table_class, table_capacity, count_items_in_record
-            )
+            open_persistent_table(context, file_name, table_class, table_capacity, count_items_in_record)
             if table_capacity
             else None
         )
@@ -118,9 +112,7 @@ def open_and_resize_table(
     try:
         for records in iter_batches(table.scan, _RECORDS_PER_COPY_BATCH):
             for key, payload in records:
-                resized.commit(
-                    key, 0, payload, table.expires_at(key), count_items_in_record(payload)
-                )
+                resized.commit(key, 0, payload, table.expires_at(key), count_items_in_record(payload))
     except TableFull:
         resized.close()
         new_path.unlink()
@@ -134,9 +126,7 @@ def open_and_resize_table(
     return resized
 
 
-def create_table_file(
-    context: TableSetupContext, table_class: type[TableType], capacity: int, path: str
-) -> TableType:
+def create_table_file(context: TableSetupContext, table_class: type[TableType], capacity: int, path: str) -> TableType:
     """Create the shared-memory file `path` for an empty hash table of `table_class` with room for
     `capacity` records. The table gets a random hash seed.
     """

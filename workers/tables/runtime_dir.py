@@ -71,9 +71,7 @@ def lock_runtime_dir(directory: Path) -> int:
             timeout_s = _ORPHAN_EXIT_TIMEOUT_S if has_owner_exited else RUNTIME_DIR_LOCK_TIMEOUT_S
             if time.monotonic() > started_at + timeout_s:
                 os.close(fd)
-                raise RuntimeDirInUse(
-                    f"{directory} is in use by another sipherd (PID {owner})."
-                ) from None
+                raise RuntimeDirInUse(f"{directory} is in use by another sipherd (PID {owner}).") from None
             time.sleep(0.01)
     os.ftruncate(fd, 0)
     os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)

@@ -52,9 +52,7 @@ def script_table_file_name(name: str) -> str:
 
 
 def restore_bans(
-    config: Config,
-    script_tables: dict[str, SharedKeyValueStore],
-    source_table: FloodSourceTable | None,
+    config: Config, script_tables: dict[str, SharedKeyValueStore], source_table: FloodSourceTable | None
 ) -> None:
     """Restore the source address bans that were in effect when the server stopped. They are copied
     from the persistent bans table in `script_tables` to `source_table`, the table that flood

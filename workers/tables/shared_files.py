@@ -43,14 +43,7 @@ from workers.runtime.log_levels import MAX_PROCESS_TABLE_ROWS
 from workers.runtime.logs import Log
 from workers.runtime.reload_outcome import RELOAD_STATE_FILE
 from workers.settings.sections import Config
-from workers.tables import (
-    cluster,
-    dialogs,
-    gateways,
-    limits,
-    location,
-    users,
-)
+from workers.tables import cluster, dialogs, gateways, limits, location, users
 from workers.tables.file_specs import (
     SharedFileSpec,
     TableSetupContext,
@@ -102,37 +95,22 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
     *cluster.SHARED_FILE_SPECS,
     *gateways.SHARED_FILE_SPECS,
     SharedFileSpec(
-        "process_table",
-        PROCESS_TABLE_FILE,
-        _create_child_process_table,
-        make_reopen_function_for_upgrade(ProcessTable),
+        "process_table", PROCESS_TABLE_FILE, _create_child_process_table, make_reopen_function_for_upgrade(ProcessTable)
     ),
     make_non_persistent_file_spec("worker_table", "workers.table", WorkerTable),
     make_non_persistent_file_spec("worker_by_call_id_shard", "shards.table", CallIdToWorkerMap, 1),
-    make_non_persistent_file_spec(
-        "periodic_task_runs", "runs.state", NamedSharedIntegers, 2 * MAX_PERIODIC_JOBS
-    ),
-    make_non_persistent_file_spec(
-        "policy_counters", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS
-    ),
-    make_non_persistent_file_spec(
-        "change_ring", "changes.ring", ChangeLogRingBuffer, CHANGE_RING_CAPACITY_UNITS
-    ),
+    make_non_persistent_file_spec("periodic_task_runs", "runs.state", NamedSharedIntegers, 2 * MAX_PERIODIC_JOBS),
+    make_non_persistent_file_spec("policy_counters", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS),
+    make_non_persistent_file_spec("change_ring", "changes.ring", ChangeLogRingBuffer, CHANGE_RING_CAPACITY_UNITS),
     make_non_persistent_file_spec(
         "storage_query_inbox", "questions.ring", InterProcessQueue, _STORAGE_QUERY_QUEUE_BYTES
     ),
     make_non_persistent_file_spec("storage_status", "storage.state", SharedByteString),
-    make_non_persistent_file_spec(
-        "registrations_rejected_by_db", "refusals.state", SharedByteString
-    ),
+    make_non_persistent_file_spec("registrations_rejected_by_db", "refusals.state", SharedByteString),
     make_non_persistent_file_spec("reload_outcome", RELOAD_STATE_FILE, SharedByteString),
     make_non_persistent_file_spec("traces", "traces.state", SharedByteString),
-    make_non_persistent_file_spec(
-        "tracer_inbox", "traced.ring", InterProcessQueue, _TRACED_MESSAGE_QUEUE_BYTES
-    ),
-    make_non_persistent_file_spec(
-        "hep_disabled_in_config_revision", "trace-off.state", SharedByteString
-    ),
+    make_non_persistent_file_spec("tracer_inbox", "traced.ring", InterProcessQueue, _TRACED_MESSAGE_QUEUE_BYTES),
+    make_non_persistent_file_spec("hep_disabled_in_config_revision", "trace-off.state", SharedByteString),
     SharedFileSpec(
         "history_event_inbox",
         HISTORY_EVENT_QUEUE_FILE,
@@ -161,9 +139,7 @@ class SharedTables:
     change_ring: ChangeLogRingBuffer
     storage_query_inbox: InterProcessQueue  # queries for the storage process
     storage_status: SharedByteString  # status of the storage process
-    history_event_inbox: (
-        InterProcessQueue | None
-    )  # events for the history, which the timekeeper writes
+    history_event_inbox: InterProcessQueue | None  # events for the history, which the timekeeper writes
     registrations_rejected_by_db: SharedByteString  # registrations that the database rejected
     reload_outcome: SharedByteString  # result of the last reload
     cluster_status: SharedByteString | None  # status of the clusterer; None: no [cluster]
@@ -191,15 +167,9 @@ class SharedTables:
         """The shared copies of database data on users, domains and addresses; None if no database
         is used.
         """
-        if (
-            self.query_cache is None
-            or self.domain_and_address_rows is None
-            or self.dialplan_rows is None
-        ):
+        if self.query_cache is None or self.domain_and_address_rows is None or self.dialplan_rows is None:
             return None
-        return AccessControlTables(
-            self.query_cache, self.domain_and_address_rows, self.dialplan_rows, self.nonces
-        )
+        return AccessControlTables(self.query_cache, self.domain_and_address_rows, self.dialplan_rows, self.nonces)
 
     def prepare_worker_slot(self, worker_index: int, directory: Path, inbox_bytes: int) -> None:
         """Create or reset the per-worker shared files for a new worker with the index
@@ -208,10 +178,7 @@ class SharedTables:
         There are two: its inbox, and the set of Call-IDs it still handles once replaced. They are
         emptied if they exist.
         """
-        inbox, draining_calls = (
-            self.inboxes[worker_index],
-            self.calls_of_draining_workers[worker_index],
-        )
+        inbox, draining_calls = (self.inboxes[worker_index], self.calls_of_draining_workers[worker_index])
         if inbox is None or draining_calls is None:
             self.inboxes[worker_index] = InterProcessQueue.create(
                 str(directory / inbox_file_name(worker_index)), inbox_bytes
@@ -267,16 +234,10 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     run are reused, and the others are recreated.
     """
     context = TableSetupContext(config.node.runtime_dir, config, log)
-    worker_files = [
-        path for pattern in _PER_WORKER_FILE_PATTERNS for path in context.directory.glob(pattern)
-    ]
+    worker_files = [path for pattern in _PER_WORKER_FILE_PATTERNS for path in context.directory.glob(pattern)]
     for path in [
         *worker_files,
-        *(
-            context.directory / item.file_name
-            for item in SHARED_FILE_SPECS
-            if not item.is_persistent
-        ),
+        *(context.directory / item.file_name for item in SHARED_FILE_SPECS if not item.is_persistent),
     ]:
         path.unlink(missing_ok=True)
     tables = open_all_shared_tables(context, lambda file: file.startup_opener(context))
@@ -289,9 +250,7 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     return tables
 
 
-def open_all_shared_tables(
-    context: TableSetupContext, open_file: Callable[[SharedFileSpec], Any]
-) -> SharedTables:
+def open_all_shared_tables(context: TableSetupContext, open_file: Callable[[SharedFileSpec], Any]) -> SharedTables:
     """Open each declared shared-memory file with `open_file`, and return the `SharedTables`.
 
     Tables that are replicated or stored in a database are set up to log their writes in the change
@@ -302,15 +261,11 @@ def open_all_shared_tables(
         opened[file.shared_tables_field_name] = open_file(file)
     for file in SHARED_FILE_SPECS:
         if file.table_id_in_change_log and opened[file.shared_tables_field_name] is not None:
-            opened[file.shared_tables_field_name].enable_change_log(
-                opened["change_ring"], file.table_id_in_change_log
-            )
+            opened[file.shared_tables_field_name].enable_change_log(opened["change_ring"], file.table_id_in_change_log)
     scripts = {}
     for file in build_script_table_file_specs(context.config):
         scripts[file.shared_tables_field_name] = open_file(file)
-        scripts[file.shared_tables_field_name].enable_change_log(
-            opened["change_ring"], file.table_id_in_change_log
-        )
+        scripts[file.shared_tables_field_name].enable_change_log(opened["change_ring"], file.table_id_in_change_log)
     return SharedTables(
         **opened,
         inboxes=[None] * MAX_WORKER_SLOTS,

@@ -46,21 +46,12 @@ class StreamListenersAndQueues:
         return cls(
             tuple(listeners),
             tuple(IpcMailbox.open(_OUTGOING_QUEUE_BYTES) for _ in range(MAX_STREAMS_PROCESSES)),
-            FlowTables(
-                [
-                    FlowTable.create(index, secrets.randbits(32))
-                    for index in range(MAX_STREAMS_PROCESSES)
-                ]
-            ),
+            FlowTables([FlowTable.create(index, secrets.randbits(32)) for index in range(MAX_STREAMS_PROCESSES)]),
         )
 
     @classmethod
     def from_descriptors(
-        cls,
-        config: Config,
-        sockets: Mapping[str, int],
-        files: Mapping[str, int],
-        eventfds: tuple[int, ...],
+        cls, config: Config, sockets: Mapping[str, int], files: Mapping[str, int], eventfds: tuple[int, ...]
     ) -> StreamListenersAndQueues:
         """Rebuild the shared TCP, TLS and WebSocket resources from the file descriptors inherited
         in a live upgrade. Existing connections stay open.
@@ -71,16 +62,13 @@ class StreamListenersAndQueues:
         ]
         mailboxes = [
             IpcMailbox.from_inherited_fds(
-                (files[_outgoing_queue_name(process_index)], eventfd),
-                _outgoing_queue_name(process_index),
+                (files[_outgoing_queue_name(process_index)], eventfd), _outgoing_queue_name(process_index)
             )
             for process_index, eventfd in enumerate(eventfds)
         ]
         tables = [
             FlowTable.from_shared_memory(
-                Arena.inherit(
-                    files[_flow_table_name(process_index)], _flow_table_name(process_index)
-                )
+                Arena.inherit(files[_flow_table_name(process_index)], _flow_table_name(process_index))
             )
             for process_index in range(len(mailboxes))
         ]
@@ -88,13 +76,8 @@ class StreamListenersAndQueues:
 
     def file_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the queues and flow tables, by file name."""
-        rings = {
-            _outgoing_queue_name(n): mailbox.fds[0]
-            for n, mailbox in enumerate(self.outgoing_message_queues)
-        }
-        tables = {
-            _flow_table_name(n): e.arena.descriptor for n, e in enumerate(self.flow_tables.tables)
-        }
+        rings = {_outgoing_queue_name(n): mailbox.fds[0] for n, mailbox in enumerate(self.outgoing_message_queues)}
+        tables = {_flow_table_name(n): e.arena.descriptor for n, e in enumerate(self.flow_tables.tables)}
         return rings | tables
 
     def listener_descriptors(self) -> dict[str, int]:

@@ -16,11 +16,7 @@ from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from workers.settings.phones import AuthSettings
-from workers.tables.file_specs import (
-    SharedFileSpec,
-    TableSetupContext,
-    make_reopen_function_for_upgrade,
-)
+from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 from workers.tables.persistent import create_table_file, open_shared_file_or_quarantine
 
 _DB_QUERY_CACHE_FILE: Final = "answers.table"
@@ -78,9 +74,7 @@ def _open_query_cache(context: TableSetupContext) -> QueryCacheTable | None:
     )
 
 
-def _open_db_table_copies(
-    name: str, count: int, context: TableSetupContext
-) -> SharedDatabaseTableCache | None:
+def _open_db_table_copies(name: str, count: int, context: TableSetupContext) -> SharedDatabaseTableCache | None:
     """Open a shared file that holds full copies of small database tables, such as `domain`.
 
     Return None if no database is used.
@@ -93,11 +87,7 @@ def _open_db_table_copies(
     if not context.config.needs_storage_process:
         return None
     return _reuse_or_create_file(
-        context,
-        name,
-        SharedDatabaseTableCache.open_and_recover,
-        create,
-        lambda page: page.max_list_bytes >= list_bytes,
+        context, name, SharedDatabaseTableCache.open_and_recover, create, lambda page: page.max_list_bytes >= list_bytes
     )
 
 
@@ -159,9 +149,7 @@ SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
         "domain_and_address_rows",
         DOMAIN_AND_ADDRESS_LISTS_FILE,
-        partial(
-            _open_db_table_copies, DOMAIN_AND_ADDRESS_LISTS_FILE, TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE
-        ),
+        partial(_open_db_table_copies, DOMAIN_AND_ADDRESS_LISTS_FILE, TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE),
         make_reopen_function_for_upgrade(SharedDatabaseTableCache),
         is_persistent=True,
     ),
@@ -175,10 +163,6 @@ SHARED_FILE_SPECS: Final = (
         is_persistent=True,
     ),
     SharedFileSpec(
-        "nonces",
-        _NONCES_FILE,
-        _open_used_nonce_table,
-        make_reopen_function_for_upgrade(NonceTable),
-        is_persistent=True,
+        "nonces", _NONCES_FILE, _open_used_nonce_table, make_reopen_function_for_upgrade(NonceTable), is_persistent=True
     ),
 )

@@ -15,12 +15,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
-from workers.settings.policy_script import (
-    RoutingScript,
-    compile_script,
-    read_script_source,
-    run_script,
-)
+from workers.settings.policy_script import RoutingScript, compile_script, read_script_source, run_script
 
 # the name of the `BytesStrMixChecker` in the policy
 _BYTES_STR_CHECKER_GLOBAL_NAME: Final = "__sipherd_mixed_text__"
@@ -96,9 +91,7 @@ class _BytesStrCheckInserter(ast.NodeTransformer):
                         BytesStrMixChecker.check_comparison, node, ast.Constant(name), left, right
                     )
             case ast.BinOp(left=left, op=ast.Mod(), right=right):
-                return _build_checker_call(
-                    BytesStrMixChecker.check_percent_formatting, node, left, right
-                )
+                return _build_checker_call(BytesStrMixChecker.check_percent_formatting, node, left, right)
             case ast.FormattedValue() if node.conversion not in (ord("r"), ord("a")):
                 node.value = _wrap_formatted_value(node.value)
             case ast.Call(func=ast.Name(id="str"), args=[value], keywords=[]):
@@ -113,19 +106,11 @@ class _BytesStrCheckInserter(ast.NodeTransformer):
 
 def _wrap_formatted_value(value: ast.expr) -> ast.expr:
     is_starred = isinstance(value, ast.Starred)
-    return (
-        value
-        if is_starred
-        else _build_checker_call(BytesStrMixChecker.check_formatted_value, value, value)
-    )
+    return value if is_starred else _build_checker_call(BytesStrMixChecker.check_formatted_value, value, value)
 
 
-def _build_checker_call(
-    method: Callable[..., object], original: ast.expr, *arguments: ast.expr
-) -> ast.expr:
-    function = ast.Attribute(
-        ast.Name(_BYTES_STR_CHECKER_GLOBAL_NAME, ast.Load()), method.__name__, ast.Load()
-    )
+def _build_checker_call(method: Callable[..., object], original: ast.expr, *arguments: ast.expr) -> ast.expr:
+    function = ast.Attribute(ast.Name(_BYTES_STR_CHECKER_GLOBAL_NAME, ast.Load()), method.__name__, ast.Load())
     call = ast.Call(function, [ast.Constant(original.lineno), *arguments], [])
     return ast.copy_location(call, original)
 

@@ -34,11 +34,7 @@ from proxy.transaction.timers import TimerOwner
 from workers.runtime.media_relays import build_media_relay_sets, wrap_media_relays_as_gateways
 from workers.settings.media import MediaSettings
 from workers.settings.registrar_rules import registrar_options
-from workers.settings.routing_rules import (
-    apply_worker_limits,
-    build_rate_limiter,
-    build_script_tables,
-)
+from workers.settings.routing_rules import apply_worker_limits, build_rate_limiter, build_script_tables
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.tables.limits import build_rate_limit_intervals
@@ -71,10 +67,7 @@ def fake_worker_options(config: Config) -> dict[str, Any]:
 
 
 def apply_config(
-    config: Config,
-    fake_worker: FakeWorker,
-    directory: Path,
-    fake_http_responses: dict[str, tuple[int, bytes]],
+    config: Config, fake_worker: FakeWorker, directory: Path, fake_http_responses: dict[str, tuple[int, bytes]]
 ) -> None:
     """Apply the limits, script tables, STIR/SHAKEN, push and media settings to a `FakeWorker`.
 
@@ -85,9 +78,7 @@ def apply_config(
     """
     worker = fake_worker.worker
     apply_worker_limits(config, worker)
-    pipes = RateLimitTable.create(
-        None, _RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_intervals(config.ratelimit)
-    )
+    pipes = RateLimitTable.create(None, _RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_intervals(config.ratelimit))
     worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
         name: SharedKeyValueStore.create(
@@ -110,9 +101,7 @@ def apply_config(
 
 def start_periodic_tasks(fake_worker: FakeWorker) -> None:
     """Make a policy's periodic tasks run as the simulated clock advances."""
-    coordinator = PeriodicTaskCoordinator(
-        NamedSharedIntegers.create(None, 2 * MAX_PERIODIC_JOBS), 0
-    )
+    coordinator = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 2 * MAX_PERIODIC_JOBS), 0)
     jobs = PeriodicJobs(fake_worker.worker, coordinator, lambda row: True, lambda tag: True)
     jobs.set_jobs(fake_worker.script.periodic_tasks)
     if fake_worker.script.periodic_tasks:
@@ -188,9 +177,7 @@ class _FakeMediaRelays:
 
     def __init__(self, fake_worker: FakeWorker, settings: MediaSettings) -> None:
         worker = fake_worker.worker
-        sets = build_media_relay_sets(settings, {}) or build_media_relay_sets(
-            _DEFAULT_MEDIA_SETTINGS, {}
-        )
+        sets = build_media_relay_sets(settings, {}) or build_media_relay_sets(_DEFAULT_MEDIA_SETTINGS, {})
         table = GatewayTable.create(None, sum(map(len, sets.values())))
         self._relay_client = MediaRelayClient(worker, table, self._respond_to_ng_command, "kit")
         self._relay_client.set_relays(wrap_media_relays_as_gateways(sets, table))

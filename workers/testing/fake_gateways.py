@@ -37,10 +37,7 @@ class FakeGateways:
     """The gateways of a policy under test, which can be marked down, full or disabled."""
 
     def __init__(
-        self,
-        fake_worker: FakeWorker,
-        sets: Mapping[str, Mapping[str, Any]],
-        routes: Mapping[str, Sequence[str]],
+        self, fake_worker: FakeWorker, sets: Mapping[str, Mapping[str, Any]], routes: Mapping[str, Sequence[str]]
     ) -> None:
         self._fake_worker = fake_worker
         self._gateway_state_table = GatewayTable.create(None, MAX_GATEWAYS)
@@ -57,17 +54,13 @@ class FakeGateways:
         sync_gateway_disabled_flags(source, self._gateway_state_table, None)
         GatewayAddresses(fake_worker.worker).refresh_addresses()
 
-    def set_gateway_state(
-        self, name: str, up: bool | None, enabled: bool | None, calls: int | None
-    ) -> None:
+    def set_gateway_state(self, name: str, up: bool | None, enabled: bool | None, calls: int | None) -> None:
         """Set a gateway's up state, enabled flag and call count; None leaves a value unchanged."""
         row = self._gateway_state_table.find_row(name.encode())
         if row < 0:
             raise SipherdError(f"unknown gateway {name}")
         if up is not None:
-            health.set_gateway_health(
-                self._gateway_state_table, row, not up, b"", self._fake_worker.worker.wall_ms
-            )
+            health.set_gateway_health(self._gateway_state_table, row, not up, b"", self._fake_worker.worker.wall_ms)
         if enabled is not None:
             self._gateway_state_table.write_u32(row, IS_DISABLED_FIELD, not enabled)
         if calls is not None:
@@ -80,12 +73,7 @@ class FakeGateways:
             raise SipherdError("counting calls needs profiles=[...]")
         profile_table, wall = tracker.store.profiles.table, self._fake_worker.worker.wall
         profile_table.store_peer_dialog_count(
-            GATEWAY_CALLS_PROFILE + b"\0" + name.encode(),
-            _OTHER_NODE_ID,
-            1,
-            calls,
-            NEVER_EXPIRES,
-            wall,
+            GATEWAY_CALLS_PROFILE + b"\0" + name.encode(), _OTHER_NODE_ID, 1, calls, NEVER_EXPIRES, wall
         )
 
 
@@ -100,13 +88,7 @@ def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) 
                 raise SipherdError(f"routes refer to unknown gateway {name}")
         rule = DynamicRoutingRule(index, 0, NO_TIME_RECURRENCE, "N", [(name, 1) for name in names])
         rules[0, prefix.encode()] = orjson.dumps([tuple(rule)])
-    gateway_by_name = {
-        member.name: member for group in gateways.sets.values() for member in group.members
-    }
+    gateway_by_name = {member.name: member for group in gateways.sets.values() for member in group.members}
     return DynamicRouter(
-        RouteTable.create_table_file(None, rules, 0, b""),
-        gateway_by_name,
-        {},
-        {},
-        decode_routing_rules,
+        RouteTable.create_table_file(None, rules, 0, b""), gateway_by_name, {}, {}, decode_routing_rules
     )

@@ -121,14 +121,10 @@ class FakeWorker:
         self.node_id = 1
         self.cluster = cluster
         if dialogs is not None:
-            self.dialog_table = DialogTable.create(
-                str(directory / "dialogs.table"), dialogs.capacity
-            )
+            self.dialog_table = DialogTable.create(str(directory / "dialogs.table"), dialogs.capacity)
             self.dialog_table.reseed_dialog_id_generator(1)
             self.profile_table = DialogProfileTable.create(None, 1_000, 1_000)
-            self.subscription_table = LocationTable.create(
-                str(directory / "subscriptions.table"), 2_000
-            )
+            self.subscription_table = LocationTable.create(str(directory / "subscriptions.table"), 2_000)
         self.declared_rate_limits: dict[str, RateLimitPipeConfig] = {}
         self.listeners = [address(text.partition("=")[0]) for text in listeners]
         self.advertised_addresses = [address(text.rpartition("=")[2]) for text in listeners]
@@ -142,8 +138,7 @@ class FakeWorker:
         self.transaction_capacity = transaction_capacity
         self.names = names or {}
         self.registrar_rules = RegistrarRules(
-            [*domains, *(listener.host for listener in self.listeners)],
-            **{"expires_jitter": 0.0, **rules},
+            [*domains, *(listener.host for listener in self.listeners)], **{"expires_jitter": 0.0, **rules}
         )
         self.log = RecordingLog()
         self.now = self.start_time = 1000.0
@@ -187,9 +182,7 @@ class FakeWorker:
         )
         if self.dialogs is not None:
             tracker = self._create_dialog_tracker(self.dialogs, self.worker)
-            tracker.subscriptions = Subscriptions(
-                self.subscription_table, self.worker.record_version_clock
-            )
+            tracker.subscriptions = Subscriptions(self.subscription_table, self.worker.record_version_clock)
             set_dialog_tracker(self.worker, tracker)
             self.bridged_calls = enable_bridging(self.worker, tracker)
         configure_worker_for_policy(
@@ -213,25 +206,16 @@ class FakeWorker:
         """
         network = destination.host.rpartition(b".")[0]
         indexed = enumerate(self.listeners)
-        return sum(
-            1 << i for i, address in indexed if network and address.host.startswith(network + b".")
-        )
+        return sum(1 << i for i, address in indexed if network and address.host.startswith(network + b"."))
 
-    def _create_dialog_tracker(
-        self, settings: DialogSettings, worker: WorkerContext
-    ) -> DialogTracker:
+    def _create_dialog_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
         """Create the `DialogTracker` for the simulated `worker`, configured by the `[dialog]`
         section `settings`.
         """
         profiles = DialogProfiles(self.profile_table, settings.profiles, settings.profiles_no_value)
         rules = build_dialog_tracking_settings(settings, node=self.node_id, timer_c=181)
         store = DialogStore(
-            self.dialog_table,
-            profiles,
-            rules,
-            worker.record_version_clock,
-            self.counters,
-            self.cluster,
+            self.dialog_table, profiles, rules, worker.record_version_clock, self.counters, self.cluster
         )
         return DialogTracker(store)
 
@@ -239,9 +223,7 @@ class FakeWorker:
         """Set the worker's clocks to the simulated time `now`."""
         self.worker.set_time(self.now, START_UNIX_TIME_MS + round((self.now - 1000.0) * 1000))
 
-    def resolve(
-        self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]
-    ) -> None:
+    def resolve(self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]) -> None:
         """Simulate the DNS lookup of a next hop, and pass the result to `callback`.
 
         The addresses come from the constructor's `names` argument. The result is delivered at once,
@@ -263,9 +245,7 @@ class FakeWorker:
             addresses = self.names.get(host, ())
             if self.streams and transport in TRANSPORT_NAMES:
                 transport_id = TRANSPORT_NAMES.index(transport)
-                addresses = tuple(
-                    address_with_transport(address, transport_id) for address in addresses
-                )
+                addresses = tuple(address_with_transport(address, transport_id) for address in addresses)
             callback(NextHopResult(addresses, "" if addresses else "no such name"))
 
     def deliver(self, data: bytes, source: Address, listener: int = 0) -> list[Sent]:
@@ -284,9 +264,7 @@ class FakeWorker:
             for data, destination, listener, transaction in outbox:
                 if destination in self.unreachable_addresses:
                     if transaction is not None:
-                        self.layer.apply_event_to_state_machine(
-                            transaction, TRANSPORT_ERROR_STIMULUS, None, self.now
-                        )
+                        self.layer.apply_event_to_state_machine(transaction, TRANSPORT_ERROR_STIMULUS, None, self.now)
                 else:
                     sent.append(Sent(self.now, data, destination, listener))
         return sent

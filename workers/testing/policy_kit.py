@@ -79,14 +79,7 @@ from workers.testing.configured import (
     start_periodic_tasks,
 )
 from workers.testing.fake_gateways import FakeGateways
-from workers.testing.fake_worker import (
-    SIGNING_SECRET,
-    START_UNIX_TIME_MS,
-    FakeWorker,
-    RecordingLog,
-    Sent,
-    address,
-)
+from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, RecordingLog, Sent, address
 
 CALLER = "192.0.2.1:5060"
 Headers = Mapping[str, str]
@@ -115,18 +108,11 @@ class _FakeDatabase:
         """
         _, statement, values = decode_sql_query(fields)
         self.asked.append((statement, dict(values)))
-        is_change, is_typed = (
-            kind == QueryKind.POLICY_SQL_WRITE,
-            kind == QueryKind.POLICY_SQL_QUERY_WITH_TYPES,
-        )
+        is_change, is_typed = (kind == QueryKind.POLICY_SQL_WRITE, kind == QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
         pending.finish(self.answer(statement, dict(values), is_change, is_typed))
 
     def answer(
-        self,
-        statement: str,
-        values: dict[str, object],
-        changes: bool = False,
-        is_typed: bool = False,
+        self, statement: str, values: dict[str, object], changes: bool = False, is_typed: bool = False
     ) -> StorageResult:
         """Execute an SQL statement on the in-memory database, and return a `StorageResult` as the
         storage process would.
@@ -151,10 +137,7 @@ class _FakeDatabase:
             return StorageResult(QueryStatus.RESULT_TOO_LARGE, [])
         encode = encode_sql_value_with_type if is_typed else encode_column_value
         names: FieldValues = [column[0].encode() for column in cursor.description]
-        return StorageResult(
-            QueryStatus.ANSWERED,
-            [names, *([encode(item) for item in row] for row in rows)],
-        )
+        return StorageResult(QueryStatus.ANSWERED, [names, *([encode(item) for item in row] for row in rows)])
 
 
 DIALOG_CAPACITY: Final = 1_000  # dialog capacity in tests, regardless of the configured one
@@ -200,9 +183,7 @@ class FakeUsers:
         return []
 
 
-def enable_authentication(
-    fake_worker: FakeWorker, users: FakeUsers, config: Config, directory: Path
-) -> None:
+def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Config, directory: Path) -> None:
     """Enable digest authentication in a `FakeWorker`, using the `[auth]` settings of `config`.
 
     `users` stands in for the subscriber database. The file of the user cache is created in
@@ -220,12 +201,8 @@ def enable_authentication(
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
         build_auth_rules(config, worker.server_identity.default_host),
-        DigestNonceIssuer(
-            SIGNING_SECRET, 1, lifetime_ms=lifetime_ms, binds_nonce_to_source=settings.bind_source
-        ),
-        NonceTable.create(
-            None, _AUTH_TABLE_CAPACITY, lifetime_ms, START_UNIX_TIME_MS - lifetime_ms
-        ),
+        DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=lifetime_ms, binds_nonce_to_source=settings.bind_source),
+        NonceTable.create(None, _AUTH_TABLE_CAPACITY, lifetime_ms, START_UNIX_TIME_MS - lifetime_ms),
         worker.features[UserLookup],
     )
 
@@ -236,9 +213,7 @@ def _is_digest_challenge(response: Message) -> bool:
     return header is not None and bool(response.named(header))
 
 
-def credentials(
-    challenge: Message, method: str, uri: str, user: str, password: str, nc: int = 1
-) -> str:
+def credentials(challenge: Message, method: str, uri: str, user: str, password: str, nc: int = 1) -> str:
     """Build the Authorization or Proxy-Authorization header line that responds to the 401 or 407
     `challenge` (RFC 7616). MD5 is used if the challenge offers it. `nc` is the nonce count.
     """
@@ -280,9 +255,7 @@ class FakeWebServers(HttpLookupClient):
         self.answers: dict[str, tuple[int, bytes]] = {}
         self.asked: list[tuple[str, bytes | None]] = []
 
-    def start_lookup(
-        self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
-    ) -> HttpLookup:
+    def start_lookup(self, url: str, body: bytes | None, content_type: str, seconds: float, now: float) -> HttpLookup:
         """Record a policy's HTTP request in `asked`, and return a lookup that has already completed
         with the response in `answers`. A URL that is not in `answers` fails as unreachable.
         """
@@ -359,8 +332,7 @@ class PolicyKit:
             directory,
             policy,
             names={
-                name.encode(): tuple(address(item) for item in addresses)
-                for name, addresses in (names or {}).items()
+                name.encode(): tuple(address(item) for item in addresses) for name, addresses in (names or {}).items()
             },
             dialogs=_dialog_settings_for_test(config.dialog, profiles, gateways is not None),
             **options,
@@ -393,9 +365,7 @@ class PolicyKit:
         worker = self.world.worker
         self.web = worker.features[HttpLookupClient] = FakeWebServers()
         self.database = _FakeDatabase()
-        worker.features[PolicySqlClient] = PolicySqlClient(
-            self.database.ask, worker.counters, worker.log
-        )
+        worker.features[PolicySqlClient] = PolicySqlClient(self.database.ask, worker.counters, worker.log)
         services = worker.features[PolicyServices]
         self.banned = services.bans = FakeBans()
         self._policy_counters = services.custom_counters = FakePolicyCounters(counters)
@@ -403,9 +373,7 @@ class PolicyKit:
 
     # -- test set-up ----------------------------------------------------------------------------
 
-    def register(
-        self, aor: str, contact: str, *, source: str = "", q: str = "", path: str = ""
-    ) -> None:
+    def register(self, aor: str, contact: str, *, source: str = "", q: str = "", path: str = "") -> None:
         """Add a binding to the location table without running the policy."""
         lines = [f"Contact: <{contact}>" + (f";q={q}" if q else ""), "Expires: 3600"]
         lines += [f"Path: {path}", "Supported: path"] if path else []
@@ -413,9 +381,7 @@ class PolicyKit:
         source_address = source or parse_uri(contact.encode()).hostport.decode()
         if ":" not in source_address.rpartition("]")[2]:
             source_address += f":{SIP_PORT}"
-        message = parse(
-            self._build_request("REGISTER", f"sip:{domain}", aor, aor, source_address, lines)
-        )
+        message = parse(self._build_request("REGISTER", f"sip:{domain}", aor, aor, source_address, lines))
         worker = self.world.worker
         listener = worker.server_identity.listeners[0].hostport
         result = worker.registrar.save(message, address(source_address), listener, worker.wall_ms)
@@ -430,9 +396,7 @@ class PolicyKit:
         self._address_table_rows.append([None if item is None else item.encode() for item in row])
         self.world.worker.features[AddressGroups].replace_entries(self._address_table_rows)
 
-    def add_rule(
-        self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = ""
-    ) -> None:
+    def add_rule(self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = "") -> None:
         """Add a number translation rule to the simulated `dialplan` table. `match` is a regular
         expression, `replacement` is its substitution, and `plan` is the dial plan ID (`dpid`).
         """
@@ -441,12 +405,7 @@ class PolicyKit:
         self.world.worker.features[PolicyServices].dialplan.replace_rules(self._dialplan_rows)
 
     def gateway(
-        self,
-        name: str,
-        *,
-        up: bool | None = None,
-        enabled: bool | None = None,
-        calls: int | None = None,
+        self, name: str, *, up: bool | None = None, enabled: bool | None = None, calls: int | None = None
     ) -> None:
         """Mark a gateway as up or down, enable or disable it, or set its number of calls."""
         self._gateways.set_gateway_state(name, up, enabled, calls)
@@ -492,13 +451,7 @@ class PolicyKit:
         return sent
 
     def answer(
-        self,
-        sent: Sent,
-        status: int,
-        reason: str = "",
-        *,
-        headers: Headers | None = None,
-        body: bytes | str = b"",
+        self, sent: Sent, status: int, reason: str = "", *, headers: Headers | None = None, body: bytes | str = b""
     ) -> list[Sent]:
         """Act as the callee: respond to `sent`, a request that the proxy has forwarded. Return the
         messages that the proxy sends as a result.
@@ -574,18 +527,12 @@ class PolicyKit:
 
     def _callee_to_tag(self, request: Message, destination: Address) -> str:
         """Return a To tag unique to each callee (RFC 3261 §8.2.6.2), even behind one address."""
-        callees = self._callees_by_call_id_and_port.setdefault(
-            (request.call_id, destination.port), []
-        )
+        callees = self._callees_by_call_id_and_port.setdefault((request.call_id, destination.port), [])
         callee = (destination.host, request.request_uri)
         if callee not in callees:
             callees.append(callee)
         callee_index = callees.index(callee)
-        return (
-            f"callee-{destination.port}-{callee_index + 1}"
-            if callee_index
-            else f"callee-{destination.port}"
-        )
+        return f"callee-{destination.port}-{callee_index + 1}" if callee_index else f"callee-{destination.port}"
 
     def _send(self, data: bytes, source: Address, listener: int) -> list[Sent]:
         """Deliver a request, remembering INVITEs for a later CANCEL or ACK."""
@@ -615,14 +562,7 @@ class PolicyKit:
         return sent
 
     def _build_request(
-        self,
-        method: str,
-        uri: str,
-        caller: str,
-        to: str,
-        source: str,
-        lines: list[str],
-        body: bytes | str = b"",
+        self, method: str, uri: str, caller: str, to: str, source: str, lines: list[str], body: bytes | str = b""
     ) -> bytes:
         self._request_serial += 1
         serial = self._request_serial
@@ -637,11 +577,7 @@ class PolicyKit:
         head = [
             f"{method} {uri} SIP/2.0",
             build_via_line(address(source), serial),
-            *(
-                f"{name}: {value}"
-                for name, value in default_headers.items()
-                if name.lower() not in given_names
-            ),
+            *(f"{name}: {value}" for name, value in default_headers.items() if name.lower() not in given_names),
             *lines,
         ]
         return _build_datagram(head, body)
@@ -651,10 +587,7 @@ def build_via_line(sender: Address, branch_number: int) -> str:
     """Build the Via header line for a request from the address `sender`. `branch_number` makes the
     branch parameter unique.
     """
-    transport, hostport = (
-        TRANSPORT_NAMES[sender.transport].decode().upper(),
-        sender.hostport.decode(),
-    )
+    transport, hostport = (TRANSPORT_NAMES[sender.transport].decode().upper(), sender.hostport.decode())
     return f"Via: SIP/2.0/{transport} {hostport};branch=z9hG4bK-kit-{branch_number};rport"
 
 

@@ -55,9 +55,7 @@ class CdrFile:
                 return True
             is_first_open = self._fd < 0
             self.close()
-            self._fd = os.open(
-                self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, _CDR_FILE_MODE
-            )
+            self._fd = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, _CDR_FILE_MODE)
             _truncate_partial_line(self._fd)
             if is_first_open:
                 self._load_duplicate_filter()

@@ -45,9 +45,7 @@ class CdrFileHealthCheck:
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
-        self._counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._last_failed_and_written_cdr_counts = self._get_failed_and_written_cdr_counts()
         self._unhealthy_until = 0.0
 
@@ -71,6 +69,4 @@ class CdrFileHealthCheck:
             error = probe_file_for_write_error(dialog.cdr_file)
         if not error and now < self._unhealthy_until:
             error = errno.EIO  # the log has the exact reason
-        publish_health_value(
-            self._process_context.tables.periodic_task_runs, CDR_FILE_ERRNO_KEY, error
-        )
+        publish_health_value(self._process_context.tables.periodic_task_runs, CDR_FILE_ERRNO_KEY, error)

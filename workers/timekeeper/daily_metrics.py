@@ -58,6 +58,4 @@ class DailyMetricsSampler:
             path.write_bytes(orjson.dumps(self._samples))
             os.replace(path, self._sample_file_path)
         except OSError as error:
-            self._process_context.log.warning(
-                "cannot write status page graphs", reason=error.strerror
-            )
+            self._process_context.log.warning("cannot write status page graphs", reason=error.strerror)

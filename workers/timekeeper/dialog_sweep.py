@@ -58,9 +58,7 @@ class DialogExpirySweep(DialogSweep):
     def _webhook_reports_ended_calls(self) -> bool:
         """Return True if ended calls must be passed to the webhook before they are removed."""
         webhook = None if self._event_history_writer is None else self._event_history_writer.webhook
-        return webhook is not None and (
-            webhook.is_subscribed_to_call_events or not webhook.can_accept_events
-        )
+        return webhook is not None and (webhook.is_subscribed_to_call_events or not webhook.can_accept_events)
 
     def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         """Handle an expired timer of a live dialog by notifying the worker that owns the call."""
@@ -111,10 +109,7 @@ class DialogExpirySweep(DialogSweep):
         Return False, leaving them in the table, if the CDR file or the webhook cannot take their
         CDRs now.
         """
-        is_reported, is_logged = (
-            self._webhook_reports_ended_calls(),
-            self._log.is_level_enabled("debug"),
-        )
+        is_reported, is_logged = (self._webhook_reports_ended_calls(), self._log.is_level_enabled("debug"))
         if self._cdr_file is not None or is_reported or is_logged:
             ended = finalize_ended_dialogs(ended)
             lines = [self._format_cdr(item) for item in ended]
@@ -125,13 +120,9 @@ class DialogExpirySweep(DialogSweep):
             for line in lines if is_logged else ():
                 self._log.debug("call ended", **orjson.loads(line))
         else:  # nothing needs a CDR, so only those with unfinished cleanup are left
-            ended = [
-                item for item in ended if not self._dialog_store.remove_dialog_if_finished(item.key)
-            ]
+            ended = [item for item in ended if not self._dialog_store.remove_dialog_if_finished(item.key)]
         for dialog in ended:
-            self._dialog_store.remove_ended_dialog(
-                dialog.key, dialog.cas_token, dialog.encoded_record
-            )
+            self._dialog_store.remove_ended_dialog(dialog.key, dialog.cas_token, dialog.encoded_record)
         return True
 
     def _format_cdr(self, dialog: Dialog) -> bytes:
@@ -156,12 +147,7 @@ class DialogExpirySweep(DialogSweep):
             return True
         if not file.append(new_lines):
             self._dialog_store.counters.add(counters.CDR_FAILURES, 1)
-            self._log.error(
-                "cannot write CDRs, will retry",
-                file=file.path,
-                reason=file.write_error,
-                calls=len(lines),
-            )
+            self._log.error("cannot write CDRs, will retry", file=file.path, reason=file.write_error, calls=len(lines))
             return False
         self._dialog_store.counters.add(counters.CDR_WRITTEN, len(new_lines))
         return True

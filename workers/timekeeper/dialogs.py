@@ -38,9 +38,7 @@ class DialogMaintenance:
     profiles.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None) -> None:
         self._process_context = process_context
         self._dialog_tracker = create_dialog_tracker(process_context, HybridClock())
         self._expiry_sweep: DialogExpirySweep | None = None
@@ -48,14 +46,10 @@ class DialogMaintenance:
             path = process_context.config.dialog.cdr_file
             file = None if path is None else CdrFile(path)
             variables = process_context.config.dialog.cdr_variables
-            self._expiry_sweep = DialogExpirySweep(
-                process_context, self._dialog_tracker, file, variables, history
-            )
+            self._expiry_sweep = DialogExpirySweep(process_context, self._dialog_tracker, file, variables, history)
         self._answered_call_reporter: AnsweredCallReporter | None = None
         if self._dialog_tracker is not None:
-            self._sweep_schedule = ExpirySweepSchedule(
-                process_context, self._dialog_tracker.store.table
-            )
+            self._sweep_schedule = ExpirySweepSchedule(process_context, self._dialog_tracker.store.table)
         if self._dialog_tracker is not None and history is not None:
             self._answered_call_reporter = AnsweredCallReporter(
                 process_context, self._dialog_tracker.store, history.webhook
@@ -111,20 +105,13 @@ class DialogMaintenance:
         if self._cluster_state is not None and store.rules.replicated and store.table.count:
             replicated_version = self._cluster_state.replication_watermark()
             purge_version = max(replicated_version, self._cluster_state.expiry_cutoffs()[2])
-            if self._process_context.config.dialog.db_mode in {
-                DIALOG_MODE_REALTIME,
-                DIALOG_MODE_DELAYED,
-            }:
+            if self._process_context.config.dialog.db_mode in {DIALOG_MODE_REALTIME, DIALOG_MODE_DELAYED}:
                 purge_version = min(
                     purge_version,
-                    persisted_deletions_watermark(
-                        self._process_context.tables.storage_status.read(), DIALOGS_TABLE_ID
-                    ),
+                    persisted_deletions_watermark(self._process_context.tables.storage_status.read(), DIALOGS_TABLE_ID),
                 )
             max_batches = _DIALOGS_SCANNED_PER_SECOND // TOMBSTONE_BATCH_SIZE
-            for _ in range(
-                max_batches if self._expiry_sweep.is_dialog_table_nearly_full else chunk_count
-            ):
+            for _ in range(max_batches if self._expiry_sweep.is_dialog_table_nearly_full else chunk_count):
                 self._expiry_sweep.sweep_tombstones(purge_version, replicated_version)
                 self._process_context.heartbeat_and_yield_cpu()
                 if self._expiry_sweep.tombstone_cursor == 0:

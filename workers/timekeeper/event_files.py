@@ -14,9 +14,7 @@ from workers.tables.persistent import open_shared_file_or_quarantine
 FileT = TypeVar("FileT", bound=EventRingFile)
 
 
-def open_event_file(
-    kind: type[FileT], path: Path, size: int, log_error: Callable[..., None]
-) -> FileT:
+def open_event_file(kind: type[FileT], path: Path, size: int, log_error: Callable[..., None]) -> FileT:
     """Open the event history file or the webhook outbox as an object of the class `kind`.
 
     A missing file is created with `size` bytes. A file of another size is recreated, and its events

@@ -57,26 +57,18 @@ MAX_PINGS_PER_TICK: Final = 100  # maximum pings per loop iteration
 class GatewayHealthMonitor:
     """Schedules OPTIONS pings to gateways and shares their health with other nodes."""
 
-    def __init__(
-        self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None) -> None:
         tables = process_context.tables
         self._event_history_writer = history
         self._process_context = process_context
         self._gateway_table: GatewayTable = tables.gateways
-        self._gateway_definitions = GatewayDefinitionSource(
-            process_context.config.node.runtime_dir, tables.gateways
-        )
+        self._gateway_definitions = GatewayDefinitionSource(process_context.config.node.runtime_dir, tables.gateways)
         self._node_id = process_context.config.node.id
         self._own_site_name = process_context.config.node.site.encode()
-        self._gateway_state_store = GatewayStateStore(
-            tables.gateway_states, self._node_id, HybridClock()
-        )
+        self._gateway_state_store = GatewayStateStore(tables.gateway_states, self._node_id, HybridClock())
         # per gateway: the down state last shared within the site
         self._replicated_down_flag_by_gateway: dict[str, int] = {}
-        self._health_record_version_by_gateway: dict[
-            str, int
-        ] = {}  # per gateway: the version of that shared state
+        self._health_record_version_by_gateway: dict[str, int] = {}  # per gateway: the version of that shared state
         # superseded operator overrides
         self._outdated_operator_overrides: set[GatewayStateRecord] = set()
         self._last_ping_at: dict[str, float] = {}
@@ -103,16 +95,12 @@ class GatewayHealthMonitor:
             try:
                 self._sync_health_with_cluster(wall_ms)
             except ShmError:  # retried in the next iteration
-                self._process_context.tables.process_table.counters(
-                    self._process_context.process_table_row
-                ).add(LOCK_TIMEOUTS)
-            self._time_based_rule_activator.update_active_time_conditions(
-                self._gateway_definitions, wall_ms // 1_000
-            )
+                self._process_context.tables.process_table.counters(self._process_context.process_table_row).add(
+                    LOCK_TIMEOUTS
+                )
+            self._time_based_rule_activator.update_active_time_conditions(self._gateway_definitions, wall_ms // 1_000)
             self._outbound_register_scheduler.start_due_registrations(
-                self._gateway_definitions.gateway_sets,
-                self._this_node_sends_pings,
-                wall_ms // 1_000,
+                self._gateway_definitions.gateway_sets, self._this_node_sends_pings, wall_ms // 1_000
             )
         if self._this_node_sends_pings:
             self._send_due_pings(now)
@@ -121,8 +109,7 @@ class GatewayHealthMonitor:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
         streams = self._process_context.stream_tables
         return streams is None or any(
-            table.owner_process_state == STREAMS_PROCESS_STATE_ACCEPTING
-            for table in streams.flow_tables.tables
+            table.owner_process_state == STREAMS_PROCESS_STATE_ACCEPTING for table in streams.flow_tables.tables
         )
 
     # -- OPTIONS pings ------------------------------------------------------------------------
@@ -149,8 +136,7 @@ class GatewayHealthMonitor:
         last_ping_at = self._last_ping_at.get(entry.name, -1e9)
         is_suspect = (
             self._gateway_table.read_u32(row, IS_DOWN_FIELD)
-            or self._gateway_table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD)
-            >= health.FAILURES_BEFORE_FASTER_PINGS
+            or self._gateway_table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD) >= health.FAILURES_BEFORE_FASTER_PINGS
         )
         if not is_suspect:
             self._unanswered_pings[entry.name] = 0
@@ -159,10 +145,7 @@ class GatewayHealthMonitor:
         if is_suspect:
             is_long_outage = self._unanswered_pings[entry.name] >= _FAILED_PINGS_BEFORE_LONG_OUTAGE
             return now - last_ping_at >= min(
-                interval,
-                _PING_INTERVAL_IN_LONG_OUTAGE_S
-                if is_long_outage
-                else _PING_INTERVAL_WHILE_UNRESPONSIVE_S,
+                interval, _PING_INTERVAL_IN_LONG_OUTAGE_S if is_long_outage else _PING_INTERVAL_WHILE_UNRESPONSIVE_S
             )
         if entry.our_name:  # such a gateway expects pings even while calls are flowing
             return now - last_ping_at >= interval
@@ -171,13 +154,9 @@ class GatewayHealthMonitor:
 
     def _send_ping(self, entry: GatewayEntry, now: float) -> None:
         self._ping_sequence_number += 1
-        call_id = (
-            f"probe-{self._ping_sequence_number}-{int(now * 1_000):x}@node{self._node_id}".encode()
-        )
+        call_id = f"probe-{self._ping_sequence_number}-{int(now * 1_000):x}@node{self._node_id}".encode()
         message = call_id + b"\0" + entry.name.encode()
-        if send_to_worker_owning_call(
-            self._process_context, call_id, InternalMessage.PROBE_GATEWAY, message
-        ):
+        if send_to_worker_owning_call(self._process_context, call_id, InternalMessage.PROBE_GATEWAY, message):
             self._last_ping_at[entry.name] = now
             self._unanswered_pings[entry.name] += 1
 
@@ -192,9 +171,7 @@ class GatewayHealthMonitor:
         if not self._gateway_definitions.gateway_sets:
             self._this_node_sends_pings = False
             return
-        state_store.write_state(
-            RECORD_KIND_SITE_NAME_OF_NODE, b"%d" % self._node_id, self._own_site_name, wall_ms
-        )
+        state_store.write_state(RECORD_KIND_SITE_NAME_OF_NODE, b"%d" % self._node_id, self._own_site_name, wall_ms)
         self._this_node_sends_pings = self._should_this_node_send_pings()
         record_by_name = {
             item.gateway_or_node_key[-1]: item
@@ -208,17 +185,10 @@ class GatewayHealthMonitor:
                 continue
             is_down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
             record = record_by_name.get(name)
-            is_newer = (
-                record is not None
-                and record.version > self._health_record_version_by_gateway.get(entry.name, 0)
-            )
+            is_newer = record is not None and record.version > self._health_record_version_by_gateway.get(entry.name, 0)
             # after a restart, adopt the previously shared state
             is_first = entry.name not in self._replicated_down_flag_by_gateway
-            if (
-                record is not None
-                and is_newer
-                and (is_first or record.writer_node != self._node_id)
-            ):
+            if record is not None and is_newer and (is_first or record.writer_node != self._node_id):
                 self._apply_replicated_health_state(entry.name, row, record, wall_ms)
                 is_down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
             elif is_down != self._replicated_down_flag_by_gateway.get(entry.name, 0):
@@ -228,9 +198,7 @@ class GatewayHealthMonitor:
                 state_store.write_state(
                     RECORD_KIND_GATEWAY_HEALTH, self._own_site_name + b"\0" + name, payload, wall_ms
                 )
-                record = state_store.get(
-                    RECORD_KIND_GATEWAY_HEALTH, self._own_site_name + b"\0" + name
-                )
+                record = state_store.get(RECORD_KIND_GATEWAY_HEALTH, self._own_site_name + b"\0" + name)
             if record is not None:
                 self._health_record_version_by_gateway[entry.name] = record.version
             self._replicated_down_flag_by_gateway[entry.name] = is_down
@@ -243,9 +211,7 @@ class GatewayHealthMonitor:
             at_ms = self._gateway_table.read_u64(row, STATE_CHANGED_AT_FIELD) * 1_000
             self._event_history_writer.record_event(HistoryEvent(kind, at_ms, name, phrase=reason))
 
-    def _apply_replicated_health_state(
-        self, name: str, row: int, record: GatewayStateRecord, wall_ms: int
-    ) -> None:
+    def _apply_replicated_health_state(self, name: str, row: int, record: GatewayStateRecord, wall_ms: int) -> None:
         """Mark a gateway as up or down according to a replicated health check result.
 
         `record` is the result for this node's site (data centre). It comes from another node of the
@@ -255,14 +221,8 @@ class GatewayHealthMonitor:
         is_down, reason = record.payload[:1] == b"\1", record.payload[1:]
         if health.set_gateway_health(self._gateway_table, row, is_down, reason, wall_ms):
             state = "gateway is down" if is_down else "gateway is up again"
-            detected_by = (
-                "this node, before its restart"
-                if record.writer_node == self._node_id
-                else "another node"
-            )
-            self._process_context.log.notice(
-                state, gateway=name, reason=reason, found_by=detected_by
-            )
+            detected_by = "this node, before its restart" if record.writer_node == self._node_id else "another node"
+            self._process_context.log.notice(state, gateway=name, reason=reason, found_by=detected_by)
 
     def _should_this_node_send_pings(self) -> bool:
         """Return True if this node is the one in its site (data centre) that sends OPTIONS pings to
@@ -278,10 +238,7 @@ class GatewayHealthMonitor:
             int(item.gateway_or_node_key[0]): item.payload
             for item in self._gateway_state_store.iter_states_of_type(RECORD_KIND_SITE_NAME_OF_NODE)
         }
-        return not any(
-            node < self._node_id and sites.get(node) == self._own_site_name
-            for node in self._live_peers()
-        )
+        return not any(node < self._node_id and sites.get(node) == self._own_site_name for node in self._live_peers())
 
     def _live_peers(self) -> set[int]:
         """Return the IDs of the other cluster nodes that are reachable.

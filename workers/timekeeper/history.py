@@ -10,12 +10,7 @@ from typing import Final
 import cython
 
 from proxy.dialog.ended_call import encode_call_event
-from proxy.dialog.layout import (
-    BYE_PENDING_FLAGS,
-    CREATED_MS_OFFSET,
-    FLAG_CDR_WRITE_STARTED,
-    FLAGS_OFFSET,
-)
+from proxy.dialog.layout import BYE_PENDING_FLAGS, CREATED_MS_OFFSET, FLAG_CDR_WRITE_STARTED, FLAGS_OFFSET
 from proxy.errors import ShmError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from proxy.registrar.binding import decode_bindings
@@ -25,12 +20,7 @@ from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, HistoryEvent
-from proxy.shm.history_codec import (
-    NODE_ID_OFFSET,
-    add_answered_call_to_history,
-    concatenate_events,
-    is_answered_call,
-)
+from proxy.shm.history_codec import NODE_ID_OFFSET, add_answered_call_to_history, concatenate_events, is_answered_call
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
@@ -62,17 +52,12 @@ class EventHistoryWriter:
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
-        self._counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         settings = process_context.config.control
         self._path = process_context.config.node.runtime_dir / EVENT_HISTORY_FILE
         self._node_id = process_context.config.node.id
         self._retention_hours = settings.history_hours
-        file_bytes = (
-            settings.history_bytes
-            or HISTORY_BYTES_PER_PHONE * process_context.config.location.capacity
-        )
+        file_bytes = settings.history_bytes or HISTORY_BYTES_PER_PHONE * process_context.config.location.capacity
         self._file_size_bytes = max(MIN_FILE_BYTES, file_bytes)
         self.webhook = WebhookOutboxWriter(process_context)
         self.daily_metrics_sampler = DailyMetricsSampler(process_context)
@@ -83,9 +68,7 @@ class EventHistoryWriter:
         self._recorded_unanswered_call_keys: OrderedDict[tuple[bytes, int], None] = OrderedDict()
         self._call_events_to_replicate: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
-        self._bytes_left_for_rejection_events = (
-            self._file_size_bytes / _FILE_SIZE_TO_REJECTION_QUOTA_RATIO
-        )
+        self._bytes_left_for_rejection_events = self._file_size_bytes / _FILE_SIZE_TO_REJECTION_QUOTA_RATIO
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Open the files, record queued events and expire old ones; called once a second."""
@@ -107,13 +90,9 @@ class EventHistoryWriter:
         if self._history is not None:
             quota_bytes = self._file_size_bytes / _FILE_SIZE_TO_REJECTION_QUOTA_RATIO
             refill = quota_bytes * (now - self._last_tick_at) / (self._retention_hours * 3_600)
-            self._bytes_left_for_rejection_events = min(
-                quota_bytes, self._bytes_left_for_rejection_events + refill
-            )
+            self._bytes_left_for_rejection_events = min(quota_bytes, self._bytes_left_for_rejection_events + refill)
             self._last_tick_at = now
-            self._history.delete_older_than(
-                wall_ms - self._retention_hours * HOUR_MS, _EXPIRED_EVENTS_PER_BATCH
-            )
+            self._history.delete_older_than(wall_ms - self._retention_hours * HOUR_MS, _EXPIRED_EVENTS_PER_BATCH)
 
     @property
     def _can_record_events(self) -> bool:
@@ -145,11 +124,7 @@ class EventHistoryWriter:
             if body is None:
                 break
             try:
-                if (
-                    self._history is not None
-                    and is_answered_call(body)
-                    and get_u16(body, NODE_ID_OFFSET)
-                ):
+                if self._history is not None and is_answered_call(body) and get_u16(body, NODE_ID_OFFSET):
                     add_answered_call_to_history(self._history.ring_buffer, body)  # from a peer
                 else:
                     self._dispatch_event(HistoryEvent.decode(body))
@@ -188,11 +163,7 @@ class EventHistoryWriter:
         in the history.
         """
         is_rejection = event.code not in (0, _SIP_STATUS_OK)
-        return (
-            not is_rejection
-            or self._history is None
-            or self._history.find_event_to_merge_with(event) is None
-        )
+        return not is_rejection or self._history is None or self._history.find_event_to_merge_with(event) is None
 
     def _store_event(self, event: HistoryEvent) -> None:
         if event.category == EventCategory.FAILURES:
@@ -220,9 +191,7 @@ class EventHistoryWriter:
         BYE is still pending, and once the writing of its CDR has started. An INVITE that was only
         challenged (401, 407) is not recorded.
         """
-        if self._history is None or get_u32(payload, FLAGS_OFFSET) & (
-            BYE_PENDING_FLAGS | FLAG_CDR_WRITE_STARTED
-        ):
+        if self._history is None or get_u32(payload, FLAGS_OFFSET) & (BYE_PENDING_FLAGS | FLAG_CDR_WRITE_STARTED):
             return
         body = encode_call_event(key, payload, self._node_id)
         if is_answered_call(body):
@@ -242,9 +211,7 @@ class EventHistoryWriter:
             return
         for start in range(0, len(calls), _CALL_EVENTS_PER_REPLICATION_BATCH):
             batch = calls[start : start + _CALL_EVENTS_PER_REPLICATION_BATCH]
-            if not mailbox.put(
-                bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + concatenate_events(batch)
-            ):
+            if not mailbox.put(bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + concatenate_events(batch)):
                 self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST, len(batch))
 
     def _mark_call_recorded_if_new(self, call: tuple[bytes, int]) -> bool:
@@ -272,6 +239,5 @@ def build_events_for_expired_bindings(
     return [
         expiry_event(aor, binding)
         for binding in decode_bindings(payload)
-        if not binding.flags & TOMBSTONE_FLAG
-        and expiry_cutoffs.is_expired(binding.expires_at, binding.origin_node)
+        if not binding.flags & TOMBSTONE_FLAG and expiry_cutoffs.is_expired(binding.expires_at, binding.origin_node)
     ]

@@ -14,11 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.limits import algorithms, counters
-from proxy.limits.pid_controller import (
-    PidControllerState,
-    controller_state_from_drop_rate,
-    run_pid_controller_step,
-)
+from proxy.limits.pid_controller import PidControllerState, controller_state_from_drop_rate, run_pid_controller_step
 from proxy.shm import rate_limit_admin
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
@@ -32,10 +28,7 @@ from workers.system.kernel_sockets import (
 SOCKET_QUEUE_SAMPLE_INTERVAL_S: Final = 0.2  # queues fill and empty in less than a second
 _CPU_SAMPLE_INTERVAL_S: Final = 1.0
 # the pipe algorithms that use these samples
-_LOAD_BASED_RATE_LIMIT_ALGORITHMS: Final = (
-    algorithms.ALGORITHM_NETWORK_LOAD,
-    algorithms.ALGORITHM_CPU_FEEDBACK,
-)
+_LOAD_BASED_RATE_LIMIT_ALGORITHMS: Final = (algorithms.ALGORITHM_NETWORK_LOAD, algorithms.ALGORITHM_CPU_FEEDBACK)
 _IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S: Final = 10.0
 PROC_STAT_PATH: Final = Path("/proc/stat")
 
@@ -100,13 +93,8 @@ class SystemLoadSampler:
             self._sample(now)
 
     def _sample(self, now: float) -> None:
-        names = {
-            format_proc_net_address(listener)
-            for listener in self._process_context.config.listen.udp
-        }
-        queued_bytes = sum(
-            sum_udp_receive_queue_bytes(read_proc_file(path), names) for path in PROC_NET_UDP_FILES
-        )
+        names = {format_proc_net_address(listener) for listener in self._process_context.config.listen.udp}
+        queued_bytes = sum(sum_udp_receive_queue_bytes(read_proc_file(path), names) for path in PROC_NET_UDP_FILES)
         if now >= self._next_cpu_sample_at:
             self._next_cpu_sample_at = now + _CPU_SAMPLE_INTERVAL_S
             ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
@@ -124,15 +112,9 @@ class SystemLoadSampler:
         """
         gains = rate_limit_admin.get_pid_controller_gains(self._rate_limit_table)
         pid_states: dict[bytes, PidControllerState] = {}
-        for pipe in rate_limit_admin.list_pipes(
-            self._rate_limit_table, now_ms, algorithms.ALGORITHM_CPU_FEEDBACK
-        ):
-            state = self._pid_controller_states.get(pipe.name) or controller_state_from_drop_rate(
-                gains, pipe.drop_rate
-            )
-            rate, pid_states[pipe.name] = run_pid_controller_step(
-                gains, pipe.limit / 100, load, state
-            )
+        for pipe in rate_limit_admin.list_pipes(self._rate_limit_table, now_ms, algorithms.ALGORITHM_CPU_FEEDBACK):
+            state = self._pid_controller_states.get(pipe.name) or controller_state_from_drop_rate(gains, pipe.drop_rate)
+            rate, pid_states[pipe.name] = run_pid_controller_step(gains, pipe.limit / 100, load, state)
             rate_limit_admin.set_drop_rate(self._rate_limit_table, pipe.name, rate)
         self._pid_controller_states = pid_states
 
@@ -160,15 +142,9 @@ class _CpuUsageAverage:
 
     def add_sample(self, usage: CpuUsage) -> None:
         """Add a sample, dropping the oldest one if the window is full."""
-        cpu_usage = (
-            self._samples.popleft()
-            if len(self._samples) == self._max_sample_count
-            else CpuUsage(0.0, 0.0)
-        )
+        cpu_usage = self._samples.popleft() if len(self._samples) == self._max_sample_count else CpuUsage(0.0, 0.0)
         self._samples.append(usage)
-        self._cpu_percent_sums = [
-            a + b - c for a, b, c in zip(self._cpu_percent_sums, usage, cpu_usage, strict=True)
-        ]
+        self._cpu_percent_sums = [a + b - c for a, b, c in zip(self._cpu_percent_sums, usage, cpu_usage, strict=True)]
 
     @property
     def percentages(self) -> list[int]:
@@ -198,9 +174,7 @@ class ProcessCpuSampler:
     The gauges are averages over one second, one minute and ten minutes.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, time_of: Callable[[int], int] = cpu_time_ns
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, time_of: Callable[[int], int] = cpu_time_ns) -> None:
         self._process_context = process_context
         self._cpu_time_ns_getter = time_of
         self._process_table = process_context.tables.process_table
@@ -209,14 +183,10 @@ class ProcessCpuSampler:
         self._cpu_usage_averages = (
             _CpuUsageAverage(1, counters.WORKER_LOAD_PERCENT, counters.TOTAL_LOAD_PERCENT),
             _CpuUsageAverage(
-                _SAMPLES_PER_MINUTE,
-                counters.WORKER_LOAD_PERCENT_1_MIN,
-                counters.TOTAL_LOAD_PERCENT_1_MIN,
+                _SAMPLES_PER_MINUTE, counters.WORKER_LOAD_PERCENT_1_MIN, counters.TOTAL_LOAD_PERCENT_1_MIN
             ),
             _CpuUsageAverage(
-                _SAMPLES_PER_TEN_MINUTES,
-                counters.WORKER_LOAD_PERCENT_10_MIN,
-                counters.TOTAL_LOAD_PERCENT_10_MIN,
+                _SAMPLES_PER_TEN_MINUTES, counters.WORKER_LOAD_PERCENT_10_MIN, counters.TOTAL_LOAD_PERCENT_10_MIN
             ),
         )
         self._last_sample_at = 0.0
@@ -229,9 +199,7 @@ class ProcessCpuSampler:
         self._last_sample_at = now
         self._sample(elapsed_s)
         for average in self._cpu_usage_averages:
-            for column, value in zip(
-                average.published_metric_ids, average.percentages, strict=True
-            ):
+            for column, value in zip(average.published_metric_ids, average.percentages, strict=True):
                 self._published_metrics.set(column, value)
         used_bytes = self._process_context.tables.location.used_bytes
         if used_bytes > self._published_metrics.get(counters.LOCATION_TABLE_PEAK_BYTES):

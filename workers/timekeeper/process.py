@@ -20,11 +20,7 @@ from typing import Final
 from proxy.cluster import gateway_states
 from proxy.errors import LockTimeout
 from proxy.limits import counters
-from proxy.registrar.expire import (
-    BindingExpiryCutoffs,
-    expire_bindings,
-    expiry_cutoffs_without_cluster,
-)
+from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, expiry_cutoffs_without_cluster
 from proxy.registrar.tombstone_collection import TombstoneCollector
 from proxy.script_tables import table as script_table
 from proxy.shm.batch_scan import iter_batches
@@ -36,19 +32,12 @@ from proxy.storage.modes import MIRRORED_TO_DB_MODES
 from proxy.storage.status import persisted_deletions_watermark
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.periodic_loop import run_periodic_loop
-from workers.settings.replicated_data import (
-    CLUSTER_CONTENTS_GATEWAY_STATES,
-    CLUSTER_CONTENTS_SCRIPT_TABLES,
-)
+from workers.settings.replicated_data import CLUSTER_CONTENTS_GATEWAY_STATES, CLUSTER_CONTENTS_SCRIPT_TABLES
 from workers.timekeeper.cdr_probe import CdrFileHealthCheck
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter, build_events_for_expired_bindings
-from workers.timekeeper.load import (
-    SOCKET_QUEUE_SAMPLE_INTERVAL_S,
-    ProcessCpuSampler,
-    SystemLoadSampler,
-)
+from workers.timekeeper.load import SOCKET_QUEUE_SAMPLE_INTERVAL_S, ProcessCpuSampler, SystemLoadSampler
 from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 
 TICK_INTERVAL_S: Final = 1.0
@@ -88,15 +77,8 @@ def run(process_context: ChildProcessContext) -> int:
             sweeper.tick(now, wall_ms // 1_000)
             dialogs.tick(now, wall_ms)
             cdr_probe.tick(now)
-        has_gateways = (
-            process_context.config.gateways
-            or process_context.tables.gateways.db_gateway_list_version
-        )
-        if (
-            load_sampler.has_load_based_rate_limits
-            or has_gateways
-            or dialogs.is_answered_call_webhook_enabled
-        ):
+        has_gateways = process_context.config.gateways or process_context.tables.gateways.db_gateway_list_version
+        if load_sampler.has_load_based_rate_limits or has_gateways or dialogs.is_answered_call_webhook_enabled:
             return int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)
         return max(1, ceil(1_000 * (next_tick_at - time.monotonic())))
 
@@ -106,15 +88,11 @@ def run(process_context: ChildProcessContext) -> int:
 class TableSweeper:
     """Removes expired bindings, tombstones and other stale records from the shared tables."""
 
-    def __init__(
-        self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None) -> None:
         self._process_context = process_context
         self._event_history_writer = history
         self._location_table: LocationTable = process_context.tables.location
-        self._counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._is_location_replicated = process_context.config.is_data_kind_replicated("location")
         self._tombstone_collector = TombstoneCollector(self._location_table)
         self._sweep_schedule = ExpirySweepSchedule(process_context, self._location_table)
@@ -131,16 +109,12 @@ class TableSweeper:
             # scavenger.
             self._process_context.log.debug("table slots reclaimed", slots=recovered)
         dialogs = self._process_context.tables.dialogs
-        repairs = self._location_table.lock_recovery_count + (
-            0 if dialogs is None else dialogs.lock_recovery_count
-        )
+        repairs = self._location_table.lock_recovery_count + (0 if dialogs is None else dialogs.lock_recovery_count)
         self._counters.set(counters.LOCKS_RECOVERED_AFTER_CRASH, repairs)
         self._error_logger.tick(now)
         self._process_context.heartbeat_and_yield_cpu()
         if now >= self._next_sweep_at:
-            period_s = min(
-                MAX_SWEEP_INTERVAL_S, self._location_table.count / _SWEEP_RECORDS_PER_SECOND
-            )
+            period_s = min(MAX_SWEEP_INTERVAL_S, self._location_table.count / _SWEEP_RECORDS_PER_SECOND)
             self._next_sweep_at = now + max(TICK_INTERVAL_S, period_s) - TICK_INTERVAL_S / 2
             is_sweep_due = self._sweep_schedule.is_sweep_needed(now_wall)
             if is_sweep_due:
@@ -158,16 +132,13 @@ class TableSweeper:
         """
         cutoff = self._binding_expiry_cutoffs(now_wall).tombstone_cutoff
         for _ in range(_SWEEP_RECORDS_PER_SECOND // _RECORDS_PER_TOMBSTONE_SCAN_BATCH):
-            self._tombstone_collector.delete_excess_in_next_batch(
-                cutoff, _RECORDS_PER_TOMBSTONE_SCAN_BATCH
-            )
+            self._tombstone_collector.delete_excess_in_next_batch(cutoff, _RECORDS_PER_TOMBSTONE_SCAN_BATCH)
             self._process_context.heartbeat_and_yield_cpu()
             if not self._tombstone_collector.is_scanning:
                 break
         if self._tombstone_collector.deleted_before_replication_count:
             self._counters.add(
-                counters.TOMBSTONES_DROPPED_UNREPLICATED,
-                self._tombstone_collector.deleted_before_replication_count,
+                counters.TOMBSTONES_DROPPED_UNREPLICATED, self._tombstone_collector.deleted_before_replication_count
             )
             self._tombstone_collector.deleted_before_replication_count = 0
 
@@ -186,18 +157,11 @@ class TableSweeper:
         node_id, grace_s = self._process_context.config.node.id, 0
         if tables.cluster_state is not None:
             node_id, grace_s, _ = tables.cluster_state.expiry_cutoffs()
-        cutoffs = (
-            node_id,
-            grace_s,
-            self._version_received_by_all_nodes(CLUSTER_CONTENTS_SCRIPT_TABLES),
-        )
+        cutoffs = (node_id, grace_s, self._version_received_by_all_nodes(CLUSTER_CONTENTS_SCRIPT_TABLES))
         for records in tables.script_tables.values():
             try:
                 script_table.delete_expired_records(
-                    records,
-                    cutoffs,
-                    time.time_ns() // 1_000_000,
-                    self._process_context.heartbeat_and_yield_cpu,
+                    records, cutoffs, time.time_ns() // 1_000_000, self._process_context.heartbeat_and_yield_cpu
                 )
             except LockTimeout:  # the next sweep finds them again
                 self._counters.add(counters.LOCK_TIMEOUTS)
@@ -219,9 +183,7 @@ class TableSweeper:
         access_tables = self._process_context.tables.access_control_tables
         if access_tables is None:
             return
-        for keys in iter_batches(
-            partial(access_tables.query_cache.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH
-        ):
+        for keys in iter_batches(partial(access_tables.query_cache.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH):
             for key in keys:
                 self._expire_cache_entry(access_tables.query_cache, key, now_wall)
             self._process_context.heartbeat_and_yield_cpu()
@@ -239,9 +201,7 @@ class TableSweeper:
         """Remove all expired bindings and return how many there were."""
         expired = 0
         cutoffs = self._binding_expiry_cutoffs(now_wall)
-        for keys in iter_batches(
-            partial(self._location_table.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH
-        ):
+        for keys in iter_batches(partial(self._location_table.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH):
             for key in keys:
                 expired += self._expire_aor_bindings(key, cutoffs)
             self._process_context.heartbeat_and_yield_cpu()
@@ -257,14 +217,11 @@ class TableSweeper:
         config, tables = self._process_context.config, self._process_context.tables
         cutoffs = expiry_cutoffs_without_cluster(config.node.id, now_wall)
         if tables.cluster_state is not None and self._is_location_replicated:
-            node, grace, tombstone_cutoff = tables.cluster_state.expiry_cutoffs(
-                config.location.sharing_tag.encode()
-            )
+            node, grace, tombstone_cutoff = tables.cluster_state.expiry_cutoffs(config.location.sharing_tag.encode())
             cutoffs = BindingExpiryCutoffs(node, now_wall, grace, tombstone_cutoff)
         if config.storage.mode in MIRRORED_TO_DB_MODES:
             tombstone_cutoff = min(
-                cutoffs.tombstone_cutoff,
-                persisted_deletions_watermark(tables.storage_status.read(), LOCATION_TABLE_ID),
+                cutoffs.tombstone_cutoff, persisted_deletions_watermark(tables.storage_status.read(), LOCATION_TABLE_ID)
             )
             cutoffs = cutoffs._replace(tombstone_cutoff=tombstone_cutoff)
         return cutoffs
@@ -272,9 +229,7 @@ class TableSweeper:
     def _expire_aor_bindings(self, key: bytes, expiry_cutoffs: BindingExpiryCutoffs) -> int:
         # first, so that it is repeated if this process is killed here
         if self._event_history_writer is not None:
-            for event in build_events_for_expired_bindings(
-                key, self._location_table.read(key), expiry_cutoffs
-            ):
+            for event in build_events_for_expired_bindings(key, self._location_table.read(key), expiry_cutoffs):
                 self._event_history_writer.record_event(event)
         try:
             return expire_bindings(self._location_table, key, expiry_cutoffs)
@@ -314,9 +269,7 @@ class ErrorCounterLogger:
             users, _ = table.count_aors_and_bindings()
             fields = {"registered": users, "removed": table.count - users}
             log.error("location table full", refused=rejected, **fields, capacity=table.capacity)
-        if rejected := self._increase_since_last_logged(
-            counters.REJECTED_AT_TRANSACTION_LIMIT, now
-        ):
+        if rejected := self._increase_since_last_logged(counters.REJECTED_AT_TRANSACTION_LIMIT, now):
             log.error("too many transactions", refused=rejected)
         if lost := self._increase_since_last_logged(counters.IPC_MESSAGES_LOST_TO_FULL_INBOX, now):
             log.error("inbox full", lost=lost)
@@ -324,9 +277,7 @@ class ErrorCounterLogger:
             log.error("receive queue full", lost=lost)
         if corrupt := self._increase_since_last_logged(counters.CORRUPT_SHM_RECORDS, now):
             log.error("record unreadable", times=corrupt)
-        if lost_removals := self._increase_since_last_logged(
-            counters.TOMBSTONES_DROPPED_UNREPLICATED, now
-        ):
+        if lost_removals := self._increase_since_last_logged(counters.TOMBSTONES_DROPPED_UNREPLICATED, now):
             log.warning("tombstones dropped early", records=lost_removals, capacity=table.capacity)
         if rejected := self._increase_since_last_logged(counters.RATE_LIMIT_TABLE_FULL_ERRORS, now):
             log.error("pipe table full", refused=rejected)

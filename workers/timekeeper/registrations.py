@@ -50,16 +50,12 @@ class OutboundRegisterScheduler:
         # by gateway: registrations that may be active
         self._sent_registrations: dict[str, GatewayRegistration] = {}
 
-    def start_due_registrations(
-        self, gateway_sets: GatewaySetsByName, is_active_node: bool, wall_time: int
-    ) -> None:
+    def start_due_registrations(self, gateway_sets: GatewaySetsByName, is_active_node: bool, wall_time: int) -> None:
         """Start the outbound REGISTERs that are due for the gateways in `gateway_sets`, and
         unregister from gateways that were disabled or removed. `is_active_node` tells whether this
         node is the active one in its cluster, which decides which node registers.
         """
-        entries = {
-            entry.name: entry for entry in unique_gateway_entries(gateway_sets) if entry.register
-        }
+        entries = {entry.name: entry for entry in unique_gateway_entries(gateway_sets) if entry.register}
         for name in self._sent_registrations.keys() - entries.keys():
             self._unregister_old_account(self._sent_registrations.pop(name))
         register_budget = _MAX_REGISTERS_PER_TICK
@@ -92,27 +88,19 @@ class OutboundRegisterScheduler:
         """
         previous = self._sent_registrations.get(entry.name)
         registration = self._build_registration(entry)
-        is_new = self._gateway_table.read_u64(
-            row, REGISTRATION_ACCOUNT_HASH_FIELD
-        ) != _carrier_account_settings_hash(registration.gateway)
+        is_new = self._gateway_table.read_u64(row, REGISTRATION_ACCOUNT_HASH_FIELD) != _carrier_account_settings_hash(
+            registration.gateway
+        )
         if not is_new and not self._is_register_due(row, wall_time):
             return False
-        if (
-            previous is not None
-            and previous.registrar_aor_and_contact != registration.registrar_aor_and_contact
-        ):
+        if previous is not None and previous.registrar_aor_and_contact != registration.registrar_aor_and_contact:
             self._unregister_old_account(previous)
         has_failed = (
             previous is not None
-            and self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
-            in FAILED_REGISTRATION_STATES
+            and self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD) in FAILED_REGISTRATION_STATES
         )
-        attempt = (
-            1 + previous.attempt_number if previous is not None and has_failed and not is_new else 1
-        )
-        self._send_register(
-            registration._replace(attempt_number=attempt), row, STATE_REGISTERING, wall_time
-        )
+        attempt = 1 + previous.attempt_number if previous is not None and has_failed and not is_new else 1
+        self._send_register(registration._replace(attempt_number=attempt), row, STATE_REGISTERING, wall_time)
         return True
 
     def _is_register_due(self, row: int, wall_time: int) -> bool:
@@ -127,9 +115,7 @@ class OutboundRegisterScheduler:
                 int(_LIFETIME_FRACTION_LEFT_AT_REFRESH * lifetime), min(2, lifetime // 2)
             )
         return wall_time >= sent_at + (
-            _REGISTER_RETRY_DELAY_S
-            if state in FAILED_REGISTRATION_STATES
-            else _PENDING_REGISTER_TIMEOUT_S
+            _REGISTER_RETRY_DELAY_S if state in FAILED_REGISTRATION_STATES else _PENDING_REGISTER_TIMEOUT_S
         )
 
     def _unregister(self, entry: GatewayEntry, row: int, wall_time: int) -> bool:
@@ -142,11 +128,7 @@ class OutboundRegisterScheduler:
         if state == STATE_NOT_REGISTERED:
             return False
         if state != STATE_REGISTERED:
-            wait_s = (
-                _REGISTER_RETRY_DELAY_S
-                if state in FAILED_REGISTRATION_STATES
-                else _PENDING_REGISTER_TIMEOUT_S
-            )
+            wait_s = _REGISTER_RETRY_DELAY_S if state in FAILED_REGISTRATION_STATES else _PENDING_REGISTER_TIMEOUT_S
             if wall_time < self._gateway_table.read_u64(row, REGISTERED_AT_FIELD) + wait_s:
                 return False
             if wall_time >= self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD):
@@ -175,9 +157,7 @@ class OutboundRegisterScheduler:
         entry = entry._replace(registrar=entry.registrar or entry.uri)
         return GatewayRegistration(call_id, 0, 1, entry)
 
-    def _send_register(
-        self, registration: GatewayRegistration, row: int, state: int, wall_time: int
-    ) -> None:
+    def _send_register(self, registration: GatewayRegistration, row: int, state: int, wall_time: int) -> None:
         """Ask a worker to send an outbound REGISTER.
 
         The registration's new `state` is first written to the gateway's `row` in the shared gateway
@@ -196,20 +176,13 @@ class OutboundRegisterScheduler:
             return
         table.write_u64(row, REGISTERED_AT_FIELD, wall_time)
         if registration.gateway.register:
-            table.write_u64(
-                row,
-                REGISTRATION_ACCOUNT_HASH_FIELD,
-                _carrier_account_settings_hash(registration.gateway),
-            )
+            table.write_u64(row, REGISTRATION_ACCOUNT_HASH_FIELD, _carrier_account_settings_hash(registration.gateway))
             self._sent_registrations[registration.gateway.name] = registration
 
     def _send_to_worker(self, registration: GatewayRegistration) -> bool:
         call_id = registration.call_id.encode()
         return send_to_worker_owning_call(
-            self._process_context,
-            call_id,
-            InternalMessage.REGISTER_TRUNK,
-            registration.as_json,
+            self._process_context, call_id, InternalMessage.REGISTER_TRUNK, registration.as_json
         )
 
 

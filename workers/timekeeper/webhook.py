@@ -49,21 +49,14 @@ _MAX_EVENTS_IN_DUPLICATE_FILTER: Final = 20_000  # IDs of the events already sen
 MAX_ANSWER_DETECTION_DELAY_MS: Final = 10_000
 
 _REGISTRATION_EVENT_FIELDS: Final = {"aor": "user", "source": "source", "user_agent": "phrase"}
-_EVENT_FIELDS_FOR_SIP_RESPONSE: Final = {
-    "code": "code",
-    "refused_by": "rejected_by",
-    "phrase": "phrase",
-}
+_EVENT_FIELDS_FOR_SIP_RESPONSE: Final = {"code": "code", "refused_by": "rejected_by", "phrase": "phrase"}
 # Per event kind: the webhook event name, and its fields mapped to `HistoryEvent` attributes.
 NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.REGISTERED: ("registered", _REGISTRATION_EVENT_FIELDS),
     EventKind.MOVED: ("moved", _REGISTRATION_EVENT_FIELDS),
     EventKind.UNREGISTERED: ("unregistered", _REGISTRATION_EVENT_FIELDS),
     EventKind.EXPIRED: ("expired", _REGISTRATION_EVENT_FIELDS),
-    EventKind.REFUSED: (
-        "registration_refused",
-        {"aor": "user", "source": "source"} | _EVENT_FIELDS_FOR_SIP_RESPONSE,
-    ),
+    EventKind.REFUSED: ("registration_refused", {"aor": "user", "source": "source"} | _EVENT_FIELDS_FOR_SIP_RESPONSE),
     EventKind.CALL: (
         "call_failed",
         {"call_id": "call_id", "caller": "caller", "callee": "callee", "source": "source"}
@@ -94,9 +87,7 @@ class WebhookOutboxWriter:
         self._process_context = process_context
         self._path = process_context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
         self._next_outbox_open_attempt_at = 0.0
-        self._counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._file_open_failure_count = 0
         self._rejected_request_events_this_tick = 0  # rejection events since the last tick
         self.outbox: EventOutbox | None = None
@@ -111,9 +102,7 @@ class WebhookOutboxWriter:
         """
         settings = self._process_context.config.webhook
         self._rejected_request_events_this_tick = 0
-        self._events_handled_by_policy = read_subscribed_event_names(
-            self._process_context.tables.periodic_task_runs
-        )
+        self._events_handled_by_policy = read_subscribed_event_names(self._process_context.tables.periodic_task_runs)
         if not settings.url:
             self._path.unlink(missing_ok=True)
         elif self.outbox is None and now >= self._next_outbox_open_attempt_at:
@@ -143,11 +132,7 @@ class WebhookOutboxWriter:
     @property
     def call_answered_watermark_ms(self) -> int:
         """The wall-clock time up to which answered calls have been reported; 0 if unknown."""
-        return (
-            self._answered_calls_reported_until_ms
-            if self.outbox is None
-            else self.outbox.queueing_watermark_ms
-        )
+        return self._answered_calls_reported_until_ms if self.outbox is None else self.outbox.queueing_watermark_ms
 
     @call_answered_watermark_ms.setter
     def call_answered_watermark_ms(self, wall_ms: int) -> None:
@@ -175,17 +160,11 @@ class WebhookOutboxWriter:
         if not self.is_subscribed_to_event(name):
             return
         self._rejected_request_events_this_tick += event.code > 0
-        if (
-            event.code
-            and self._rejected_request_events_this_tick > MAX_REJECTED_REQUEST_EVENTS_PER_TICK
-        ):
+        if event.code and self._rejected_request_events_this_tick > MAX_REJECTED_REQUEST_EVENTS_PER_TICK:
             self._counters.add(WEBHOOK_EVENTS_DROPPED)
         else:
             field_values = ((key, getattr(event, field)) for key, field in fields.items())
-            data = {
-                key: decode_utf8_for_json(item) if isinstance(item, bytes) else item
-                for key, item in field_values
-            }
+            data = {key: decode_utf8_for_json(item) if isinstance(item, bytes) else item for key, item in field_values}
             # another node may report the same expiry; keep the IDs equal
             if event.kind != EventKind.EXPIRED:
                 event = event._replace(node=self._process_context.config.node.id)
@@ -211,33 +190,19 @@ class WebhookOutboxWriter:
         if self.is_subscribed_to_event(name):
             self._publish_event(name, str(cdr["did"]).encode(), at_ms, cdr)
 
-    def _publish_event(
-        self, name: str, identity: bytes, at_ms: int, data: Mapping[str, object]
-    ) -> None:
-        event_id = blake2b(
-            name.encode() + b"\0" + identity, digest_size=EVENT_ID_BYTES // 2
-        ).hexdigest()
+    def _publish_event(self, name: str, identity: bytes, at_ms: int, data: Mapping[str, object]) -> None:
+        event_id = blake2b(name.encode() + b"\0" + identity, digest_size=EVENT_ID_BYTES // 2).hexdigest()
         node = self._process_context.config.node.id
-        event: dict[str, Any] = {
-            "type": name,
-            "time": ms_to_seconds(at_ms),
-            "node": node,
-            "data": data,
-        }
+        event: dict[str, Any] = {"type": name, "time": ms_to_seconds(at_ms), "node": node, "data": data}
         if self.outbox is not None and self._does_webhook_want_event(name):
             self.outbox.add(event_id.encode(), orjson.dumps(event))
-        if (
-            name in self._events_handled_by_policy
-            and event_id not in self._event_ids_sent_to_policy
-        ):
+        if name in self._events_handled_by_policy and event_id not in self._event_ids_sent_to_policy:
             self._event_ids_sent_to_policy[event_id] = None
             if len(self._event_ids_sent_to_policy) > _MAX_EVENTS_IN_DUPLICATE_FILTER:
                 del self._event_ids_sent_to_policy[next(iter(self._event_ids_sent_to_policy))]
             # One worker gets all events of a call or a user, and so gets them in order.
             key = str(data.get("call_id") or data.get("aor") or "").encode()
-            send_to_worker_owning_call(
-                self._process_context, key, InternalMessage.POLICY_EVENT, orjson.dumps(event)
-            )
+            send_to_worker_owning_call(self._process_context, key, InternalMessage.POLICY_EVENT, orjson.dumps(event))
 
 
 class AnsweredCallReporter:
@@ -247,23 +212,17 @@ class AnsweredCallReporter:
     writes, so that workers need not report them.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, store: DialogStore, writer: WebhookOutboxWriter
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, store: DialogStore, writer: WebhookOutboxWriter) -> None:
         self._process_context = process_context
         self._dialog_store = store
         self._webhook_writer = writer
-        self._cdr_variables = [
-            name.encode() for name in process_context.config.dialog.cdr_variables
-        ]
+        self._cdr_variables = [name.encode() for name in process_context.config.dialog.cdr_variables]
         self._table_change_reader = TableChangeLogReader(process_context.tables.change_ring)
         # the whole table was scanned; only changes matter now
         self._has_scanned_all_dialogs = False
         self._sharing_tag_changes_at_last_tick = 0
         self._min_answer_time_to_report_ms = 0
-        self._reported_answer_times: dict[
-            bytes, int
-        ] = {}  # answer times of the calls already reported
+        self._reported_answer_times: dict[bytes, int] = {}  # answer times of the calls already reported
 
     @property
     def is_enabled(self) -> bool:
@@ -277,9 +236,7 @@ class AnsweredCallReporter:
             return
         cluster = self._process_context.tables.cluster_state
         tags = 0 if cluster is None else cluster.sharing_tag_change_count()
-        is_up_to_date = (
-            self._has_scanned_all_dialogs and tags == self._sharing_tag_changes_at_last_tick
-        )
+        is_up_to_date = self._has_scanned_all_dialogs and tags == self._sharing_tag_changes_at_last_tick
         self._sharing_tag_changes_at_last_tick = tags
         self._min_answer_time_to_report_ms = (
             self._webhook_writer.call_answered_watermark_ms or wall_ms
@@ -325,8 +282,7 @@ class AnsweredCallReporter:
             return
         answered_ms = get_u64(payload, ANSWERED_MS_OFFSET)
         is_late = (
-            answered_ms < self._min_answer_time_to_report_ms
-            or self._reported_answer_times.get(key) == answered_ms
+            answered_ms < self._min_answer_time_to_report_ms or self._reported_answer_times.get(key) == answered_ms
         )
         if not is_late and self._dialog_store.is_owned_by_this_node(payload):
             self._reported_answer_times[key] = answered_ms

@@ -186,8 +186,4 @@ def create_trace_collector(trace: Trace, now: float) -> TraceCollector:
     """
     if trace.collector.startswith("tcp:"):
         return _TcpHepCollector(trace, now)
-    return (
-        TraceCollector(trace)
-        if trace.collector == STATUS_PAGE_AS_TRACE_DESTINATION
-        else _UdpHepCollector(trace)
-    )
+    return TraceCollector(trace) if trace.collector == STATUS_PAGE_AS_TRACE_DESTINATION else _UdpHepCollector(trace)

@@ -57,9 +57,7 @@ class Tracer:
         self._process_context = process_context
         self._shared_active_trace_list = process_context.tables.traces
         self._traced_message_ring = process_context.tables.tracer_inbox
-        self._counters = process_context.tables.process_table.counters(
-            process_context.process_table_row
-        )
+        self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
         self._is_configured_hep_trace_enabled = (
             process_context.tables.hep_disabled_in_config_revision.read() != self._config_revision
@@ -68,9 +66,7 @@ class Tracer:
         self._last_allocated_trace_mask_bit = _MASK_BIT_OF_CONFIGURED_HEP_TRACE
         # left by a previous tracer, whose TCP connections are gone
         for trace in decode_traces(self._shared_active_trace_list.read()):
-            if trace.ends_at and trace.collector.startswith(
-                ("udp:", STATUS_PAGE_AS_TRACE_DESTINATION)
-            ):
+            if trace.ends_at and trace.collector.startswith(("udp:", STATUS_PAGE_AS_TRACE_DESTINATION)):
                 self._collectors[trace.number] = create_trace_collector(trace, time.monotonic())
                 self._last_allocated_trace_mask_bit = trace.number
         self._traced_message_recorder = TracedMessageRecorder(process_context)
@@ -121,28 +117,20 @@ class Tracer:
             return 0
         return MESSAGE_BATCH_INTERVAL_MS if self._collectors else IDLE_SLEEP_MS
 
-    def _send_message_to_collectors(
-        self, trace_mask: int, addresses: bytes, timestamp_ns: int, data: bytes
-    ) -> None:
-        collectors = [
-            candidate for number, candidate in self._collectors.items() if trace_mask >> number & 1
-        ]
+    def _send_message_to_collectors(self, trace_mask: int, addresses: bytes, timestamp_ns: int, data: bytes) -> None:
+        collectors = [candidate for number, candidate in self._collectors.items() if trace_mask >> number & 1]
         if not collectors:
             return
         size = 28 if addresses[0] == _IPV6_FAMILY_BYTE else 16
         local, remote = addresses[:size], addresses[size:]
-        source, destination = (
-            (local, remote) if trace_mask & OUTGOING_MESSAGE_FLAG else (remote, local)
-        )
+        source, destination = (local, remote) if trace_mask & OUTGOING_MESSAGE_FLAG else (remote, local)
         is_stream = len(remote) > size
         message = hep.redact_secrets(data)
         node = self._process_context.config.node.id
         packet = hep.encode_hep(source, destination, is_stream, timestamp_ns, node, message)
         for collector in collectors:
             collector.send(packet)
-        self._traced_message_recorder.store_message(
-            source, destination, timestamp_ns // 1_000, message
-        )
+        self._traced_message_recorder.store_message(source, destination, timestamp_ns // 1_000, message)
         self._counters.add(MESSAGES_TRACED, 1)
 
     # -- starting and stopping traces --------------------------------------------------------------
@@ -155,9 +143,7 @@ class Tracer:
         fields = orjson.loads(command)
         if "begin" in fields:
             if len(self._collectors) < bounds.MAX_CONCURRENT_SIP_TRACES:
-                self._start_trace(
-                    Trace(number=self._allocate_trace_mask_bit(), **fields["begin"]), now
-                )
+                self._start_trace(Trace(number=self._allocate_trace_mask_bit(), **fields["begin"]), now)
         elif "end" in fields:
             for collector in list(self._collectors.values()):
                 if collector.sip_trace.name == fields["end"]:
@@ -169,20 +155,14 @@ class Tracer:
 
     def _allocate_trace_mask_bit(self) -> int:
         bit = self._last_allocated_trace_mask_bit
-        while bit in {
-            *self._collectors,
-            _MASK_BIT_OF_CONFIGURED_HEP_TRACE,
-            self._last_allocated_trace_mask_bit,
-        }:
+        while bit in {*self._collectors, _MASK_BIT_OF_CONFIGURED_HEP_TRACE, self._last_allocated_trace_mask_bit}:
             bit = bit % TRACE_MASK_BIT_COUNT + 1
         self._last_allocated_trace_mask_bit = bit
         return bit
 
     def _start_trace(self, trace: Trace, now: float) -> None:
         self._collectors[trace.number] = create_trace_collector(trace, now)
-        self._process_context.log.notice(
-            "trace started", name=trace.name, collector=trace.collector
-        )
+        self._process_context.log.notice("trace started", name=trace.name, collector=trace.collector)
         self._publish_active_traces()
 
     def _end_trace(self, collector: TraceCollector) -> None:
@@ -210,9 +190,7 @@ class Tracer:
             and _MASK_BIT_OF_CONFIGURED_HEP_TRACE not in self._collectors
         ):
             trace = Trace(_MASK_BIT_OF_CONFIGURED_HEP_TRACE, CONFIG_FILE_TRACE_NAME, hep_address)
-            self._collectors[_MASK_BIT_OF_CONFIGURED_HEP_TRACE] = create_trace_collector(
-                trace, time.monotonic()
-            )
+            self._collectors[_MASK_BIT_OF_CONFIGURED_HEP_TRACE] = create_trace_collector(trace, time.monotonic())
         self._publish_active_traces()
 
     def _publish_active_traces(self) -> None:

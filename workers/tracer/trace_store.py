@@ -46,9 +46,7 @@ class TracedMessageRecorder:
             address_from_sockaddr(destination).hostport,
         )
         call_id = message[offsets >> 16 : offsets & 0xFFFF]
-        self._file.store(
-            TracedMessage(at_us, source_hostport, destination_hostport, call_id, message)
-        )
+        self._file.store(TracedMessage(at_us, source_hostport, destination_hostport, call_id, message))
 
     def delete_expired_messages(self, now: float, wall_s: int) -> None:
         """Remove the stored messages that are older than `[control] history_hours`."""
@@ -62,9 +60,7 @@ class TracedMessageRecorder:
             self._file = None
             self._trace_file_path.unlink(missing_ok=True)
         elif self._file is not None:
-            self._file.delete_older_than(
-                wall_s * 1_000_000 - hours * _HOUR_US, _EXPIRED_MESSAGES_PER_BATCH
-            )
+            self._file.delete_older_than(wall_s * 1_000_000 - hours * _HOUR_US, _EXPIRED_MESSAGES_PER_BATCH)
 
     def _open_trace_file(self) -> None:
         try:

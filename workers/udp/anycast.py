@@ -63,9 +63,7 @@ MAX_REQUESTS_AWAITING_DIALOG: Final = 1_000
 MAX_REMEMBERED_INVITE_OWNERS: Final = 10_000
 _MAX_NODE_ID_DIGITS: Final = 5  # maximum digits of a node ID
 # Matches the node ID in a nonce (proxy/features/auth/nonce.py), but not in a cnonce.
-_NODE_ID_IN_NONCE_PATTERN: Final = re.compile(
-    rb'nonce(?<!cnonce)\s*=\s*"[0-9a-f]{12}([0-9a-f]{4})[0-9a-f]{28}"'
-)
+_NODE_ID_IN_NONCE_PATTERN: Final = re.compile(rb'nonce(?<!cnonce)\s*=\s*"[0-9a-f]{12}([0-9a-f]{4})[0-9a-f]{28}"')
 
 
 class AnycastRouter:
@@ -90,9 +88,7 @@ class AnycastRouter:
         set or changed.
         """
         suffix_length = len(b"%d" % self.node_id + _BRANCH_PARAM)
-        self.via_prefixes_without_node_id = [
-            via[5:-suffix_length] for via in self.worker.server_identity.via_prefixes
-        ]
+        self.via_prefixes_without_node_id = [via[5:-suffix_length] for via in self.worker.server_identity.via_prefixes]
 
     def forward_if_owned_by_other_node(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a received datagram to the anycast node that owns it, if that is another node.
@@ -101,11 +97,7 @@ class AnycastRouter:
         until its owner is known.
         """
         is_response = data.startswith(SIP_STATUS_LINE_PREFIX)
-        node = (
-            self._response_owner_node(listener, data)
-            if is_response
-            else self.find_request_owner_node(data)
-        )
+        node = self._response_owner_node(listener, data) if is_response else self.find_request_owner_node(data)
         if node in (0, self.node_id):
             return False
         datagram = AnycastDatagram(listener, sockaddr, data)
@@ -122,10 +114,7 @@ class AnycastRouter:
         """
         message = node.to_bytes(2, "little") + datagram.encode()
         return send_internal_message(
-            self.process_context,
-            CLUSTERER_PSEUDO_WORKER_INDEX,
-            ANYCAST_DATAGRAM_MESSAGE_TYPE,
-            message,
+            self.process_context, CLUSTERER_PSEUDO_WORKER_INDEX, ANYCAST_DATAGRAM_MESSAGE_TYPE, message
         )
 
     def broadcast_message_to_peers(self, data: bytes) -> None:
@@ -137,12 +126,7 @@ class AnycastRouter:
         It is also done for a CANCEL of a branch whose provisional response may have reached another
         node, and for a response that arrives after the final response, which another node may need.
         """
-        send_internal_message(
-            self.process_context,
-            CLUSTERER_PSEUDO_WORKER_INDEX,
-            ANYCAST_BROADCAST_MESSAGE_TYPE,
-            data,
-        )
+        send_internal_message(self.process_context, CLUSTERER_PSEUDO_WORKER_INDEX, ANYCAST_BROADCAST_MESSAGE_TYPE, data)
 
     def on_sip_broadcast_from_peer(self, node_and_message: bytes) -> None:
         """Handle a copy of a SIP message that another anycast node has sent to all nodes.
@@ -170,11 +154,7 @@ class AnycastRouter:
         This applies when both nodes received and forwarded the same INVITE.
         """
         invite = self.worker.transaction_layer.find_cancelled_invite(cancel)
-        fork = (
-            invite.transaction_user.fork
-            if invite and isinstance(invite.transaction_user, ServerRequest)
-            else None
-        )
+        fork = invite.transaction_user.fork if invite and isinstance(invite.transaction_user, ServerRequest) else None
         if fork is not None and not fork.final_status:
             fork.cancel_reason_headers = reason_header_lines(cancel)
             fork.end_without_responding_upstream(STATUS_REQUEST_TERMINATED, self.worker.now)
@@ -185,9 +165,7 @@ class AnycastRouter:
         position = response.find(via)
         if position < 0:
             return 0
-        digits = response[
-            position + len(via) : position + len(via) + _MAX_NODE_ID_DIGITS + 1
-        ].partition(b";")[0]
+        digits = response[position + len(via) : position + len(via) + _MAX_NODE_ID_DIGITS + 1].partition(b";")[0]
         return int(digits) if digits.isdigit() and len(digits) <= _MAX_NODE_ID_DIGITS else 0
 
     def find_request_owner_node(self, request: bytes) -> int:
@@ -197,11 +175,7 @@ class AnycastRouter:
         replicated to this node yet.
         """
         try:
-            node = (
-                self._invite_owner_node(request)
-                if request.startswith(_INVITE_ACK_CANCEL_PREFIXES)
-                else 0
-            )
+            node = self._invite_owner_node(request) if request.startswith(_INVITE_ACK_CANCEL_PREFIXES) else 0
             if (
                 node == 0
                 and self.worker.features[TopologyHiding].policy_uses_topology_hiding
@@ -245,13 +219,9 @@ class AnycastRouter:
                 if self.owner_node_by_pending_invite
                 else 0
             )
-            return node or (
-                _OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0
-            )
+            return node or (_OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0)
         by_owner = dialog.state in (DialogState.EARLY, DialogState.DELETED)
-        return get_u16(
-            dialog.encoded_record, OWNER_NODE_OFFSET if by_owner else DIALOG_ID_NODE_OFFSET
-        )
+        return get_u16(dialog.encoded_record, OWNER_NODE_OFFSET if by_owner else DIALOG_ID_NODE_OFFSET)
 
     def _is_dialog_not_yet_replicated(self, message: Message) -> bool:
         """Return True if a CANCEL or re-INVITE belongs to a dialog that has not been replicated to
@@ -259,9 +229,7 @@ class AnycastRouter:
         """
         if message.method == "CANCEL":
             return self.worker.transaction_layer.find_cancelled_invite(message) is None
-        return (
-            message.method == "INVITE" and message.to_tag != b"" and DIALOG_ID_PARAM in message.data
-        )
+        return message.method == "INVITE" and message.to_tag != b"" and DIALOG_ID_PARAM in message.data
 
 
 class _RequestAwaitingDialog(TimerOwner):
@@ -272,12 +240,8 @@ class _RequestAwaitingDialog(TimerOwner):
         self.datagram = datagram
         self.dialog_lookup_count = 0
         self.max_dialog_lookups = _MAX_DIALOG_REPLICATION_POLLS
-        if datagram.data.startswith(
-            b"CANCEL "
-        ):  # an INVITE is only announced after waiting this long
-            self.max_dialog_lookups += round(
-                router.worker.trying_delay_s / _DIALOG_REPLICATION_POLL_INTERVAL_S
-            )
+        if datagram.data.startswith(b"CANCEL "):  # an INVITE is only announced after waiting this long
+            self.max_dialog_lookups += round(router.worker.trying_delay_s / _DIALOG_REPLICATION_POLL_INTERVAL_S)
 
     def start_waiting(self) -> bool:
         """Hold the request until its dialog has been replicated. Return False if too many requests
@@ -292,9 +256,7 @@ class _RequestAwaitingDialog(TimerOwner):
     def _schedule_check(self, now: float) -> None:
         """Start the timer for the next check of which anycast node owns the held request."""
         self.dialog_lookup_count += 1
-        self.router.worker.transaction_layer.timers.start(
-            now, _DIALOG_REPLICATION_POLL_INTERVAL_S, self, 0
-        )
+        self.router.worker.transaction_layer.timers.start(now, _DIALOG_REPLICATION_POLL_INTERVAL_S, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Check again which anycast node owns the waiting request's dialog, and forward the request
@@ -323,9 +285,7 @@ def _nonce_issuer_node_id(request: bytes) -> int:
 
 
 def setup_anycast_router(
-    process_context: ChildProcessContext,
-    worker: WorkerContext,
-    existing_router: AnycastRouter | None = None,
+    process_context: ChildProcessContext, worker: WorkerContext, existing_router: AnycastRouter | None = None
 ) -> AnycastRouter | None:
     """Create the object that passes SIP messages to the anycast node that has their transaction,
     and connect it to the worker. On a reload, `existing_router` is reused. Return None if anycast
@@ -336,7 +296,5 @@ def setup_anycast_router(
     router = existing_router or AnycastRouter(process_context, worker)
     router.recompute_via_header_prefixes()
     worker.send_to_anycast_peers = router.broadcast_message_to_peers
-    worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE] = (
-        router.on_sip_broadcast_from_peer
-    )
+    worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE] = router.on_sip_broadcast_from_peer
     return router

@@ -96,8 +96,7 @@ class AuthDataLoader:
         self.query_sender = query_sender
         self.applied_version_by_table = dict.fromkeys(QUERY_KIND_BY_CACHED_TABLE_ID, 0)
         self.next_query_at_by_table = dict.fromkeys(
-            QUERY_KIND_BY_CACHED_TABLE_ID,
-            0.0 if process_context.is_first_process_of_role else float("inf"),
+            QUERY_KIND_BY_CACHED_TABLE_ID, 0.0 if process_context.is_first_process_of_role else float("inf")
         )
         self.next_digest_algorithm_query_at = 0.0
         self.are_digest_algorithms_known = False
@@ -181,17 +180,13 @@ class AuthDataLoader:
         the database has.
         """
         if self.available_digest_hashes is not None and Authentication in self.worker.features:
-            self.worker.features[Authentication].offer_only_algorithms_with_stored_ha1(
-                self.available_digest_hashes
-            )
+            self.worker.features[Authentication].offer_only_algorithms_with_stored_ha1(self.available_digest_hashes)
 
     def apply_updates_from_shared_memory(self) -> None:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
         for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             shared_lists, list_index = self.tables.locate_cached_database_table(list_id)
-            is_new = (
-                shared_lists.table_version(list_index) != self.applied_version_by_table[list_id]
-            )
+            is_new = shared_lists.table_version(list_index) != self.applied_version_by_table[list_id]
             if is_new and list_id not in self.table_ids_loading_from_shm:
                 self._run_incrementally(self._apply_table_rows(list_id))
 
@@ -206,9 +201,9 @@ class AuthDataLoader:
         """
 
         def on_result(_result: Any) -> None:
-            _IncrementalTaskTimer(
-                self.worker, self._reply_when_tables_up_to_date(reply_address)
-            ).on_timer(0, self.worker.now)
+            _IncrementalTaskTimer(self.worker, self._reply_when_tables_up_to_date(reply_address)).on_timer(
+                0, self.worker.now
+            )
 
         self.query_sender(QueryKind.SUBSCRIBER, [b"", b""], _PendingTableQuery(on_result))
 
@@ -240,9 +235,7 @@ class AuthDataLoader:
         self.choose_offered_digest_algorithms()
         self.next_digest_algorithm_query_at = self.worker.now
         if self.process_context.is_first_process_of_role:
-            self.next_query_at_by_table = dict.fromkeys(
-                QUERY_KIND_BY_CACHED_TABLE_ID, self.worker.now
-            )
+            self.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_CACHED_TABLE_ID, self.worker.now)
         self.apply_updates_from_shared_memory()
 
     def query_table(self, table_id: int) -> None:
@@ -251,9 +244,7 @@ class AuthDataLoader:
         """
         self.next_query_at_by_table[table_id] = self.worker.now + _QUERY_RETRY_DELAY_S
         self.query_sender(
-            QUERY_KIND_BY_CACHED_TABLE_ID[table_id],
-            [],
-            _PendingTableQuery(partial(self.on_table_loaded, table_id)),
+            QUERY_KIND_BY_CACHED_TABLE_ID[table_id], [], _PendingTableQuery(partial(self.on_table_loaded, table_id))
         )
 
     def on_table_loaded(self, table_id: int, result: Any) -> None:
@@ -263,9 +254,7 @@ class AuthDataLoader:
         if isinstance(result, TimedOutResult):
             self.next_query_at_by_table[table_id] = self.worker.now + _TIMED_OUT_QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
-            if (
-                DatabaseReadinessGate not in self.worker.features
-            ):  # else the usual, short delay applies
+            if DatabaseReadinessGate not in self.worker.features:  # else the usual, short delay applies
                 self.next_query_at_by_table[table_id] = self.worker.now + _MISSING_TABLE_RETRY_S
             shared_lists, list_index = self.tables.locate_cached_database_table(table_id)
             if not shared_lists.table_version(list_index):
@@ -275,9 +264,7 @@ class AuthDataLoader:
             self.next_query_at_by_table[table_id] = float("inf")
             self._run_incrementally(self.write_table_to_shared_memory(table_id, result.rows))
 
-    def write_table_to_shared_memory(
-        self, table_id: int, rows: list[DatabaseRow]
-    ) -> Iterator[None]:
+    def write_table_to_shared_memory(self, table_id: int, rows: list[DatabaseRow]) -> Iterator[None]:
         """Write the rows of a domain, address or dialplan list to shared memory for all workers.
 
         This generator yields between chunks of rows, so that SIP messages can be handled. It writes
@@ -348,9 +335,7 @@ class _IncrementalTaskTimer(TimerOwner):
         finished.
         """
         for _ in self.remaining_steps:
-            self.worker.transaction_layer.timers.start(
-                now, _INCREMENTAL_TASK_STEP_INTERVAL_S, self, timer
-            )
+            self.worker.transaction_layer.timers.start(now, _INCREMENTAL_TASK_STEP_INTERVAL_S, self, timer)
             return
 
 
@@ -412,15 +397,13 @@ def setup_database_access(
     if tables.nonces is not None:
         rules = auth_rules_from_config(process_context)
         nonces = create_nonce_issuer(process_context, settings)
-        worker.features[Authentication] = Authentication(
-            rules, nonces, tables.nonces, worker.features[UserLookup]
-        )
+        worker.features[Authentication] = Authentication(rules, nonces, tables.nonces, worker.features[UserLookup])
     loader = AuthDataLoader(process_context, tables, worker, send_query)
     worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
         UserLookup
     ].on_worker_notification
-    worker.internal_message_handlers[int(InternalMessage.RELOAD_CACHED_TABLE)] = lambda data: (
-        loader.query_table(data[0])
+    worker.internal_message_handlers[int(InternalMessage.RELOAD_CACHED_TABLE)] = lambda data: loader.query_table(
+        data[0]
     )
     worker.internal_message_handlers[int(InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)] = (
         loader.on_database_sync_request
@@ -440,18 +423,13 @@ def apply_auth_settings(process_context: ChildProcessContext, worker: WorkerCont
     if authentication is None:
         return
     nonces = authentication.nonce_issuer
-    nonces.lifetime_ms, nonces.binds_nonce_to_source = (
-        settings.nonce_lifetime * 1_000,
-        settings.bind_source,
-    )
+    nonces.lifetime_ms, nonces.binds_nonce_to_source = (settings.nonce_lifetime * 1_000, settings.bind_source)
     worker.features[Authentication] = Authentication(
         auth_rules_from_config(process_context), nonces, authentication.used_nonces, users
     )
 
 
-def create_nonce_issuer(
-    process_context: ChildProcessContext, settings: AuthSettings
-) -> DigestNonceIssuer:
+def create_nonce_issuer(process_context: ChildProcessContext, settings: AuthSettings) -> DigestNonceIssuer:
     """Create a worker's digest nonce generator. Its nonces never collide with those of another
     worker.
     """
@@ -469,9 +447,7 @@ def auth_rules_from_config(process_context: ChildProcessContext) -> Authenticati
     return build_auth_rules(process_context.config, process_context.listeners[0].host)
 
 
-def send_credentials_to_other_workers(
-    process_context: ChildProcessContext, notification: bytes
-) -> None:
+def send_credentials_to_other_workers(process_context: ChildProcessContext, notification: bytes) -> None:
     """Tell the other workers that a database query for a user's credentials has finished.
 
     `notification` encodes the outcome and the key that identifies the query. Each worker passes it
@@ -480,6 +456,4 @@ def send_credentials_to_other_workers(
     tables = process_context.tables
     for worker in tables.worker_table.active_slots():
         if worker != process_context.index and tables.inboxes[worker] is not None:
-            send_internal_message(
-                process_context, worker, InternalMessage.CREDENTIALS_RESULT, notification
-            )
+            send_internal_message(process_context, worker, InternalMessage.CREDENTIALS_RESULT, notification)

@@ -21,28 +21,13 @@ if TYPE_CHECKING:
 # A column of TransactionLayer.tallies and the counter it goes into.
 TRANSACTION_COUNTERS: Final = (
     *(
-        (
-            TransactionCounterId.FINAL_RESPONSES_BY_CLASS + digit,
-            counter_ids.BASE_COLUMN_OF_NXX_TRANSACTIONS + digit,
-        )
+        (TransactionCounterId.FINAL_RESPONSES_BY_CLASS + digit, counter_ids.BASE_COLUMN_OF_NXX_TRANSACTIONS + digit)
         for digit in range(2, 7)
     ),
-    (
-        TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS,
-        counter_ids.REQUESTS_RETRANSMITTED_1ST_TIME,
-    ),
-    (
-        TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS + 1,
-        counter_ids.REQUESTS_RETRANSMITTED_2ND_TIME,
-    ),
-    (
-        TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS + 2,
-        counter_ids.REQUESTS_RETRANSMITTED_3RD_TIME,
-    ),
-    (
-        TransactionCounterId.LATER_REQUEST_RETRANSMISSIONS,
-        counter_ids.REQUESTS_RETRANSMITTED_AFTER_3RD_TIME,
-    ),
+    (TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS, counter_ids.REQUESTS_RETRANSMITTED_1ST_TIME),
+    (TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS + 1, counter_ids.REQUESTS_RETRANSMITTED_2ND_TIME),
+    (TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS + 2, counter_ids.REQUESTS_RETRANSMITTED_3RD_TIME),
+    (TransactionCounterId.LATER_REQUEST_RETRANSMISSIONS, counter_ids.REQUESTS_RETRANSMITTED_AFTER_3RD_TIME),
     (TransactionCounterId.RESPONSE_RESENT, counter_ids.RESPONSE_RETRANSMISSIONS),
     (TransactionCounterId.CLIENT_TIMEOUTS, counter_ids.CLIENT_TRANSACTION_TIMEOUTS),
 )
@@ -55,10 +40,7 @@ _DNS_AND_LOCATION_TABLE_COUNTER_IDS: Final = (
     counter_ids.CORRUPT_SHM_RECORDS,
     counter_ids.SHM_WRITE_CONFLICTS,
 )
-PUBLISHED_COUNTERS: Final = (
-    *(counter for _, counter in TRANSACTION_COUNTERS),
-    *_DNS_AND_LOCATION_TABLE_COUNTER_IDS,
-)
+PUBLISHED_COUNTERS: Final = (*(counter for _, counter in TRANSACTION_COUNTERS), *_DNS_AND_LOCATION_TABLE_COUNTER_IDS)
 _KERNEL_DROP_COUNTER_MODULUS: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
 
 
@@ -92,9 +74,7 @@ class WorkerCounterPublisher:
         """
         counters, transactions = self._counters, self._transaction_layer
         counts = self._current_counts()
-        for counter, count, published in zip(
-            PUBLISHED_COUNTERS, counts, self._published_counts, strict=True
-        ):
+        for counter, count, published in zip(PUBLISHED_COUNTERS, counts, self._published_counts, strict=True):
             if count != published:
                 counters.add(counter, count - published)
         self._published_counts = counts
@@ -103,9 +83,7 @@ class WorkerCounterPublisher:
             len(transactions.server_transactions) + len(transactions.client_transactions),
         )
         if self._kernel_drop_count_baseline is not None:
-            shed_unread = counters.get(
-                counter_ids.SHED_BY_KERNEL_FILTER
-            )  # dropped on purpose by the overload filter
+            shed_unread = counters.get(counter_ids.SHED_BY_KERNEL_FILTER)  # dropped on purpose by the overload filter
             columns = (
                 self._kernel_drop_total()
                 - self._kernel_drop_count_baseline
@@ -128,9 +106,9 @@ class WorkerCounterPublisher:
         new baseline is computed. Return the baseline that is used.
         """
         if drop_baseline is None:
-            counted_drops = self._counters.get(
-                counter_ids.DATAGRAMS_DROPPED_BY_KERNEL
-            ) + self._counters.get(counter_ids.SHED_BY_KERNEL_FILTER)
+            counted_drops = self._counters.get(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL) + self._counters.get(
+                counter_ids.SHED_BY_KERNEL_FILTER
+            )
             drop_baseline = self._kernel_drop_total() - counted_drops
         self._kernel_drop_count_baseline = drop_baseline
         return drop_baseline

@@ -89,12 +89,7 @@ class DatagramSocket(BatchSocket):
         self._socket.detach()  # the descriptor is owned elsewhere
 
     def receive(
-        self,
-        dispatch: CallToWorkerDispatcher,
-        now_ns: int,
-        max_wait_ns: int,
-        batch: list[IncomingDatagram],
-        limit: int,
+        self, dispatch: CallToWorkerDispatcher, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram], limit: int
     ) -> int:
         """Receive up to `limit` datagrams and return how many were read.
 
@@ -102,28 +97,18 @@ class DatagramSocket(BatchSocket):
         worker that owns their call.
         """
         datagrams = self._read_datagrams(min(limit, MAX_DATAGRAMS_PER_READ), now_ns)
-        self.last_batch_queue_delay_ns = (
-            min(max(now_ns - datagrams[0][0], 0), max_wait_ns) if datagrams else 0
-        )
+        self.last_batch_queue_delay_ns = min(max(now_ns - datagrams[0][0], 0), max_wait_ns) if datagrams else 0
         received_ns = now_ns - self.last_batch_queue_delay_ns
-        self._consecutive_full_batch_count = (
-            self._consecutive_full_batch_count + 1 if len(datagrams) == limit else 0
-        )
+        self._consecutive_full_batch_count = self._consecutive_full_batch_count + 1 if len(datagrams) == limit else 0
         should_spread = self._consecutive_full_batch_count >= OVERLOADED_AFTER_FULL_BATCH_COUNT
         for _, source, data in datagrams:
-            if self.flood_guard is not None and is_dropped_by_flood_guard(
-                self.flood_guard, source, data
+            if self.flood_guard is not None and is_dropped_by_flood_guard(self.flood_guard, source, data):
+                continue
+            if self.anycast_router is not None and self.anycast_router.forward_if_owned_by_other_node(
+                self.listener, source, data
             ):
                 continue
-            if (
-                self.anycast_router is not None
-                and self.anycast_router.forward_if_owned_by_other_node(self.listener, source, data)
-            ):
-                continue
-            if (
-                dispatch.received_keepalive_responses is not None
-                and (pong := parse_ping_response(data)) >= 0
-            ):
+            if dispatch.received_keepalive_responses is not None and (pong := parse_ping_response(data)) >= 0:
                 dispatch.received_keepalive_responses.append(pong)
                 continue
             datagram = (self.listener, source, received_ns, data)
@@ -140,17 +125,11 @@ class DatagramSocket(BatchSocket):
         datagrams: list[tuple[int, bytes, bytes]] = []
         while len(datagrams) < limit:
             try:
-                data, ancillary, _, name = self._socket.recvmsg(
-                    MAX_DATAGRAM_BYTES, 64, socket.MSG_DONTWAIT
-                )
+                data, ancillary, _, name = self._socket.recvmsg(MAX_DATAGRAM_BYTES, 64, socket.MSG_DONTWAIT)
             except _HARMLESS_RECEIVE_ERRORS:
                 break
             timespec = ancillary[0][2] if ancillary else b""
-            seconds, ns = (
-                TIMESPEC_STRUCT.unpack(timespec)
-                if len(timespec) == TIMESPEC_STRUCT.size
-                else (0, now_ns)
-            )
+            seconds, ns = TIMESPEC_STRUCT.unpack(timespec) if len(timespec) == TIMESPEC_STRUCT.size else (0, now_ns)
             datagrams.append((seconds * 1_000_000_000 + ns, _to_raw_sockaddr(name), data))
         return datagrams
 

@@ -84,9 +84,7 @@ class CallToWorkerDispatcher:
         """
         self.draining_workers = draining_workers or None
 
-    def pass_stateful_request_to_owner_worker(
-        self, listener: int, sockaddr: bytes, data: bytes
-    ) -> bool:
+    def pass_stateful_request_to_owner_worker(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a request to the worker that owns its Call-ID, because this worker has found that it
         cannot be handled statelessly.
 
@@ -97,9 +95,7 @@ class CallToWorkerDispatcher:
         self.wake_sleeping_workers()
         return True
 
-    def pass_to_owner_worker(
-        self, listener: int, sockaddr: bytes, received_ns: int, data: bytes
-    ) -> bool:
+    def pass_to_owner_worker(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
         """Pass a datagram to the worker that owns its call; return False if that is this worker."""
         call_id_hash = datagram_call_id_hash(data)
         if self.draining_workers is not None and self.pass_to_draining_worker(
@@ -128,24 +124,13 @@ class CallToWorkerDispatcher:
                 )
                 if old_listener >= 0:
                     self._push_to_inbox(
-                        draining.worker_index,
-                        draining.inbox,
-                        old_listener,
-                        sockaddr,
-                        received_ns,
-                        data,
+                        draining.worker_index, draining.inbox, old_listener, sockaddr, received_ns, data
                     )
                     return True
         return False
 
     def _push_to_inbox(
-        self,
-        worker_index: int,
-        inbox: InterProcessQueue,
-        listener: int,
-        sockaddr: bytes,
-        received_ns: int,
-        data: bytes,
+        self, worker_index: int, inbox: InterProcessQueue, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> None:
         """Put a datagram into another worker's inbox; drop and count it if the inbox is full."""
         if inbox.push(listener, sockaddr, received_ns, data):

@@ -13,9 +13,7 @@ class DrainingCallRegistry:
     The new workers, which now read the sockets, pass datagrams of these calls back to it.
     """
 
-    def __init__(
-        self, published: CallIdsOfDrainingWorker, transaction_layer: TransactionLayer
-    ) -> None:
+    def __init__(self, published: CallIdsOfDrainingWorker, transaction_layer: TransactionLayer) -> None:
         self.shared_call_id_hash_set = published
         self.transaction_layer = transaction_layer
         self.published_call_id_hashes: set[int] = set()
@@ -29,9 +27,7 @@ class DrainingCallRegistry:
         call's messages back. If the set is full, those messages are recognized by their Via
         branches instead (rule R4 in ARCHITECTURE.md).
         """
-        if call_id_hash not in self.published_call_id_hashes and self.shared_call_id_hash_set.add(
-            call_id_hash
-        ):
+        if call_id_hash not in self.published_call_id_hashes and self.shared_call_id_hash_set.add(call_id_hash):
             self.published_call_id_hashes.add(call_id_hash)
 
     def publish_call_ids_of_outgoing_messages(self, outbox: list[QueuedOutgoingDatagram]) -> None:
@@ -42,18 +38,14 @@ class DrainingCallRegistry:
         """
         for data, _, _, transaction in outbox:
             if transaction is not None:
-                self.announce_call_to_new_workers(
-                    transaction.call_id_hash or datagram_call_id_hash(data)
-                )
+                self.announce_call_to_new_workers(transaction.call_id_hash or datagram_call_id_hash(data))
 
     def remove_finished_calls(self) -> None:
         """Remove the calls with no transactions left from a draining worker's shared call set.
 
         The new workers then stop passing messages of those calls to this worker.
         """
-        ended = (
-            self.published_call_id_hashes - self.transaction_layer.call_id_hashes_of_transactions()
-        )
+        ended = self.published_call_id_hashes - self.transaction_layer.call_id_hashes_of_transactions()
         for call_id_hash in ended:
             self.shared_call_id_hash_set.remove(call_id_hash)
         self.published_call_id_hashes -= ended

@@ -141,10 +141,7 @@ class WorkerEventLoop:
         while True:
             other_events = None if self.has_unread_datagrams else self.wait_for_events()
             now = self.worker.now
-            if (
-                self.ready_epoll_event_count == _EVENT_COUNT_IF_NOT_POLLED
-                and now >= self.next_epoll_under_load_at
-            ):
+            if self.ready_epoll_event_count == _EVENT_COUNT_IF_NOT_POLLED and now >= self.next_epoll_under_load_at:
                 # Under overload the queues never empty, so epoll would never be polled.
                 self.next_epoll_under_load_at = now + _EPOLL_INTERVAL_UNDER_LOAD_S
                 other_events = self._poll(0.0)
@@ -163,9 +160,7 @@ class WorkerEventLoop:
         if stalled_s > _DISCARD_QUEUE_AFTER_STALL_S and self.last_iteration_at > 0:
             self._discard_stale_datagrams(stalled_s)
         if self.sockets_emptied_at <= 0:
-            self.sockets_emptied_at = (
-                self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
-            )
+            self.sockets_emptied_at = self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
         self.last_iteration_at = self.worker.now
         batch: list[IncomingDatagram] = []
         count = self.receive_batch(received_ns, batch)
@@ -175,9 +170,7 @@ class WorkerEventLoop:
             self.counters.add(DATAGRAMS_FROM_OTHER_WORKERS, len(inbox_batch))
             inbox_received_ns = inbox_batch[0][2]
             if inbox_received_ns:  # otherwise it is not a datagram or has no timestamp
-                self._record_queue_delay(
-                    received_ns - inbox_received_ns, len(inbox_batch) == self.batch_size
-                )
+                self._record_queue_delay(received_ns - inbox_received_ns, len(inbox_batch) == self.batch_size)
         self._report_queue_delay(received_ns)
         if (
             count
@@ -238,9 +231,7 @@ class WorkerEventLoop:
         """
         self._update_clocks()
         messages = self.ipc_inbox.pop_batch(_MAX_DATAGRAMS_PER_BATCH)
-        self.proxy_core.receive_batch(
-            [item for item in messages if item[0] == LISTENER_ID_FOR_IPC_MESSAGES]
-        )
+        self.proxy_core.receive_batch([item for item in messages if item[0] == LISTENER_ID_FOR_IPC_MESSAGES])
         self.run_timers(self.worker.now)
         return [item for item in messages if item[0] != LISTENER_ID_FOR_IPC_MESSAGES]
 
@@ -272,14 +263,10 @@ class WorkerEventLoop:
         for sock in self.sockets_being_read:
             if not self._may_be_readable(sock):
                 continue
-            received = sock.receive(
-                self.call_dispatcher, now_ns, max_wait_ns, batch, self.batch_size
-            )
+            received = sock.receive(self.call_dispatcher, now_ns, max_wait_ns, batch, self.batch_size)
             if received:
                 count += received
-                self._record_queue_delay(
-                    sock.last_batch_queue_delay_ns, received == self.batch_size
-                )
+                self._record_queue_delay(sock.last_batch_queue_delay_ns, received == self.batch_size)
         self.ready_epoll_event_count = _EVENT_COUNT_IF_NOT_POLLED
         if self.oldest_backlog_wait_ns == 0:
             self.sockets_emptied_at = now
@@ -311,16 +298,11 @@ class WorkerEventLoop:
     def _report_queue_delay(self, now_ns: int) -> None:
         """Tell overload control how long messages are currently waiting in this worker's queues."""
         shedder = self.worker.load_shedder
-        delay_s, backlog_delay_s = (
-            self.queue_delay_ns / 1e9,
-            self.oldest_backlog_wait_ns / 1e9,
-        )
+        delay_s, backlog_delay_s = (self.queue_delay_ns / 1e9, self.oldest_backlog_wait_ns / 1e9)
         shedder.observe_queue_delay(delay_s, backlog_delay_s, self.worker.now)
         shedder.update_max_queueing_age(delay_s, backlog_delay_s, now_ns)
 
-    def _read_other_worker_sockets(
-        self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]
-    ) -> int:
+    def _read_other_worker_sockets(self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]) -> int:
         """Read datagrams from the sockets of another worker, namely the next one in the sequence of
         workers.
 
@@ -330,9 +312,7 @@ class WorkerEventLoop:
         """
         count = 0
         for sock in self.readable_other_worker_sockets:
-            count += sock.receive(
-                self.call_dispatcher, now_ns, max_wait_ns, batch, _MAX_DATAGRAMS_PER_BATCH
-            )
+            count += sock.receive(self.call_dispatcher, now_ns, max_wait_ns, batch, _MAX_DATAGRAMS_PER_BATCH)
         self.readable_other_worker_sockets = []
         self.counters.add(DATAGRAMS_READ_FOR_OTHER_WORKER, count)
         return count
@@ -406,11 +386,7 @@ class WorkerEventLoop:
         if self.call_id_publisher_while_draining is not None:
             self.call_id_publisher_while_draining.publish_call_ids_of_outgoing_messages(outbox)
         failed: list[QueuedOutgoingDatagram] = []
-        datagrams = (
-            outbox
-            if self.stream_sender is None
-            else self.stream_sender.send_requests(outbox, failed)
-        )
+        datagrams = outbox if self.stream_sender is None else self.stream_sender.send_requests(outbox, failed)
         if len(self.socket_by_listener) == 1:
             sender = self.sockets[0]
             sender.send(datagrams, failed)
@@ -504,7 +480,5 @@ class WorkerEventLoop:
         if wait_s > _HEARTBEAT_INTERVAL_S:
             wait_s = min(wait_s, self.next_once_per_second_run_at - now)
         # delay timers slightly: a message will probably wake the worker anyway
-        wait_s = min(
-            wait_s, max(self.transaction_layer.timers.next_wakeup_time() - now, _TIMER_SLACK_S)
-        )
+        wait_s = min(wait_s, max(self.transaction_layer.timers.next_wakeup_time() - now, _TIMER_SLACK_S))
         return max(wait_s, 0.0)

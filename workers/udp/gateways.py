@@ -37,19 +37,13 @@ class GatewayConfigUpdater:
         self._worker = worker
         self._media_relay_updater = media_relay_updater
         self._config: Config | None = None  # configuration at the last refresh
-        self._gateway_definitions = GatewayDefinitionSource(
-            process_context.config.node.runtime_dir, tables.gateways
-        )
+        self._gateway_definitions = GatewayDefinitionSource(process_context.config.node.runtime_dir, tables.gateways)
         self._gateway_state_store = GatewayStateStore(
             tables.gateway_states, process_context.config.node.id, worker.record_version_clock
         )
         self._gateway_ip_addresses = GatewayAddresses(worker)
-        worker.internal_message_handlers[int(InternalMessage.PROBE_GATEWAY)] = GatewayProber(
-            worker
-        ).send_options_ping
-        worker.internal_message_handlers[int(InternalMessage.REGISTER_TRUNK)] = (
-            self._start_outbound_registration
-        )
+        worker.internal_message_handlers[int(InternalMessage.PROBE_GATEWAY)] = GatewayProber(worker).send_options_ping
+        worker.internal_message_handlers[int(InternalMessage.REGISTER_TRUNK)] = self._start_outbound_registration
         worker.internal_message_handlers[int(InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)] = (
             self._on_gateway_reload_request
         )
@@ -62,15 +56,10 @@ class GatewayConfigUpdater:
         That is the case when they are loaded, possibly from a file that holds an earlier copy of
         the tables, or when an attempt to read the database has failed.
         """
-        table_sets = {
-            name for name, item in self._process_context.config.gateways.items() if item.table
-        }
+        table_sets = {name for name, item in self._process_context.config.gateways.items() if item.table}
         # an old snapshot lacks newly configured sets
         table_data = self._gateway_definitions.data_from_database
-        has_relays = (
-            TABLE_DATA_KEY_FOR_RTPENGINE_ROWS in table_data
-            or not self._process_context.config.media.table
-        )
+        has_relays = TABLE_DATA_KEY_FOR_RTPENGINE_ROWS in table_data or not self._process_context.config.media.table
         is_loaded = has_relays and table_sets <= table_data.get("groups", {}).keys()
         return is_loaded or self._process_context.tables.gateways.db_load_attempts > 0
 
@@ -86,9 +75,7 @@ class GatewayConfigUpdater:
         table, config = self._process_context.tables.gateways, self._process_context.config
         is_new = self._gateway_definitions.reload_if_changed(config.gateways)
         if is_new:
-            self._worker.features[Gateways] = gateways = build_gateways(
-                self._gateway_definitions, table
-            )
+            self._worker.features[Gateways] = gateways = build_gateways(self._gateway_definitions, table)
             gateways.configure_failover_timeouts(config.gateways)
             sync_gateway_disabled_flags(self._gateway_definitions, table, self._gateway_state_store)
             # their addresses are protected from the first request on
@@ -98,9 +85,7 @@ class GatewayConfigUpdater:
             treat_advertised_hosts_as_local(self._worker, self._gateway_definitions.gateway_sets)
             if self._media_relay_updater is not None:
                 self._media_relay_updater.configure_media_relays(
-                    build_media_relay_sets(
-                        config.media, self._gateway_definitions.data_from_database
-                    ),
+                    build_media_relay_sets(config.media, self._gateway_definitions.data_from_database),
                     config.media.music,
                 )
                 configure_media_bypass(self._worker, config.media.when_unavailable)

@@ -64,9 +64,7 @@ class ListenerSelector:
         own_addresses: Callable[[], LocalAddressTable],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._listener_hosts = {
-            number: _parse_ip_address(address.host) for number, address in listeners.items()
-        }
+        self._listener_hosts = {number: _parse_ip_address(address.host) for number, address in listeners.items()}
         self._kernel_route_finder = query_route
         self._local_address_reader = own_addresses
         self._clock = clock
@@ -77,17 +75,14 @@ class ListenerSelector:
     def __call__(self, address: Address) -> int:
         """Return the bitmask of the listeners that can reach `address`, with caching."""
         now = self._clock()
-        if (
-            now >= self._cache_expires_at
-            or len(self._listener_bitmask_by_destination) >= MAX_CACHED_KERNEL_ROUTES
-        ):
+        if now >= self._cache_expires_at or len(self._listener_bitmask_by_destination) >= MAX_CACHED_KERNEL_ROUTES:
             self._local_addresses = self._local_address_reader()
             self._listener_bitmask_by_destination.clear()
             self._cache_expires_at = now + _KERNEL_ROUTE_CACHE_TTL_S
         bitmask = self._listener_bitmask_by_destination.get(address.host)
         if bitmask is None:
-            bitmask = self._listener_bitmask_by_destination[address.host] = (
-                self._listeners_for_kernel_route(self._kernel_route_finder(address.host))
+            bitmask = self._listener_bitmask_by_destination[address.host] = self._listeners_for_kernel_route(
+                self._kernel_route_finder(address.host)
             )
         return bitmask
 
@@ -96,32 +91,24 @@ class ListenerSelector:
         on_interface = [
             number
             for number, host in self._listener_hosts.items()
-            if route.interface_index
-            and local_addresses.interface_index_of_address(host) == route.interface_index
+            if route.interface_index and local_addresses.interface_index_of_address(host) == route.interface_index
         ]
         in_subnet = [
             n
             for n in on_interface
             if route.source_address
-            and not _in_different_networks(
-                local_addresses, self._listener_hosts[n], route.source_address
-            )
+            and not _in_different_networks(local_addresses, self._listener_hosts[n], route.source_address)
         ]
         return sum(1 << number for number in in_subnet or on_interface)
 
 
-def _in_different_networks(
-    local_addresses: LocalAddressTable, first_ip: IpAddress, second_ip: IpAddress
-) -> bool:
+def _in_different_networks(local_addresses: LocalAddressTable, first_ip: IpAddress, second_ip: IpAddress) -> bool:
     """Return True if two of this machine's IP addresses belong to different subnets.
 
     Return False if either is configured as a single host (/32 or /128), because its subnet is then
     unknown.
     """
-    first, second = (
-        local_addresses.network_of_address(first_ip),
-        local_addresses.network_of_address(second_ip),
-    )
+    first, second = (local_addresses.network_of_address(first_ip), local_addresses.network_of_address(second_ip))
     if first is None or second is None or 1 in (first.num_addresses, second.num_addresses):
         return False
     return second_ip not in first and first_ip not in second
@@ -133,9 +120,7 @@ def query_kernel_route(host: bytes) -> KernelRoute:
     family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
     body = _RTMSG.pack(family, ip.max_prefixlen, 0, 0, 0, 0, 0, 0, 0)
     body += struct.pack("=HH", 4 + len(ip.packed), _RTA_DST) + ip.packed
-    header = _NETLINK_HEADER.pack(
-        _NETLINK_HEADER.size + len(body), _RTM_GETROUTE, NLM_F_REQUEST, 0, 0
-    )
+    header = _NETLINK_HEADER.pack(_NETLINK_HEADER.size + len(body), _RTM_GETROUTE, NLM_F_REQUEST, 0, 0)
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     try:
         with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as netlink:
@@ -163,9 +148,7 @@ def parse_netlink_route(response: bytes) -> KernelRoute:
     length, kind, _, _, _ = _NETLINK_HEADER.unpack_from(response)
     if kind != _RTM_NEWROUTE:
         return KernelRoute()
-    attributes = dict(
-        parse_netlink_attributes(response[_NETLINK_HEADER.size + _RTMSG.size : length])
-    )
+    attributes = dict(parse_netlink_attributes(response[_NETLINK_HEADER.size + _RTMSG.size : length]))
     interface, source = attributes.get(_RTA_OIF, b""), attributes.get(_RTA_PREFSRC, b"")
     return KernelRoute(
         int(struct.unpack("=I", interface)[0]) if len(interface) == 4 else 0,
@@ -173,9 +156,7 @@ def parse_netlink_route(response: bytes) -> KernelRoute:
     )
 
 
-def create_listener_selector(
-    listeners: Sequence[Address], streams: Sequence[Address] = ()
-) -> ListenerSelector | None:
+def create_listener_selector(listeners: Sequence[Address], streams: Sequence[Address] = ()) -> ListenerSelector | None:
     """Create the object that selects the outgoing listener for a destination (multihoming).
 
     Return None if no address family has more than one listener IP address, so there is no choice.

@@ -35,14 +35,9 @@ _HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
 SHUTDOWN_RESPONSE_WAIT_S: Final = 3.0
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
-_RETRY_AFTER_RANGE_S: Final = (
-    5,
-    15,
-)  # seconds; by then another node has the address, or this one is back
+_RETRY_AFTER_RANGE_S: Final = (5, 15)  # seconds; by then another node has the address, or this one is back
 TIMESPEC_STRUCT: Final = struct.Struct("qq")
-_COMMANDS_THAT_START_DRAINING: Final = frozenset(
-    {WorkerCommand.DRAIN, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES}
-)
+_COMMANDS_THAT_START_DRAINING: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES})
 
 
 class WorkerLifecycle:
@@ -118,10 +113,7 @@ class WorkerLifecycle:
             previous, self.current_supervisor_command = self.current_supervisor_command, command
             if previous is WorkerCommand.INITIALIZE and command is not WorkerCommand.EXIT:
                 self._start_serving()
-            if (
-                command in _COMMANDS_THAT_START_DRAINING
-                and previous not in _COMMANDS_THAT_START_DRAINING
-            ):
+            if command in _COMMANDS_THAT_START_DRAINING and previous not in _COMMANDS_THAT_START_DRAINING:
                 self._drain()
             elif command is WorkerCommand.REJECT_NEW_REQUESTS:
                 self.rejecting_requests_since = self.worker.now
@@ -142,10 +134,7 @@ class WorkerLifecycle:
         self._set_sockets_to_read(self.event_loop.sockets)
         # a restart: the loop discards datagrams that have been queued too long
         if self.process_context.predecessor_last_heartbeat_at:
-            waited_s = max(
-                (_oldest_datagram_age_s(socket.fd) for socket in self.event_loop.sockets),
-                default=0.0,
-            )
+            waited_s = max((_oldest_datagram_age_s(socket.fd) for socket in self.event_loop.sockets), default=0.0)
             self.event_loop.last_iteration_at = max(
                 self.process_context.predecessor_last_heartbeat_at, time.monotonic() - waited_s
             )
@@ -204,11 +193,7 @@ class WorkerLifecycle:
         if self.current_supervisor_command in _COMMANDS_THAT_START_DRAINING:
             retained_listeners = worker_table.listener_mask_of_draining_worker(self.worker_index)
             self._set_sockets_to_read(
-                [
-                    item
-                    for item in self.event_loop.sockets
-                    if retained_listeners >> item.listener & 1
-                ]
+                [item for item in self.event_loop.sockets if retained_listeners >> item.listener & 1]
             )
             self.on_request_rejection_change()
 
@@ -232,8 +217,7 @@ class WorkerLifecycle:
         delayed = worker.features.get(DelayedRegisterResponses)
         delayed_count = 0 if delayed is None else len(delayed.queue)
         counts_transactions = (
-            not self.worker_table.is_stopping
-            or worker.now - self.rejecting_requests_since < SHUTDOWN_RESPONSE_WAIT_S
+            not self.worker_table.is_stopping or worker.now - self.rejecting_requests_since < SHUTDOWN_RESPONSE_WAIT_S
         )
         return (
             worker.pending_policy_operations.count
@@ -270,10 +254,7 @@ class WorkerLifecycle:
         """
         if self.current_supervisor_command is WorkerCommand.REJECT_NEW_REQUESTS:
             return wrap_policy_to_reject_new_requests(policy, None, self.worker.counters)
-        if (
-            self.current_supervisor_command in _COMMANDS_THAT_START_DRAINING
-            and self.event_loop.sockets_being_read
-        ):
+        if self.current_supervisor_command in _COMMANDS_THAT_START_DRAINING and self.event_loop.sockets_being_read:
             closing = frozenset(item.listener for item in self.event_loop.sockets_being_read)
             return wrap_policy_to_reject_new_requests(policy, closing, self.worker.counters)
         return policy
@@ -283,17 +264,13 @@ def _oldest_datagram_age_s(fd: int) -> float:
     """Return how many seconds the oldest datagram has been queued in a socket, or 0."""
     with suppress(OSError), socket.socket(fileno=os.dup(fd)) as sock:
         ancillary_bytes = socket.CMSG_SPACE(TIMESPEC_STRUCT.size)
-        for *_, timespec in sock.recvmsg(0, ancillary_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)[
-            1
-        ]:
+        for *_, timespec in sock.recvmsg(0, ancillary_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)[1]:
             seconds, nanoseconds = TIMESPEC_STRUCT.unpack(timespec)
             return max(time.time() - float(seconds + nanoseconds / 1e9), 0.0)
     return 0.0
 
 
-def wrap_policy_to_reject_new_requests(
-    policy: Policy, listeners: frozenset[int] | None, counters: Counters
-) -> Policy:
+def wrap_policy_to_reject_new_requests(policy: Policy, listeners: frozenset[int] | None, counters: Counters) -> Policy:
     """Return a policy that rejects out-of-dialog requests with 503 and passes the rest to `policy`.
 
     Only requests that arrive on one of `listeners` are rejected. None means all listeners.

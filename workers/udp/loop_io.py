@@ -60,12 +60,7 @@ class BatchSocket:
     flood_guard: FloodGuard | None
 
     def receive(
-        self,
-        dispatch: CallToWorkerDispatcher,
-        now_ns: int,
-        max_wait_ns: int,
-        batch: list[IncomingDatagram],
-        limit: int,
+        self, dispatch: CallToWorkerDispatcher, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram], limit: int
     ) -> int:
         """Read up to `limit` datagrams and return how many were read.
 
@@ -77,9 +72,7 @@ class BatchSocket:
         """
         raise NotImplementedError
 
-    def send(
-        self, outbox: list[QueuedOutgoingDatagram], failed_entries: list[QueuedOutgoingDatagram]
-    ) -> None:
+    def send(self, outbox: list[QueuedOutgoingDatagram], failed_entries: list[QueuedOutgoingDatagram]) -> None:
         """Send `outbox`, and append the entries that fail permanently to `failed_entries`."""
         raise NotImplementedError
 

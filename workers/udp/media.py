@@ -87,20 +87,13 @@ class MediaRelaySockets:
 class MediaRelayListUpdater:
     """Keeps a worker's media relay sets and their enabled state up to date."""
 
-    def __init__(
-        self,
-        process_context: ChildProcessContext,
-        worker: WorkerContext,
-        sockets: MediaRelaySockets,
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, worker: WorkerContext, sockets: MediaRelaySockets) -> None:
         self._relay_status_table = process_context.tables.gateways
         self._relay_sets: MediaRelaySets = {}
         # (set, relay) pairs disabled in that set but enabled in another
         self._partly_disabled_set_relay_pairs: set[tuple[int, str]] | None = None
         self._relay_enabled_states = GatewayStateStore(
-            process_context.tables.gateway_states,
-            process_context.config.node.id,
-            worker.record_version_clock,
+            process_context.tables.gateway_states, process_context.config.node.id, worker.record_version_clock
         )
         name = f"{process_context.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
         self._relay_client = MediaRelayClient(worker, self._relay_status_table, sockets.send, name)
@@ -130,15 +123,11 @@ class MediaRelayListUpdater:
         }
         if disabled != self._partly_disabled_set_relay_pairs:
             self._partly_disabled_set_relay_pairs = disabled
-            self._relay_client.set_relays(
-                wrap_media_relays_as_gateways(sets, self._relay_status_table), disabled
-            )
+            self._relay_client.set_relays(wrap_media_relays_as_gateways(sets, self._relay_status_table), disabled)
         for entry in iter_media_relays(sets):
             row = self._relay_status_table.find_row(entry.name.encode())
             if row >= 0:
                 self._relay_status_table.write_u32(
-                    row,
-                    IS_DISABLED_FIELD,
-                    not is_relay_enabled_in_any_set(sets, entry, state_store),
+                    row, IS_DISABLED_FIELD, not is_relay_enabled_in_any_set(sets, entry, state_store)
                 )
         self._relay_client.tick()

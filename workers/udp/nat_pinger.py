@@ -32,9 +32,7 @@ class NatPinger:
     because handling each as a SIP message would cost several times as much.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, worker: WorkerContext, loop: WorkerEventLoop
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, worker: WorkerContext, loop: WorkerEventLoop) -> None:
         self.process_context = process_context
         self.worker = worker
         self.datagram_dispatcher, self.traffic_stats = loop.call_dispatcher, loop.traffic_stats
@@ -43,16 +41,12 @@ class NatPinger:
         registrar = worker.registrar
         self.ping_scheduler = NatPingScheduler(
             registrar.location_table,
-            LocationEditor(
-                registrar.location_table, registrar.rules, registrar.record_version_clock
-            ),
+            LocationEditor(registrar.location_table, registrar.rules, registrar.record_version_clock),
             worker.server_identity.listener_by_socket,
             process_context.tables.cluster_state,
         )
         worker.nat_ping_scheduler = self.ping_scheduler
-        worker.internal_message_handlers[int(InternalMessage.NAT_PING_RESPONSES)] = (
-            self._on_responses_from_other_worker
-        )
+        worker.internal_message_handlers[int(InternalMessage.NAT_PING_RESPONSES)] = self._on_responses_from_other_worker
 
     def tick(self, now: float) -> None:
         """Process collected keepalive responses and send the NAT pings that are due."""
@@ -77,9 +71,7 @@ class NatPinger:
         position, call_id = workers.index(self.process_context.index), self._generate_ping_call_id()
         if not call_id:
             return  # other workers already own its calls
-        due = self.ping_scheduler.collect_due_pings(
-            self.worker.wall_ms, interval, position, len(workers), call_id
-        )
+        due = self.ping_scheduler.collect_due_pings(self.worker.wall_ms, interval, position, len(workers), call_id)
         for datagram, address, listener in due:
             self.worker.transaction_layer.send_stateless(datagram, address, listener)
         self.worker.counters.add(NAT_PINGS, len(due))
@@ -94,14 +86,10 @@ class NatPinger:
         self.worker.counters.add(RESPONSES_RECEIVED, len(responses))
         remaining = self.ping_scheduler.record_ping_responses(responses, self.worker.wall_ms)
         for start in range(0, len(remaining), PING_RESPONSES_PER_IPC_MESSAGE):
-            payload = array(
-                "I", remaining[start : start + PING_RESPONSES_PER_IPC_MESSAGE]
-            ).tobytes()
+            payload = array("I", remaining[start : start + PING_RESPONSES_PER_IPC_MESSAGE]).tobytes()
             for worker in workers:
                 if worker != self.process_context.index:
-                    send_internal_message(
-                        self.process_context, worker, InternalMessage.NAT_PING_RESPONSES, payload
-                    )
+                    send_internal_message(self.process_context, worker, InternalMessage.NAT_PING_RESPONSES, payload)
 
     def _on_responses_from_other_worker(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""
@@ -112,9 +100,7 @@ class NatPinger:
         self.ping_scheduler.location_editor.registrar_rules = self.worker.registrar.rules
         self.ping_scheduler.listeners = self.worker.server_identity.listener_by_socket
         config = self.process_context.config
-        self.ping_scheduler.via_node_parameter = (
-            b";node=%d" % config.node.id if config.cluster.anycast else b""
-        )
+        self.ping_scheduler.via_node_parameter = b";node=%d" % config.node.id if config.cluster.anycast else b""
 
     def _generate_ping_call_id(self) -> bytes:
         """Return a Call-ID for NAT pings whose responses will be delivered to this worker.
@@ -125,8 +111,7 @@ class NatPinger:
         for _ in range(_MAX_CALL_ID_GENERATION_ATTEMPTS):
             if (
                 self.call_id_of_pings
-                and shards.owning_worker(hash_call_id(self.call_id_of_pings))
-                == self.process_context.index
+                and shards.owning_worker(hash_call_id(self.call_id_of_pings)) == self.process_context.index
             ):
                 return self.call_id_of_pings
             self.call_id_of_pings = b"nat-" + secrets.token_hex(8).encode()

@@ -28,8 +28,7 @@ MAX_DATAGRAM_BATCH_TO_KEEP_HELPING: Final = 4  # datagrams per iteration above w
 # datagrams per iteration at or below which helping starts
 MAX_DATAGRAM_BATCH_TO_START_HELPING: Final = 2
 OPTIONS_AND_REGISTER_COUNTER_IDS: Final = tuple(
-    BASE_COLUMN_OF_REQUESTS_RECEIVED + COUNTED_SIP_METHODS.index(each)
-    for each in ("OPTIONS", "REGISTER")
+    BASE_COLUMN_OF_REQUESTS_RECEIVED + COUNTED_SIP_METHODS.index(each) for each in ("OPTIONS", "REGISTER")
 )
 
 
@@ -39,15 +38,11 @@ class SocketWorkStealer:
     if the other worker's CPU is busy.
     """
 
-    def __init__(
-        self, sockets: list[DatagramSocket], loop: WorkerEventLoop, poller: select.epoll
-    ) -> None:
+    def __init__(self, sockets: list[DatagramSocket], loop: WorkerEventLoop, poller: select.epoll) -> None:
         self.sockets = {socket.fd: socket for socket in sockets}
         self.loop = loop
         self.poller = poller
-        self.last_datagram_count = self.last_loop_iteration_count = (
-            self.last_stateless_request_count
-        ) = 0
+        self.last_datagram_count = self.last_loop_iteration_count = self.last_stateless_request_count = 0
 
     def update_watched_sockets(self, is_serving: bool) -> None:
         """Start or stop reading a neighbouring worker's sockets in addition to this worker's own.
@@ -57,24 +52,15 @@ class SocketWorkStealer:
         reading sockets.
         """
         counters = self.loop.counters
-        iterations, datagrams = (
-            counters.get(EVENT_LOOP_ITERATIONS),
-            counters.get(RECEIVED_DATAGRAMS),
-        )
-        stateless_requests = sum(
-            counters.get(counter) for counter in OPTIONS_AND_REGISTER_COUNTER_IDS
-        )
+        iterations, datagrams = (counters.get(EVENT_LOOP_ITERATIONS), counters.get(RECEIVED_DATAGRAMS))
+        stateless_requests = sum(counters.get(counter) for counter in OPTIONS_AND_REGISTER_COUNTER_IDS)
         should_watch = is_serving and should_read_next_workers_sockets(
             bool(self.loop.other_worker_sockets_by_fd),
             iterations - self.last_loop_iteration_count,
             datagrams - self.last_datagram_count,
             stateless_requests - self.last_stateless_request_count,
         )
-        (
-            self.last_loop_iteration_count,
-            self.last_datagram_count,
-            self.last_stateless_request_count,
-        ) = (
+        (self.last_loop_iteration_count, self.last_datagram_count, self.last_stateless_request_count) = (
             iterations,
             datagrams,
             stateless_requests,
@@ -92,10 +78,7 @@ class SocketWorkStealer:
 
 
 def should_read_next_workers_sockets(
-    is_already_reading: bool,
-    loop_iterations: int,
-    datagram_count: int,
-    register_and_options_count: int,
+    is_already_reading: bool, loop_iterations: int, datagram_count: int, register_and_options_count: int
 ) -> bool:
     """Return True if this worker should also read the sockets of the worker that follows it.
 
@@ -108,11 +91,7 @@ def should_read_next_workers_sockets(
     """
     return (
         datagram_count
-        <= (
-            MAX_DATAGRAM_BATCH_TO_KEEP_HELPING
-            if is_already_reading
-            else MAX_DATAGRAM_BATCH_TO_START_HELPING
-        )
+        <= (MAX_DATAGRAM_BATCH_TO_KEEP_HELPING if is_already_reading else MAX_DATAGRAM_BATCH_TO_START_HELPING)
         * loop_iterations
         and datagram_count <= 2 * register_and_options_count
     )

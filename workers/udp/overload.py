@@ -19,10 +19,7 @@ def build_overload_rules(config: Config) -> OverloadRules:
     """Build the overload control rules from the `[overload]` settings."""
     settings = config.overload
     return OverloadRules(
-        settings.target_ms / 1_000,
-        settings.stale_ms / 1_000,
-        float(settings.answers_per_second),
-        settings.retry_after,
+        settings.target_ms / 1_000, settings.stale_ms / 1_000, float(settings.answers_per_second), settings.retry_after
     )
 
 
@@ -55,11 +52,7 @@ class OverloadLogger:
                 )
             return
         self._overload_duration_s += 1
-        self._seconds_without_shedding = (
-            0 if shed_fraction > 0 else self._seconds_without_shedding + 1
-        )
+        self._seconds_without_shedding = 0 if shed_fraction > 0 else self._seconds_without_shedding + 1
         if self._seconds_without_shedding >= OVERLOAD_ENDS_AFTER_NO_SHEDDING_S:
-            self._log.notice(
-                "overload ended", seconds=self._overload_duration_s - self._seconds_without_shedding
-            )
+            self._log.notice("overload ended", seconds=self._overload_duration_s - self._seconds_without_shedding)
             self._overload_duration_s = self._seconds_without_shedding = 0

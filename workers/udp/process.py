@@ -90,9 +90,7 @@ class UdpWorker:
     clocks through the `time` module, so a simulation can patch them.
     """
 
-    def __init__(
-        self, process_context: ChildProcessContext, poller_class: type[Poller] = Poller
-    ) -> None:
+    def __init__(self, process_context: ChildProcessContext, poller_class: type[Poller] = Poller) -> None:
         self.process_context = process_context
         revision = PreparedWorkerConfig(process_context, load_initial_policy(process_context))
         counters = process_context.tables.process_table.counters(process_context.process_table_row)
@@ -175,9 +173,7 @@ class UdpWorker:
 
     def _schedule_once_per_second_tasks(self) -> None:
         """Schedule the once-a-second tasks that every worker has."""
-        tracing = SipTraceController(
-            self.process_context, self.worker_context, self.loop.traffic_stats
-        )
+        tracing = SipTraceController(self.process_context, self.worker_context, self.loop.traffic_stats)
         self.loop.once_per_second_tasks.extend(
             [
                 self.counter_publisher.copy_counters_to_shared_memory,
@@ -191,18 +187,12 @@ class UdpWorker:
         """Create the worker's `GatewayConfigUpdater`, which applies changed gateway definitions
         once a second.
         """
-        self.gateways = GatewayConfigUpdater(
-            self.process_context, self.worker_context, self.media_relay_updater
-        )
+        self.gateways = GatewayConfigUpdater(self.process_context, self.worker_context, self.media_relay_updater)
         self.loop.once_per_second_tasks.append(self.gateways.tick)
 
     def _setup_overload_control(self) -> None:
         """Set up overload control: load shedding, its logging and the socket filter."""
-        process_context, loop, shedder = (
-            self.process_context,
-            self.loop,
-            self.worker_context.load_shedder,
-        )
+        process_context, loop, shedder = (self.process_context, self.loop, self.worker_context.load_shedder)
         shedder.hash_salt = random_salt_for_load_shedding()
         loop.once_per_second_tasks.append(
             OverloadLogger(shedder, loop.counters, process_context.log).log_overload_start_or_end
@@ -225,9 +215,7 @@ class UdpWorker:
     def _watch_media_relay_socket(self, fd: int) -> None:
         """Have the event loop read a new media relay socket."""
         client = self.worker_context.features[MediaAnchor].relay_client
-        self.loop.read_handler_by_fd[fd] = partial(
-            self.media_relay_sockets.receive, fd, client, self.loop.proxy_core
-        )
+        self.loop.read_handler_by_fd[fd] = partial(self.media_relay_sockets.receive, fd, client, self.loop.proxy_core)
         self.poller.register(fd, select.EPOLLIN)
 
     def _setup_phone_reachability(self) -> None:
@@ -236,9 +224,7 @@ class UdpWorker:
         These are NAT keepalives, routing via a contact's home node, push notifications, and sending
         over TCP, TLS and WebSocket connections.
         """
-        self.loop.timeout_check_callbacks.append(
-            NatPinger(self.process_context, self.worker_context, self.loop).tick
-        )
+        self.loop.timeout_check_callbacks.append(NatPinger(self.process_context, self.worker_context, self.loop).tick)
         self.worker_context.features[RegistrarNodeRouter] = build_registrar_node_router(
             self.process_context, self.worker_context.branch_and_route_signer
         )
@@ -246,41 +232,29 @@ class UdpWorker:
             self.worker_context, self.process_context.tables.requests_awaiting_phones, os.getpid()
         )
         if self.process_context.config.push.supported_providers:
-            self.worker_context.features[PushNotifier] = PushNotifier(
-                self.worker_context, self.stored_requests
-            )
+            self.worker_context.features[PushNotifier] = PushNotifier(self.worker_context, self.stored_requests)
         streams = self.process_context.stream_tables
         if streams is not None:
             self.worker_context.open_connection_tables = streams.flow_tables
             limit = self.process_context.config.streams.udp_bytes
             if limit and TRANSPORT_NAMES[TCP] in self.worker_context.server_identity.transports:
-                self.worker_context.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(
-                    limit
-                )
+                self.worker_context.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(limit)
             self.loop.stream_sender = StreamSender(streams)
             on_unsent = partial(on_request_send_failed, self.worker_context)
-            self.worker_context.internal_message_handlers[
-                int(InternalMessage.REQUEST_SEND_FAILED)
-            ] = on_unsent
+            self.worker_context.internal_message_handlers[int(InternalMessage.REQUEST_SEND_FAILED)] = on_unsent
 
     def _setup_storage(self) -> None:
         """Set up the storage client and the configured features that depend on the database."""
         process_context, worker, loop = self.process_context, self.worker_context, self.loop
         self.storage_client = StorageClient(process_context, worker, os.getpid() << 16)
-        worker.features[PolicySqlClient] = PolicySqlClient(
-            self.storage_client.query, worker.counters, worker.log
-        )
+        worker.features[PolicySqlClient] = PolicySqlClient(self.storage_client.query, worker.counters, worker.log)
         storage = process_context.config.storage
         if storage.required_tables and storage.urls:  # before sql-only, which starts the policy
             worker.features[DatabaseReadinessGate] = DatabaseReadinessGate(storage.required_tables)
-        sql_only_client = _setup_sql_only_location_client(
-            process_context, worker, self.storage_client
-        )
+        sql_only_client = _setup_sql_only_location_client(process_context, worker, self.storage_client)
         if sql_only_client is not None:
             loop.timeout_check_callbacks.append(sql_only_client.expire_fetched_records)
-        self.database_lists = setup_database_access(
-            process_context, worker, self.storage_client.query
-        )
+        self.database_lists = setup_database_access(process_context, worker, self.storage_client.query)
         if self.database_lists is not None:
             loop.once_per_second_tasks.append(self.database_lists.tick)
         delayed_responses = setup_delayed_register_responses(process_context, worker)
@@ -293,8 +267,7 @@ class UdpWorker:
         Requests in progress continue with the settings and the policy they started with.
         """
         revision = PreparedWorkerConfig(
-            process_context,
-            run_script(process_context.policy_bytecode, process_context.config.routing.script),
+            process_context, run_script(process_context.policy_bytecode, process_context.config.routing.script)
         )
 
         def commit() -> None:
@@ -312,17 +285,9 @@ class UdpWorker:
         self.policy_script = revision.policy_script
         self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
         self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
-        publish_subscribed_event_names(
-            self.process_context.tables.periodic_task_runs, self.policy_script.on_event
-        )
-        reads_subscribers = (
-            self.process_context.config.auth.enabled and self.policy_script.find_password is None
-        )
-        publish_health_value(
-            self.process_context.tables.periodic_task_runs,
-            USES_SUBSCRIBER_DB_KEY,
-            reads_subscribers,
-        )
+        publish_subscribed_event_names(self.process_context.tables.periodic_task_runs, self.policy_script.on_event)
+        reads_subscribers = self.process_context.config.auth.enabled and self.policy_script.find_password is None
+        publish_health_value(self.process_context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY, reads_subscribers)
         revision.apply_to_worker(self.worker_context, self.loop)
         self._install_policy()
 
@@ -330,9 +295,7 @@ class UdpWorker:
         """Install the policy in the core, wrapped to reject new requests if the worker is
         stopping.
         """
-        self.loop.proxy_core.policy = self.lifecycle.wrap_policy_for_draining(
-            self.policy_script.on_request
-        )
+        self.loop.proxy_core.policy = self.lifecycle.wrap_policy_for_draining(self.policy_script.on_request)
         self.loop.proxy_core.policy_rewrites_caller_id = self.policy_script.may_rewrite_from_header
         self.loop.proxy_core.set_pass_unmatched_acks_to_policy(self.policy_script.handles_acks)
 
@@ -341,9 +304,7 @@ class UdpWorker:
         self.periodic_tasks = create_task_scheduler(self.process_context, self.worker_context)
         self.loop.once_per_second_tasks.append(self._run_periodic_tasks)
         self.policy_tasks = PolicyEventHandlers(self.worker_context)
-        self.worker_context.internal_message_handlers[InternalMessage.POLICY_EVENT] = (
-            self.policy_tasks.on_event
-        )
+        self.worker_context.internal_message_handlers[InternalMessage.POLICY_EVENT] = self.policy_tasks.on_event
 
     def _run_periodic_tasks(self) -> None:
         """Start the policy's due periodic tasks, unless the worker is draining."""
@@ -403,10 +364,7 @@ class UdpWorker:
     def max_idle_between_heartbeats_s(self) -> float:
         """Return the maximum idle sleep in seconds; it is longer when no timeouts are pending."""
         worker, config = self.worker_context, self.process_context.config
-        table, delayed = (
-            worker.registrar.location_table,
-            worker.features.get(DelayedRegisterResponses),
-        )
+        table, delayed = (worker.registrar.location_table, worker.features.get(DelayedRegisterResponses))
         is_busy = (
             worker.now - self.loop.last_received_at < _IDLE_TIME_BEFORE_LONG_SLEEP_S
             or self.lifecycle.current_supervisor_command is not WorkerCommand.SERVE
@@ -414,9 +372,7 @@ class UdpWorker:
             or self.resolver.active_lookups
             or SqlOnlyLocationClient in worker.features
             or (delayed is not None and delayed.queue)
-            or (
-                worker.dialog_tracker is not None and worker.dialog_tracker.store.commit_retry_queue
-            )
+            or (worker.dialog_tracker is not None and worker.dialog_tracker.store.commit_retry_queue)
             or (config.nat.ping and table.count)
         )
         if is_busy:
@@ -452,16 +408,12 @@ class UdpWorker:
                 source.apply_updates_from_shared_memory()
             if len(buffered) > MAX_DATAGRAMS_BUFFERED_AT_STARTUP:
                 self.loop.counters.add(
-                    IPC_MESSAGES_LOST_TO_FULL_INBOX,
-                    len(buffered) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP,
+                    IPC_MESSAGES_LOST_TO_FULL_INBOX, len(buffered) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP
                 )
                 del buffered[MAX_DATAGRAMS_BUFFERED_AT_STARTUP:]
             if not self.lifecycle.wait_for_supervisor(_STARTUP_POLL_INTERVAL_MS):
                 return
-            if (
-                self.lifecycle.worker_table.get_supervisor_command(self.lifecycle.worker_index)
-                is WorkerCommand.EXIT
-            ):
+            if self.lifecycle.worker_table.get_supervisor_command(self.lifecycle.worker_index) is WorkerCommand.EXIT:
                 return
             if time.monotonic() > deadline:
                 self.process_context.log.warning("serving before the database is fully loaded")
@@ -489,9 +441,7 @@ class UdpWorker:
         tracker = self.worker_context.dialog_tracker
         if tracker is not None:
             self.loop.timeout_check_callbacks.append(tracker.store.retry_failed_commits)
-            self.loop.once_per_second_tasks.append(
-                partial(self.dialog_state_logger.enable_if_debug_level, tracker)
-            )
+            self.loop.once_per_second_tasks.append(partial(self.dialog_state_logger.enable_if_debug_level, tracker))
 
     def watch_socket(self, fd: int, readable: bool, writable: bool) -> None:
         """Add, modify or remove a DNS socket in the epoll set."""
@@ -516,19 +466,14 @@ def load_initial_policy(process_context: ChildProcessContext) -> RoutingScript:
     file = process_context.config.routing.script
     script = run_script(process_context.policy_bytecode, file)
     # skip the slow check when a worker is restarted
-    if (
-        process_context.is_first_process_of_role
-        and not process_context.predecessor_last_heartbeat_at
-    ):
+    if process_context.is_first_process_of_role and not process_context.predecessor_last_heartbeat_at:
         from workers.settings.script_lint import reject_missing_awaits
 
         reject_missing_awaits(process_context.policy_bytecode, script, file)
     return script
 
 
-def create_task_scheduler(
-    process_context: ChildProcessContext, worker: WorkerContext
-) -> PeriodicJobs:
+def create_task_scheduler(process_context: ChildProcessContext, worker: WorkerContext) -> PeriodicJobs:
     """Create the scheduler for the policy's periodic tasks."""
     process_table = process_context.tables.process_table
     cluster_state = process_context.tables.cluster_state
@@ -536,12 +481,8 @@ def create_task_scheduler(
     def is_active_for_tag(tag: str) -> bool:
         return cluster_state is None or cluster_state.is_sharing_tag_active_here(tag.encode())
 
-    runs = PeriodicTaskCoordinator(
-        process_context.tables.periodic_task_runs, process_context.process_table_row
-    )
-    return PeriodicJobs(
-        worker, runs, lambda row: process_table.read_row(row).pid > 0, is_active_for_tag
-    )
+    runs = PeriodicTaskCoordinator(process_context.tables.periodic_task_runs, process_context.process_table_row)
+    return PeriodicJobs(worker, runs, lambda row: process_table.read_row(row).pid > 0, is_active_for_tag)
 
 
 def wrap_datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
@@ -551,14 +492,10 @@ def wrap_datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
     return [DatagramSocket(fd, number) for number, fds in enumerate(listeners) for fd in fds]
 
 
-def _create_datagram_dispatcher(
-    process_context: ChildProcessContext, counters: Counters
-) -> CallToWorkerDispatcher:
+def _create_datagram_dispatcher(process_context: ChildProcessContext, counters: Counters) -> CallToWorkerDispatcher:
     """Create the dispatcher that passes datagrams to the workers that own their calls."""
     shards, inboxes = process_context.tables.worker_by_call_id_shard, process_context.tables.inboxes
-    return CallToWorkerDispatcher(
-        process_context.index, shards, inboxes, process_context.inbox_eventfds, counters
-    )
+    return CallToWorkerDispatcher(process_context.index, shards, inboxes, process_context.inbox_eventfds, counters)
 
 
 def _select_location_table(process_context: ChildProcessContext) -> LocationTable:
@@ -566,9 +503,7 @@ def _select_location_table(process_context: ChildProcessContext) -> LocationTabl
     stored only in the database, return a scratch table private to this worker.
     """
     if process_context.config.storage.mode == SQL_ONLY:
-        return create_process_local_location_table(
-            process_context.config, f"worker-{process_context.index + 1}"
-        )
+        return create_process_local_location_table(process_context.config, f"worker-{process_context.index + 1}")
     return process_context.tables.location
 
 
@@ -592,15 +527,11 @@ def build_registrar_node_router(
 
 def _find_draining_workers(process_context: ChildProcessContext) -> list[DrainingWorker]:
     """Return the older workers that may still be draining calls."""
-    inboxes, draining_calls = (
-        process_context.tables.inboxes,
-        process_context.tables.calls_of_draining_workers,
-    )
+    inboxes, draining_calls = (process_context.tables.inboxes, process_context.tables.calls_of_draining_workers)
     return [
         DrainingWorker(worker_index, calls, inbox, listeners)
         for worker_index, listeners in process_context.listener_ids_by_draining_worker.items()
-        if (calls := draining_calls[worker_index]) is not None
-        and (inbox := inboxes[worker_index]) is not None
+        if (calls := draining_calls[worker_index]) is not None and (inbox := inboxes[worker_index]) is not None
     ]
 
 
@@ -620,9 +551,7 @@ def _setup_sql_only_location_client(
     """
     if process_context.config.storage.mode != SQL_ONLY:
         return None
-    client = SqlOnlyLocationClient(
-        worker, storage_client.query, _retry_after_header(process_context)
-    )
+    client = SqlOnlyLocationClient(worker, storage_client.query, _retry_after_header(process_context))
     worker.features[SqlOnlyLocationClient] = client
     return client
 
@@ -662,12 +591,7 @@ def create_http_lookup_client(
     """
     first_id = os.getpid() << 32
     lookups = HttpLookupClient(
-        process_context.index,
-        first_id,
-        mailbox.put,
-        worker.pending_policy_operations,
-        worker.counters,
-        worker.log,
+        process_context.index, first_id, mailbox.put, worker.pending_policy_operations, worker.counters, worker.log
     )
     worker.internal_message_handlers[int(InternalMessage.HTTP_RESULT)] = lookups.on_result
     return lookups
@@ -682,11 +606,7 @@ def create_resolver(
     poll.
     """
     settings = process_context.config.resolver
-    streams = (
-        ()
-        if process_context.stream_tables is None
-        else process_context.stream_tables.listen_addresses
-    )
+    streams = () if process_context.stream_tables is None else process_context.stream_tables.listen_addresses
     return DnsResolver(
         map(str, settings.nameservers),
         timeout=settings.timeout_seconds,

@@ -10,16 +10,9 @@ from typing import TYPE_CHECKING, Final
 from proxy.constants import SIP_PORT
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.takeover import (
-    CallSetupFailover,
-    resume_stored_request,
-)
+from proxy.features.dialog_tracking.takeover import CallSetupFailover, resume_stored_request
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
-from proxy.features.stored_requests.request_store import (
-    RequestStore,
-    StoredRequest,
-    make_stored_request_key,
-)
+from proxy.features.stored_requests.request_store import RequestStore, StoredRequest, make_stored_request_key
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
@@ -43,10 +36,7 @@ class RequestRecoveryAfterCrash:
     """
 
     def __init__(
-        self,
-        process_context: ChildProcessContext,
-        proxy_core: ProxyCore,
-        request_store: RequestStore,
+        self, process_context: ChildProcessContext, proxy_core: ProxyCore, request_store: RequestStore
     ) -> None:
         self.process_context = process_context
         self.proxy_core = proxy_core
@@ -64,9 +54,9 @@ class RequestRecoveryAfterCrash:
             )
         self.orphaned_call_takeover: CallSetupFailover | None = None
         if CallTracker in proxy_core.worker.features:
-            proxy_core.worker.features[
-                CallTracker
-            ].bridged_calls.resume_transfer_callback = partial(resume_transfer, proxy_core)
+            proxy_core.worker.features[CallTracker].bridged_calls.resume_transfer_callback = partial(
+                resume_transfer, proxy_core
+            )
             self.orphaned_call_takeover = CallSetupFailover(
                 proxy_core, request_store.worker_pid, self._is_call_owned_by_this_worker
             )
@@ -107,24 +97,15 @@ class RequestRecoveryAfterCrash:
         """
         cluster_state = self.cluster_state
         is_synced = cluster_state is None or all(
-            cluster_state.is_synced(cluster.id)
-            for cluster in self.process_context.config.cluster.clusters
+            cluster_state.is_synced(cluster.id) for cluster in self.process_context.config.cluster.clusters
         )
-        self.is_waiting_for_cluster_sync = (
-            not is_synced and self.proxy_core.worker.now < self.cluster_sync_deadline
-        )
+        self.is_waiting_for_cluster_sync = not is_synced and self.proxy_core.worker.now < self.cluster_sync_deadline
         if self.is_waiting_for_cluster_sync:
             return
         if self.orphaned_call_takeover is not None:
             self.orphaned_call_takeover.resume_orphaned_calls()
-        for row in (
-            self.request_store.list_stored_requests()
-            if self.request_store.shared_request_table.count
-            else ()
-        ):
-            if self._is_orphaned(row) and self._is_call_owned_by_this_worker(
-                datagram_call_id_hash(row.raw_message)
-            ):
+        for row in self.request_store.list_stored_requests() if self.request_store.shared_request_table.count else ():
+            if self._is_orphaned(row) and self._is_call_owned_by_this_worker(datagram_call_id_hash(row.raw_message)):
                 try:
                     self._resume(row)
                 except Exception as error:  # noqa: BLE001 - one request must not cost the others
@@ -139,9 +120,7 @@ class RequestRecoveryAfterCrash:
         resume_stored_request(self.proxy_core, request, source, row.listener, expires_at)
 
     def _is_call_owned_by_this_worker(self, call_id_hash: int) -> bool:
-        return (
-            worker_index_for_call(self.process_context, call_id_hash) == self.process_context.index
-        )
+        return worker_index_for_call(self.process_context, call_id_hash) == self.process_context.index
 
     def _is_orphaned(self, row: StoredRequest) -> bool:
         """Return True if a request stored in shared memory has lost its worker and must be resumed
@@ -152,9 +131,7 @@ class RequestRecoveryAfterCrash:
         if self.cluster_state is None:
             is_responsible = is_own_node
         else:
-            is_responsible = self.cluster_state.is_this_node_responsible_for_record(
-                self.sharing_tag, row.owner_node
-            )
+            is_responsible = self.cluster_state.is_this_node_responsible_for_record(self.sharing_tag, row.owner_node)
         is_other_worker = is_own_node and row.owner_pid != self.request_store.worker_pid
         return is_responsible and not (is_other_worker and _is_process_alive(row.owner_pid))
 

@@ -62,18 +62,9 @@ SocketStateCallback = Callable[[int, bool, bool], object]
 class _ActiveLookup:
     """State of one RFC 3263 lookup in progress: its callbacks and pending DNS answers."""
 
-    __slots__ = (
-        "callbacks",
-        "deadline",
-        "dns_query_results",
-        "hop",
-        "pending_query_count",
-        "rfc3263_lookup_generator",
-    )
+    __slots__ = ("callbacks", "deadline", "dns_query_results", "hop", "pending_query_count", "rfc3263_lookup_generator")
 
-    def __init__(
-        self, hop: NextHop, rfc3263_lookup_generator: NextHopLookupGenerator, deadline: float
-    ) -> None:
+    def __init__(self, hop: NextHop, rfc3263_lookup_generator: NextHopLookupGenerator, deadline: float) -> None:
         self.hop = hop
         self.rfc3263_lookup_generator = rfc3263_lookup_generator
         self.deadline = deadline
@@ -222,27 +213,20 @@ class DnsResolver:
             callback(NextHopResult((), DNS_QUEUE_FULL))
             return
         search = locate_sip_server(
-            hop,
-            self._random_float_generator,
-            self._address_families,
-            self._supported_sip_transports,
+            hop, self._random_float_generator, self._address_families, self._supported_sip_transports
         )
         lookup = _ActiveLookup(hop, search, self._clock() + self._lookup_timeout_s)
         lookup.callbacks.append(callback)
         self.active_lookups[hop] = lookup
         self._advance_lookup(
-            lookup,
-            None,
-            may_query=len(self.waiting_lookups_by_dns_query) < self._max_outstanding_queries,
+            lookup, None, may_query=len(self.waiting_lookups_by_dns_query) < self._max_outstanding_queries
         )
         self._deliver_results()
 
     def process_ready_socket(self, fd: int, readable: bool, writable: bool) -> None:
         """Process a ready c-ares socket and deliver any completed lookups."""
         if self._cares_channel is not None and fd in self._watched_fds:
-            self._cares_channel.process_fd(
-                fd if readable else _NO_SOCKET_FD, fd if writable else _NO_SOCKET_FD
-            )
+            self._cares_channel.process_fd(fd if readable else _NO_SOCKET_FD, fd if writable else _NO_SOCKET_FD)
             self._deliver_results()
 
     def process_timeouts(self) -> None:
@@ -335,9 +319,7 @@ class DnsResolver:
         if self._cares_channel is None:
             self._cares_channel = self._open_cares_channel()
             self._cares_channel_opened_at = self._clock()
-        self._cares_channel.query(
-            query.name.decode("ascii"), _CARES_QUERY_TYPES[query.record_type], on_result
-        )
+        self._cares_channel.query(query.name.decode("ascii"), _CARES_QUERY_TYPES[query.record_type], on_result)
 
     def _close_cares_channel(self) -> None:
         """Close the c-ares channel and its sockets, leaving open queries without a result."""
@@ -378,9 +360,7 @@ class DnsResolver:
             query, result, error = self._undelivered_results.popleft()
             dns_result = make_dns_result(query.record_type, result, error)
             now = self._clock()
-            self.slow_query_count += (
-                now - self._query_sent_at.pop(query, now) > _SLOW_QUERY_THRESHOLD_S
-            )
+            self.slow_query_count += now - self._query_sent_at.pop(query, now) > _SLOW_QUERY_THRESHOLD_S
             self.failure_count += dns_result.failed
             self._cache.put(query, dns_result, now)
             for lookup, index in self.waiting_lookups_by_dns_query.pop(query, ()):
@@ -436,10 +416,7 @@ def make_dns_result(kind: str, result: Any, error: int | None) -> DnsResult:
         return DnsResult(failed=error is not None and error not in _NO_RECORDS_ERRORS)
     ttl = min(record.ttl if record.ttl >= 0 else _DEFAULT_TTL_S for record in result)
     if kind == "SRV":
-        return DnsResult(
-            tuple(Srv(r.priority, r.weight, r.port, _normalize_dns_name(r.host)) for r in result),
-            ttl,
-        )
+        return DnsResult(tuple(Srv(r.priority, r.weight, r.port, _normalize_dns_name(r.host)) for r in result), ttl)
     if kind == "NAPTR":
         return DnsResult(tuple(_convert_naptr_record(record) for record in result), ttl)
     return DnsResult(tuple(_to_bytes(record.host) for record in result), ttl)

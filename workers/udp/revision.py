@@ -54,9 +54,7 @@ class PreparedWorkerConfig:
         self.server_identity = build_server_identity(process_context)
         self.registrar_rules = build_registrar_rules(process_context)
         counters = process_context.tables.process_table.counters(process_context.process_table_row)
-        self.rate_limiter = build_rate_limiter(
-            process_context.config, process_context.tables.rate_limits, counters
-        )
+        self.rate_limiter = build_rate_limiter(process_context.config, process_context.tables.rate_limits, counters)
         self.ban_manager = create_ban_manager(process_context)
         self.flood_guard = create_flood_guard(process_context, self.ban_manager)
 
@@ -82,26 +80,18 @@ class PreparedWorkerConfig:
         services.find_password = self.policy_script.find_password
         services.is_call_id_owned_by_worker = loop.call_dispatcher.owns_call_id
         services.bans = self.ban_manager
-        services.custom_counters = PolicyCounters(
-            process_context.tables.policy_counters, config.metrics.counters
-        )
+        services.custom_counters = PolicyCounters(process_context.tables.policy_counters, config.metrics.counters)
         services.tables = build_script_tables(config, process_context.tables.script_tables, worker)
         loop.set_flood_guard(self.flood_guard)
-        anycast_router = setup_anycast_router(
-            process_context, worker, loop.sockets[0].anycast_router
-        )
+        anycast_router = setup_anycast_router(process_context, worker, loop.sockets[0].anycast_router)
         for sock in loop.sockets:
             sock.anycast_router = anycast_router
         if worker.dialog_tracker is not None:
-            worker.dialog_tracker.store.rules = dialog_tracking_settings_from_config(
-                process_context
-            )
+            worker.dialog_tracker.store.rules = dialog_tracking_settings_from_config(process_context)
         apply_auth_settings(process_context, worker)
 
 
-def create_flood_guard(
-    process_context: ChildProcessContext, bans: SourceBanManager | None
-) -> FloodGuard | None:
+def create_flood_guard(process_context: ChildProcessContext, bans: SourceBanManager | None) -> FloodGuard | None:
     """Create the flood guard, or return None if `[flood]` does not enable it."""
     sources = process_context.tables.flood_sources
     if sources is None or bans is None:
@@ -130,20 +120,14 @@ def _peer_hosts(process_context: ChildProcessContext) -> set[bytes]:
         hosts.update(peer.host for peer in cluster.peers.values())
         hosts.update(tag.address for tag in cluster.tags.values() if tag.address)
         hosts.update(home.rpartition(":")[0].strip("[]") for home in cluster.homes)
-    return {host.encode() for host in hosts} - {
-        listener.host for listener in process_context.listeners
-    }
+    return {host.encode() for host in hosts} - {listener.host for listener in process_context.listeners}
 
 
 def build_server_identity(process_context: ChildProcessContext) -> ServerIdentity:
     """Build the `ServerIdentity`, which holds the addresses and names by which this server
     identifies itself in SIP: its listening and advertised addresses, domains and host names.
     """
-    streams = (
-        ()
-        if process_context.stream_tables is None
-        else process_context.stream_tables.listen_addresses
-    )
+    streams = () if process_context.stream_tables is None else process_context.stream_tables.listen_addresses
     listener_selector = create_listener_selector(process_context.listeners, streams)
     advertised, hosts = advertised_addresses(process_context), local_host_names(process_context)
     node = process_context.config.node.id if process_context.config.cluster.anycast else 0

@@ -10,11 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from proxy.limits.counters import (
-    DATAGRAMS_FROM_OTHER_WORKERS,
-    EVENT_LOOP_ITERATIONS,
-    RECEIVED_DATAGRAMS,
-)
+from proxy.limits.counters import DATAGRAMS_FROM_OTHER_WORKERS, EVENT_LOOP_ITERATIONS, RECEIVED_DATAGRAMS
 from proxy.shm.process_table import Counters
 
 # Average messages per loop iteration. The second is lower, so that the policy does not flap.
@@ -39,14 +35,8 @@ class CpuSchedulerTuner:
         heartbeat.
         """
         messages, iterations = self._read_counters()
-        limit = (
-            _LOW_LOAD_MESSAGES_PER_ITERATION
-            if self._uses_sched_batch
-            else _HIGH_LOAD_MESSAGES_PER_ITERATION
-        )
-        is_high = messages - self._previous_message_count > limit * (
-            iterations - self._previous_loop_iteration_count
-        )
+        limit = _LOW_LOAD_MESSAGES_PER_ITERATION if self._uses_sched_batch else _HIGH_LOAD_MESSAGES_PER_ITERATION
+        is_high = messages - self._previous_message_count > limit * (iterations - self._previous_loop_iteration_count)
         self._previous_message_count, self._previous_loop_iteration_count = messages, iterations
         if is_high != self._uses_sched_batch:
             self._uses_sched_batch = is_high
@@ -54,6 +44,4 @@ class CpuSchedulerTuner:
 
     def _read_counters(self) -> tuple[int, int]:
         get = self._counters.get
-        return get(RECEIVED_DATAGRAMS) + get(DATAGRAMS_FROM_OTHER_WORKERS), get(
-            EVENT_LOOP_ITERATIONS
-        )
+        return get(RECEIVED_DATAGRAMS) + get(DATAGRAMS_FROM_OTHER_WORKERS), get(EVENT_LOOP_ITERATIONS)

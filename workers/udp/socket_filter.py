@@ -102,11 +102,7 @@ class LoadSheddingSocketFilter:
     """
 
     def __init__(
-        self,
-        shedder: LoadShedder,
-        reading: Callable[[], Sequence[DatagramSocket]],
-        counters: Counters,
-        log: Log,
+        self, shedder: LoadShedder, reading: Callable[[], Sequence[DatagramSocket]], counters: Counters, log: Log
     ) -> None:
         self._load_shedder = shedder
         self._counters = counters
@@ -128,14 +124,10 @@ class LoadSheddingSocketFilter:
         self._count_filtered_drops()
         shedder = self._load_shedder
         drop_threshold = int(
-            shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH)
-            * shedder.silent_drop_fraction
+            shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
         )
         if drop_threshold < _MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
-            if (
-                self._drop_threshold
-                or self._active_sockets_getter() is not self._unfiltered_sockets
-            ):
+            if self._drop_threshold or self._active_sockets_getter() is not self._unfiltered_sockets:
                 self.remove_filters()
         elif abs(drop_threshold - self._drop_threshold) >= _MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
             self._attach_filters(drop_threshold)
@@ -164,9 +156,7 @@ class LoadSheddingSocketFilter:
     def _count_filtered_drops(self) -> None:
         if self._drop_threshold:
             previous, self._last_drop_count = self._last_drop_count, self._kernel_drop_total()
-            dropped = max(
-                self._last_drop_count - previous, 0
-            )  # the worker may now read fewer sockets
+            dropped = max(self._last_drop_count - previous, 0)  # the worker may now read fewer sockets
             self._load_shedder.add_kernel_drops_to_shed_count(dropped)
             self._counters.add(SHED_BY_KERNEL_FILTER, dropped)
 

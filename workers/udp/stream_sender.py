@@ -32,9 +32,7 @@ class StreamSender:
     def __init__(self, streams: StreamListenersAndQueues) -> None:
         self.open_connection_tables: FlowTables = streams.flow_tables
         self.inboxes = [mailbox.inbox for mailbox in streams.outgoing_message_queues]
-        self.streams_process_eventfds = [
-            mailbox.eventfd for mailbox in streams.outgoing_message_queues
-        ]
+        self.streams_process_eventfds = [mailbox.eventfd for mailbox in streams.outgoing_message_queues]
         self.processes_to_wake: dict[int, InterProcessQueue] = {}
         self.deferred_responses: list[QueuedOutgoingDatagram] = []
 
@@ -126,9 +124,7 @@ class StreamSender:
         """
         tables: list[FlowTable] = self.open_connection_tables.tables
         accepting = [
-            table.process_index
-            for table in tables
-            if table.owner_process_state == STREAMS_PROCESS_STATE_ACCEPTING
+            table.process_index for table in tables if table.owner_process_state == STREAMS_PROCESS_STATE_ACCEPTING
         ]
         return accepting[hash(address.sockaddr) % len(accepting)] if accepting else -1
 
@@ -138,6 +134,4 @@ def on_request_send_failed(worker: WorkerContext, data: bytes) -> None:
     message = parse(data)
     client = worker.transaction_layer.find_client_transaction(message.branch, message.method)
     if client is not None:
-        worker.transaction_layer.apply_event_to_state_machine(
-            client, TRANSPORT_ERROR, None, worker.now
-        )
+        worker.transaction_layer.apply_event_to_state_machine(client, TRANSPORT_ERROR, None, worker.now)

@@ -56,9 +56,7 @@ class TraceTap:
             trace_mask = self.trace_selector.bitmask_of_matching_traces(data, sockaddr)
             if trace_mask == 0 or received_ns == 0:
                 continue
-            if dropped or not self._queue_copy_for_tracer(
-                trace_mask, listener, sockaddr, received_ns, data
-            ):
+            if dropped or not self._queue_copy_for_tracer(trace_mask, listener, sockaddr, received_ns, data):
                 dropped += 1
         self.counters.add(_TRACE_DROPS_COUNTER_ID, dropped)
 

@@ -25,19 +25,14 @@ class SipTraceController:
     """
 
     def __init__(
-        self,
-        process_context: ChildProcessContext,
-        worker: WorkerContext,
-        traffic_stats: TrafficStats,
+        self, process_context: ChildProcessContext, worker: WorkerContext, traffic_stats: TrafficStats
     ) -> None:
         self.active_traces = process_context.tables.traces
         self.tracer_inbox = process_context.tables.tracer_inbox
         self.worker = worker
         self.traffic_stats = traffic_stats
         self.applied_trace_list_version: tuple[int, ServerIdentity | None] = (0, None)
-        worker.internal_message_handlers[int(InternalMessage.TRACES_CHANGED)] = (
-            self._on_traces_changed
-        )
+        worker.internal_message_handlers[int(InternalMessage.TRACES_CHANGED)] = self._on_traces_changed
 
     def _on_traces_changed(self, data: bytes) -> None:
         """Handle the notification from the tracer process that a SIP trace has started or ended."""
@@ -52,19 +47,14 @@ class SipTraceController:
         if self.applied_trace_list_version == (self.active_traces.modification_count, identity):
             return
         self.applied_trace_list_version = (self.active_traces.modification_count, identity)
-        traces, current_tap = (
-            decode_traces(self.active_traces.read()),
-            self.traffic_stats.sip_trace_tap,
-        )
+        traces, current_tap = (decode_traces(self.active_traces.read()), self.traffic_stats.sip_trace_tap)
         if not traces:
             self.traffic_stats.sip_trace_tap = None
             return
         selector = TraceSelector(traces)
         if current_tap is not None:
             selector.inherit_traced_calls(current_tap.trace_selector)
-        listener_sockaddrs = tuple(
-            listener.sockaddr[: 28 if listener.is_v6 else 16] for listener in identity.listeners
-        )
+        listener_sockaddrs = tuple(listener.sockaddr[: 28 if listener.is_v6 else 16] for listener in identity.listeners)
         self.traffic_stats.sip_trace_tap = TraceTap(
             self.tracer_inbox, selector, listener_sockaddrs, self.traffic_stats.counters
         )

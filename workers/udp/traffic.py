@@ -17,12 +17,8 @@ from workers.udp.trace_tap import TraceTap
 
 _RECEIVED_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
 _SENT_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_SENT
-_RECEIVED_RESPONSE_COUNTERS_BASE = (
-    measures.BASE_COLUMN_OF_RESPONSES_RECEIVED - measures.LOWEST_SIP_STATUS_CODE
-)
-_SENT_RESPONSE_COUNTERS_BASE = (
-    measures.BASE_COLUMN_OF_RESPONSES_SENT - measures.LOWEST_SIP_STATUS_CODE
-)
+_RECEIVED_RESPONSE_COUNTERS_BASE = measures.BASE_COLUMN_OF_RESPONSES_RECEIVED - measures.LOWEST_SIP_STATUS_CODE
+_SENT_RESPONSE_COUNTERS_BASE = measures.BASE_COLUMN_OF_RESPONSES_SENT - measures.LOWEST_SIP_STATUS_CODE
 BASE_COLUMN_OF_QUEUE_TIMES = measures.BASE_COLUMN_OF_QUEUE_TIMES
 BASE_COLUMN_OF_PROCESSING_TIMES = measures.BASE_COLUMN_OF_PROCESSING_TIMES
 PROCESSING_TIME_HISTOGRAM_COUNT = measures.PROCESSING_TIME_HISTOGRAM_COUNT
@@ -52,9 +48,7 @@ for position in range(_OTHER_METHOD_INDEX - 1, -1, -1):
 for position, method in enumerate(measures.COUNTED_SIP_METHODS):
     has_own_class = method in measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM
     LATENCY_CATEGORY_BY_METHOD[position] = (
-        measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index(method)
-        if has_own_class
-        else _LATENCY_CATEGORY_OTHER_REQUEST
+        measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index(method) if has_own_class else _LATENCY_CATEGORY_OTHER_REQUEST
     )
 for position, bound_us in enumerate(measures.HISTOGRAM_BUCKET_BOUNDS_US):
     BUCKET_BOUNDS_US[position] = bound_us
@@ -70,11 +64,7 @@ def counter_index_of_sip_method(datagram: bytes) -> int:
         return _OTHER_METHOD_INDEX
     index = METHOD_BY_FIRST_BYTE[p[0]]
     while index < _OTHER_METHOD_INDEX and FIRST_BYTES[index] == p[0]:
-        if (
-            p[1] == SECOND_BYTES[index]
-            and p[2] == THIRD_BYTES[index]
-            and p[NAME_LENGTHS[index]] == ord(" ")
-        ):
+        if p[1] == SECOND_BYTES[index] and p[2] == THIRD_BYTES[index] and p[NAME_LENGTHS[index]] == ord(" "):
             return index
         index += 1
     return _OTHER_METHOD_INDEX
@@ -140,9 +130,7 @@ class TrafficStats:
             if code:
                 self.counters.add(_SENT_RESPONSE_COUNTERS_BASE + code, 1)
             else:
-                self.counters.add(
-                    _SENT_REQUEST_COUNTERS_BASE + counter_index_of_sip_method(data), 1
-                )
+                self.counters.add(_SENT_REQUEST_COUNTERS_BASE + counter_index_of_sip_method(data), 1)
         if self.sip_trace_tap is not None:
             self.sip_trace_tap.trace_sent(outbox)
 

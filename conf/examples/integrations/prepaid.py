@@ -42,9 +42,7 @@ async def reserve_credit(request: sipherd.Request, account: str) -> bool:
     if not request.join_profile("prepaid", account, limit=1):
         request.reply(403, "One call at a time")
         return False
-    response = await request.http_get(
-        CREDIT_URL + urlencode({"account": account, "number": number})
-    )
+    response = await request.http_get(CREDIT_URL + urlencode({"account": account, "number": number}))
     credit = response.json() if response.ok else None
     seconds = credit.get("seconds") if isinstance(credit, dict) else None
     if not isinstance(seconds, int):

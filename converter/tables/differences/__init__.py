@@ -17,9 +17,7 @@ from typing import Final, NamedTuple
 
 from converter.tables.mappings import split_words
 
-TOPIC_FILE_STEMS: Final = split_words(
-    "routing responses headers nat transports access gateways dialogs values limits"
-)
+TOPIC_FILE_STEMS: Final = split_words("routing responses headers nat transports access gateways dialogs values limits")
 
 
 class KnownBehaviourDifference(NamedTuple):

@@ -15,9 +15,7 @@ async def on_invite(request: sipherd.Request) -> None:
     number = request.uri.user
     gateway: object = None
     if LOOKUP_BACKEND == "sql":
-        gateway = (await request.sql_query(_SQL_TO_FIND_GATEWAY, number=number)).first.get(
-            "gateway"
-        )
+        gateway = (await request.sql_query(_SQL_TO_FIND_GATEWAY, number=number)).first.get("gateway")
     elif LOOKUP_BACKEND == "http":
         response = await request.http_get(f"http://{HTTP_HOST_PORT}/gateway?number={number}")
         gateway = response.body.decode() if response.ok else None

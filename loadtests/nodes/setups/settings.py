@@ -23,9 +23,7 @@ def example_provider_policy_source(extra_python_line: str = "", uses_lcr: bool =
     """
     policy: str = re.findall(r"^```python\n(.*?)^```", _TUTORIAL_POLICY.read_text(), re.M | re.S)[0]
     if extra_python_line:
-        policy = replace_once(
-            policy, r"^    if number.startswith\(OURS\)", rf"    {extra_python_line}\n\g<0>"
-        )
+        policy = replace_once(policy, r"^    if number.startswith\(OURS\)", rf"    {extra_python_line}\n\g<0>")
     if uses_lcr:
         policy = replace_once(policy, r'relay_to\("mobile" .*', "relay_to(request.routes())")
     return policy
@@ -64,9 +62,7 @@ def trunk_settings(carrier: str, dialogs: int) -> str:
     )
 
 
-def build_provider_benchmark_toml(
-    carrier_address: str, max_dialogs: int, extra_auth_toml: str = ""
-) -> str:
+def build_provider_benchmark_toml(carrier_address: str, max_dialogs: int, extra_auth_toml: str = "") -> str:
     """Return the TOML configuration for the provider benchmark: the tutorial's settings, with CDRs
     enabled. The lines in `extra_auth_toml` are appended to the `[auth]` section.
 

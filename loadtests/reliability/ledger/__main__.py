@@ -37,11 +37,7 @@ from loadtests.reliability.ledger.agent import UserAgent, describe_message
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraffic
-from loadtests.results.command import (
-    LoadTestJsonReport,
-    build_option_parser,
-    run_load_test_and_print_report,
-)
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
 _INJECTOR_BY_FAULT_NAME: Final = {
@@ -84,9 +80,7 @@ class UserAgentEventLoop:
         while not is_done():
             next_check_at = time.monotonic() + 0.5
             while (now := time.monotonic()) < next_check_at:
-                ready = self._selector.select(
-                    min(self.scheduler.next_due_time, next_check_at) - now
-                )
+                ready = self._selector.select(min(self.scheduler.next_due_time, next_check_at) - now)
                 self.scheduler.run_until(time.monotonic())
                 for key, _ in ready:
                     self._receive(key.data)
@@ -121,9 +115,7 @@ class UserAgentEventLoop:
 
     def _record_message(self, agent: UserAgent, verb: str, data: bytes) -> None:
         call = self.simulated_agents_and_calls.find_call_of_message(agent, data)
-        self.message_log_by_call[call].append(
-            (self.scheduler.now, describe_message(agent, verb, data))
-        )
+        self.message_log_by_call[call].append((self.scheduler.now, describe_message(agent, verb, data)))
 
 
 def _find_leftover_call_state(pair: ActiveStandbyPair) -> Iterator[str]:
@@ -132,9 +124,7 @@ def _find_leftover_call_state(pair: ActiveStandbyPair) -> Iterator[str]:
         for dialog in node.ctl("dlg_list")["Dialogs"]:
             if dialog["state"] < 5:
                 yield f"stuck dialog: {dialog['callid']} on node {node.node_number}"
-        counts = {
-            gateway["name"]: gateway["calls"] for gateway in node.ctl("gateway_list")["Gateways"]
-        }
+        counts = {gateway["name"]: gateway["calls"] for gateway in node.ctl("gateway_list")["Gateways"]}
         for gateway in node.ctl("profile_get_values", profile="caller"):
             counts[gateway["value"]] = gateway["count"]
         for name, calls in counts.items():
@@ -154,34 +144,22 @@ def _audit_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair) -> audit.
         )
 
     def was_in_split_brain(call: Call) -> bool:
-        last_at = max(
-            (timestamp for timestamp, _ in network.message_log_by_call[call]), default=call.began_at
-        )
-        return any(
-            call.began_at <= end and start <= last_at for start, end in pair.split_brain_periods
-        )
+        last_at = max((timestamp for timestamp, _ in network.message_log_by_call[call]), default=call.began_at)
+        return any(call.began_at <= end and start <= last_at for start, end in pair.split_brain_periods)
 
     files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
-    return audit.audit_traffic(
-        network.simulated_agents_and_calls, files, was_unreplicated, was_in_split_brain
-    )
+    return audit.audit_traffic(network.simulated_agents_and_calls, files, was_unreplicated, was_in_split_brain)
 
 
 def _inject_faults(pair: ActiveStandbyPair, names: list[str], seconds: float) -> None:
     """Inject the faults one after another, and let the nodes recover in between."""
     for name in names:
-        print(
-            f"{time.monotonic():.3f} {time.strftime('%T', time.gmtime())} {name}",
-            file=sys.stderr,
-            flush=True,
-        )
+        print(f"{time.monotonic():.3f} {time.strftime('%T', time.gmtime())} {name}", file=sys.stderr, flush=True)
         _INJECTOR_BY_FAULT_NAME[name](pair, seconds)
         pair.wait_until_healthy_with_one_active_node()
 
 
-def place_calls(
-    network: UserAgentEventLoop, pair: ActiveStandbyPair, args: argparse.Namespace
-) -> None:
+def place_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair, args: argparse.Namespace) -> None:
     """Keep placing calls until the last fault has been injected and is over. Then wait until all
     calls have ended and their CDRs are written.
     """
@@ -195,9 +173,7 @@ def place_calls(
     def is_finished() -> bool:
         if not all(call.has_ended for call in network.simulated_agents_and_calls.calls.values()):
             return False
-        return not _audit_calls(network, pair).is_any_cdr_missing and not any(
-            _find_leftover_call_state(pair)
-        )
+        return not _audit_calls(network, pair).is_any_cdr_missing and not any(_find_leftover_call_state(pair))
 
     with ThreadPoolExecutor(1) as thread:
         faults = thread.submit(_inject_faults, pair, args.faults.split(","), args.seconds)
@@ -224,21 +200,14 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         place_calls(agent_network, pair, args)
         verdict = _audit_calls(agent_network, pair)
         problems = [*map(str, verdict.violations), *_find_leftover_call_state(pair)]
-        problems += [
-            f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()
-        ]
+        problems += [f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()]
     for node in pair.nodes if problems else ():
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)
     for violation in verdict.violations[:_MAX_PRINTED_CALL_TRACES]:
         messages = agent_network.message_log_by_call[
             violation.call and (violation.call.call_before_transfer or violation.call)
         ]
-        print(
-            violation,
-            *(f"  {timestamp:.3f} {text}" for timestamp, text in messages),
-            sep="\n",
-            file=sys.stderr,
-        )
+        print(violation, *(f"  {timestamp:.3f} {text}" for timestamp, text in messages), sep="\n", file=sys.stderr)
     calls = agent_network.simulated_agents_and_calls.calls.values()
     report = {
         "calls": len(calls),

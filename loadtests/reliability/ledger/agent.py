@@ -9,13 +9,7 @@ from itertools import count
 from typing import Final
 
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import (
-    SAMPLE_AUDIO_SDP,
-    T1,
-    T2,
-    TRANSACTION_TIMEOUT_S,
-    ReceivedSipMessage,
-)
+from loadtests.phones.wire import SAMPLE_AUDIO_SDP, T1, T2, TRANSACTION_TIMEOUT_S, ReceivedSipMessage
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 DOMAIN: Final = "example.com"
@@ -24,9 +18,7 @@ TIMEOUT_PSEUDO_STATUS: Final = 1  # pseudo status: no final response arrived
 _MAX_DIGEST_CHALLENGES: Final = 3
 # Without REFER, the server carries out transfers itself.
 _ALLOW_HEADER: Final = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
-_CHALLENGE_HEADER: Final = (
-    'Proxy-Authenticate: Digest realm="carrier", nonce="4e6f6e6365", qop="auth"\r\n'
-)
+_CHALLENGE_HEADER: Final = 'Proxy-Authenticate: Digest realm="carrier", nonce="4e6f6e6365", qop="auth"\r\n'
 
 Address = tuple[str, int]
 ResponseHandler = Callable[[int, ReceivedSipMessage | None], object]
@@ -89,18 +81,13 @@ class UserAgent:
     """
 
     def __init__(
-        self,
-        role: str,
-        user: str,
-        address: Address,
-        scheduler: Scheduler,
-        send: Callable[[UserAgent, bytes], object],
+        self, role: str, user: str, address: Address, scheduler: Scheduler, send: Callable[[UserAgent, bytes], object]
     ) -> None:
         self.role, self.user, self.address, self.scheduler = role, user, address, scheduler
         self.requires_auth_for_calls = False
         self.is_offline = False
-        self.on_incoming_call: Callable[[Leg, ReceivedSipMessage], object] = lambda leg, _: (
-            self.send_final_response(leg, 404)
+        self.on_incoming_call: Callable[[Leg, ReceivedSipMessage], object] = lambda leg, _: self.send_final_response(
+            leg, 404
         )
         self._send_callback = send
         self._hostport = "{}:{}".format(*address)
@@ -124,9 +111,7 @@ class UserAgent:
         elif existing := self._server_transactions.get((message.branch, message.method)):
             self._transmit(existing.retransmission_bytes)
         else:
-            server = self._server_transactions[message.branch, message.method] = Transaction(
-                message
-            )
+            server = self._server_transactions[message.branch, message.method] = Transaction(message)
             self._on_request(server)
 
     # -- Requests that this agent sends ------------------------------------------------------------
@@ -147,9 +132,7 @@ class UserAgent:
         """Cancel a call that has had a provisional response."""
         assert leg.invite is not None
         self._start_client_transaction(
-            Transaction(
-                ReceivedSipMessage(_build_cancel_or_failure_ack("CANCEL", leg.invite.request))
-            )
+            Transaction(ReceivedSipMessage(_build_cancel_or_failure_ack("CANCEL", leg.invite.request)))
         )
 
     def hang_up(self, leg: Leg) -> None:
@@ -192,17 +175,9 @@ class UserAgent:
 
         def on_any_response(status: int, response: ReceivedSipMessage | None) -> None:
             credentials = Credentials(self.user, PASSWORD)
-            if (
-                response
-                and challenge_count < _MAX_DIGEST_CHALLENGES
-                and credentials.store_challenge(response)
-            ):
-                auth_header = credentials.authorization_header(
-                    method, leg.remote_target, self._new_unique_id()
-                )
-                self.send_request(
-                    leg, method, on_response, headers, auth_header, challenge_count + 1
-                )
+            if response and challenge_count < _MAX_DIGEST_CHALLENGES and credentials.store_challenge(response):
+                auth_header = credentials.authorization_header(method, leg.remote_target, self._new_unique_id())
+                self.send_request(leg, method, on_response, headers, auth_header, challenge_count + 1)
             else:
                 on_response(status, response)
 
@@ -237,12 +212,7 @@ class UserAgent:
         self._client_transactions[request.branch, request.method] = transaction
         max_interval_s = TRANSACTION_TIMEOUT_S if request.method == "INVITE" else T2
         self._send_reliably(
-            transaction,
-            request.data,
-            max_interval_s,
-            transaction.on_response,
-            TIMEOUT_PSEUDO_STATUS,
-            None,
+            transaction, request.data, max_interval_s, transaction.on_response, TIMEOUT_PSEUDO_STATUS, None
         )
 
     def _send_reliably(
@@ -294,9 +264,7 @@ class UserAgent:
         leg, tag = transaction.leg, response.tag("to")
         assert leg is not None
         if response.status >= 300:
-            self._transmit(
-                _build_cancel_or_failure_ack("ACK", transaction.request, response.get("to"))
-            )
+            self._transmit(_build_cancel_or_failure_ack("ACK", transaction.request, response.get("to")))
             return
         if tag in transaction.ack_by_to_tag:
             self._transmit(transaction.ack_by_to_tag[tag])
@@ -304,15 +272,7 @@ class UserAgent:
         is_unwanted = False
         if not transaction.request.tag("to"):
             if is_unwanted := bool(leg.invite_final_status):
-                leg = Leg(
-                    self,
-                    leg.call_id,
-                    leg.from_header,
-                    "",
-                    "",
-                    leg.started_at,
-                    invite_final_status=200,
-                )
+                leg = Leg(self, leg.call_id, leg.from_header, "", "", leg.started_at, invite_final_status=200)
                 leg.local_cseq = int(_cseq(response))
             leg.to_header, leg.route_set = response.get("to"), response.route[::-1]
         leg.remote_target = response.contact_uri or leg.remote_target
@@ -374,9 +334,7 @@ class UserAgent:
             return
         tag = self._new_unique_id()
         local, remote = f"{request.get('to')};tag={tag}", request.get("from")
-        leg = Leg(
-            self, request.get("call-id"), local, remote, request.contact_uri, self.scheduler.now
-        )
+        leg = Leg(self, request.get("call-id"), local, remote, request.contact_uri, self.scheduler.now)
         leg.route_set, leg.remote_cseq, leg.invite = request.route, int(_cseq(request)), transaction
         transaction.leg = self._legs[leg.call_id, tag] = leg
         self._respond(transaction, 100)
@@ -406,9 +364,9 @@ class UserAgent:
                 leg.on_event("transferred")
 
     def _on_ack(self, ack: ReceivedSipMessage) -> None:
-        server = self._server_transactions.get(
-            (ack.branch, "INVITE")
-        ) or self._invite_transactions.get(_invite_key(ack))
+        server = self._server_transactions.get((ack.branch, "INVITE")) or self._invite_transactions.get(
+            _invite_key(ack)
+        )
         if server is None or server.status < 200:
             return
         server.is_retransmitting = False

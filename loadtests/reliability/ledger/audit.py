@@ -35,8 +35,7 @@ class Violation(NamedTuple):
         if self.call is None:
             return self.text
         return (
-            f"{self.call.dialled_number} {'hidden ' * self.call.hides_topology}"
-            f"{self.call.scenario_name}: {self.text}"
+            f"{self.call.dialled_number} {'hidden ' * self.call.hides_topology}{self.call.scenario_name}: {self.text}"
         )
 
 
@@ -78,14 +77,10 @@ def audit_traffic(
     for call in traffic.calls.values():
         original_call = call.call_before_transfer or call
         has_failed = any(
-            any(_find_call_violations(x))
-            for x in (original_call, original_call.transfer_target_call)
-            if x is not None
+            any(_find_call_violations(x)) for x in (original_call, original_call.transfer_target_call) if x is not None
         )
         call_faults = [*_find_call_violations(call)]
-        cdr_faults = [
-            *_find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))
-        ]
+        cdr_faults = [*_find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))]
         faults = call_faults + cdr_faults
         if faults and had_replication_outage(original_call):
             faults, permitted_failures = [], permitted_failures + 1
@@ -98,9 +93,7 @@ def audit_traffic(
 def _find_call_violations(call: Call) -> Iterator[str]:
     """Yield the ways in which a call did not go as planned for its parties."""
     yield from (f"failed: {problem}" for problem in call.problems)
-    if call.problems or (
-        call.call_before_transfer is not None and call.call_before_transfer.problems
-    ):
+    if call.problems or (call.call_before_transfer is not None and call.call_before_transfer.problems):
         return
     kind, answered = CALL_SCENARIOS[call.scenario_name], call.answered_legs
     expected = 200 if kind.roles_allowed_to_answer else kind.callee_response_status or 487
@@ -129,11 +122,7 @@ def _find_teardown_violations(call: Call, callee: Leg) -> Iterator[str]:
             yield f"failed: the BYE of the {name} got {leg.bye_status}"
         elif not is_transferor and not 0 < original_call.hung_up_at <= leg.ended_at:
             yield f"failed: the {name} was cut off"
-    if (
-        call.transfer_target_call is not None
-        and call.caller is not None
-        and not call.caller.received_reinvite_count
-    ):
+    if call.transfer_target_call is not None and call.caller is not None and not call.caller.received_reinvite_count:
         yield "failed: the transferee was never connected to the target"
 
 
@@ -147,17 +136,11 @@ def _find_ringing_violations(call: Call) -> Iterator[str]:
             yield f"left ringing: {leg.agent.role}"
     if call.scenario_name == "unanswered" and len(call.callees) > 1:
         ringing_s = call.callees[-1].started_at - call.callees[0].started_at
-        if (
-            not _RING_TIMEOUT_S - _MAX_FAILOVER_DELAY_S
-            <= ringing_s
-            <= _RING_TIMEOUT_S + _MAX_FAILOVER_DELAY_S / 2
-        ):
+        if not _RING_TIMEOUT_S - _MAX_FAILOVER_DELAY_S <= ringing_s <= _RING_TIMEOUT_S + _MAX_FAILOVER_DELAY_S / 2:
             yield f"ring timeout wrong: voicemail was called after {ringing_s:.0f} s"
 
 
-def _find_cdr_violations(
-    call: Call, cdrs: Sequence[Cdr], has_failed: bool, is_split: bool = False
-) -> Iterator[str]:
+def _find_cdr_violations(call: Call, cdrs: Sequence[Cdr], has_failed: bool, is_split: bool = False) -> Iterator[str]:
     """Yield the ways in which a call's CDRs differ from what its parties observed.
 
     `cdrs` are the call's CDRs, merged from all nodes. If `has_failed` is True, only the number of
@@ -179,21 +162,14 @@ def _find_cdr_violations(
 
 def _find_billing_violations(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> Iterator[str]:
     original_call = call.call_before_transfer or call
-    legs = [
-        original_call.caller,
-        *(original_call.transfer_target_call or original_call).answered_legs,
-    ]
+    legs = [original_call.caller, *(original_call.transfer_target_call or original_call).answered_legs]
     last_at = max(max(leg.ended_at, leg.bye_completed_at) for leg in legs if leg is not None)
     confirmed_at = callee.first_acked_at if call.caller is None else call.caller.final_response_at
     if is_split:  # the node that writes the CDR may have seen only a retransmission
         confirmed_at = max(confirmed_at, callee.last_acked_at)
     min_duration_s = original_call.hung_up_at - confirmed_at
     max_duration_s = last_at - callee.final_response_at
-    if (
-        not min_duration_s - _CDR_DURATION_TOLERANCE_S
-        <= cdr["duration"]
-        <= max_duration_s + _CDR_DURATION_TOLERANCE_S
-    ):
+    if not min_duration_s - _CDR_DURATION_TOLERANCE_S <= cdr["duration"] <= max_duration_s + _CDR_DURATION_TOLERANCE_S:
         expected = f"{min_duration_s:.1f} to {max_duration_s:.1f} s"
         yield f"duration wrong: {expected}, but it says {_summarize_cdr(cdr)}"
     role = callee.agent.role

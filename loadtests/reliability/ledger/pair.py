@@ -15,12 +15,7 @@ from loadtests.nodes import keepalived
 from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, ServerFailed, Sipherd, wait_until
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
-from loadtests.reliability.ledger.traffic import (
-    GATEWAY_IP_BY_ROLE,
-    PHONES_IP,
-    SUBSCRIBER_PREFIX,
-    VIRTUAL_IP,
-)
+from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, SUBSCRIBER_PREFIX, VIRTUAL_IP
 from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables, run_in_db_transaction
@@ -41,9 +36,7 @@ class HighAvailabilityNode(Sipherd):
         self.cdr_file = directory / setup.CDR_FILE
         self.database_url = f"sqlite:///{self.runtime_dir}/sipherd.db"
         self._keepalived_processes: list[subprocess.Popen[bytes]] = []
-        network.run_ip_command(
-            node_number, "addr", "add", f"{setup.NODE_IPS[node_number]}/24", "dev", "eth0"
-        )
+        network.run_ip_command(node_number, "addr", "add", f"{setup.NODE_IPS[node_number]}/24", "dev", "eth0")
         network.run_ip_command(node_number, "route", "add", "default", "via", _ROUTER_IP)
 
     def configure(self, peer: HighAvailabilityNode) -> None:
@@ -57,9 +50,7 @@ class HighAvailabilityNode(Sipherd):
         """Add subscribers for the first `count` phone numbers that the test calls use."""
         names = [f"{SUBSCRIBER_PREFIX}{serial:05}" for serial in range(1, count + 1)]
         users = [build_password_update(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
-        run_in_db_transaction(
-            self.database_url, lambda db: [user.value for user in write_users(db, users, False)]
-        )
+        run_in_db_transaction(self.database_url, lambda db: [user.value for user in write_users(db, users, False)])
 
     def erase_disk(self) -> None:
         """Simulate a replaced disk: empty the node's runtime directory and recreate the database
@@ -76,9 +67,7 @@ class HighAvailabilityNode(Sipherd):
         """Wait until the node's health check reports that it handles requests and is
         synchronised.
         """
-        if not wait_until(
-            lambda: self._health() is HealthStatus.SERVING, _NODE_STATE_CHANGE_TIMEOUT_S, 0.2
-        ):
+        if not wait_until(lambda: self._health() is HealthStatus.SERVING, _NODE_STATE_CHANGE_TIMEOUT_S, 0.2):
             raise ServerFailed(f"node {self.node_number}: {check_health(self.runtime_dir).reason}")
 
     def _health(self) -> HealthStatus:
@@ -96,32 +85,21 @@ class HighAvailabilityNode(Sipherd):
         """Add or remove the virtual IP."""
         if should_have_ip != self.has_virtual_ip:
             action = "add" if should_have_ip else "del"
-            self.network.run_ip_command(
-                self.node_number, "addr", action, f"{VIRTUAL_IP}/24", "dev", "eth0"
-            )
+            self.network.run_ip_command(self.node_number, "addr", action, f"{VIRTUAL_IP}/24", "dev", "eth0")
 
     def announce_virtual_ip(self) -> None:
         """Make the router send the virtual IP's traffic here, as a gratuitous ARP does."""
         command = ["cat", "/sys/class/net/eth0/address"]
         mac = subprocess.check_output(self.network.command_in_namespace(self.node_number, command))
         self.network.run_ip_command(
-            PHONES_NAMESPACE,
-            "neigh",
-            "replace",
-            VIRTUAL_IP,
-            "lladdr",
-            mac.decode().strip(),
-            "dev",
-            "br0",
+            PHONES_NAMESPACE, "neigh", "replace", VIRTUAL_IP, "lladdr", mac.decode().strip(), "dev", "br0"
         )
 
     def configure_linux_bridge_port(self, *options: str) -> None:
         """Reconfigure the node's port on the Linux network bridge with `ip link set` options, for
         example to unplug it.
         """
-        self.network.run_ip_command(
-            PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", *options
-        )
+        self.network.run_ip_command(PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", *options)
 
     def start_keepalived(self) -> None:
         """Start keepalived and its helper script `tell-keepalived`. Both use the files that sipherd
@@ -130,9 +108,7 @@ class HighAvailabilityNode(Sipherd):
         directory = self.directory
         texts = {
             "keepalived.conf": keepalived.build_keepalived_config(VIRTUAL_IP),
-            "tell-keepalived": keepalived.SHIPPED_CONFIG_PATH.with_name(
-                "tell-keepalived"
-            ).read_text(),
+            "tell-keepalived": keepalived.SHIPPED_CONFIG_PATH.with_name("tell-keepalived").read_text(),
         }
         for name, text in texts.items():
             local_text = text.replace("/run/sipherd-health", f"{directory}/health")
@@ -172,15 +148,10 @@ class ActiveStandbyPair:
 
     def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool) -> None:
         # otherwise the bridge takes the address of a port, and changes it when that is unplugged
-        network.run_ip_command(
-            PHONES_NAMESPACE, "link", "set", "br0", "address", "02:00:00:00:00:01"
-        )
+        network.run_ip_command(PHONES_NAMESPACE, "link", "set", "br0", "address", "02:00:00:00:00:01")
         for address in (f"{_ROUTER_IP}/24", PHONES_IP, *GATEWAY_IP_BY_ROLE.values()):
             network.run_ip_command(PHONES_NAMESPACE, "addr", "add", address, "dev", "br0")
-        self.nodes = [
-            HighAvailabilityNode(network, directory / str(node_ip), node_ip)
-            for node_ip in setup.NODE_IPS
-        ]
+        self.nodes = [HighAvailabilityNode(network, directory / str(node_ip), node_ip) for node_ip in setup.NODE_IPS]
         self.active_node, self.standby_node = self.nodes
         self._uses_keepalived = uses_keepalived
         # in monotonic time: when replication was cut, and when both nodes received traffic
@@ -212,15 +183,9 @@ class ActiveStandbyPair:
             time.sleep(1.0)
             for node in self.nodes:
                 node.wait_until_healthy()
-        if not wait_until(
-            lambda: sum(x.has_virtual_ip for x in self.nodes) == 1,
-            _NODE_STATE_CHANGE_TIMEOUT_S,
-            0.2,
-        ):
+        if not wait_until(lambda: sum(x.has_virtual_ip for x in self.nodes) == 1, _NODE_STATE_CHANGE_TIMEOUT_S, 0.2):
             raise ServerFailed("the virtual IP is not on exactly one node")
-        self.active_node, self.standby_node = sorted(
-            self.nodes, key=lambda node: not node.has_virtual_ip
-        )
+        self.active_node, self.standby_node = sorted(self.nodes, key=lambda node: not node.has_virtual_ip)
 
     def _boot(self, node: HighAvailabilityNode) -> None:
         node.configure_linux_bridge_port("master", "br0")
@@ -233,9 +198,7 @@ class ActiveStandbyPair:
             member.add_or_remove_virtual_ip(member is node)
         node.announce_virtual_ip()
 
-    def _simulate_keepalived_failover(
-        self, holder: HighAvailabilityNode, delay_s: float = 0.0
-    ) -> None:
+    def _simulate_keepalived_failover(self, holder: HighAvailabilityNode, delay_s: float = 0.0) -> None:
         if not self._uses_keepalived:
             time.sleep(delay_s)
             self._move_virtual_ip_to(holder)

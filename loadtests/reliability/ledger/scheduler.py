@@ -27,9 +27,7 @@ class Scheduler:
 
     def call_later(self, delay_s: float, action: Callable[..., object], *arguments: object) -> None:
         """Run an action after a delay."""
-        heapq.heappush(
-            self._queue, (self.now + delay_s, next(self._tie_break_counter), action, arguments)
-        )
+        heapq.heappush(self._queue, (self.now + delay_s, next(self._tie_break_counter), action, arguments))
 
     def run_until(self, end: float) -> None:
         """Run the actions that are due up to the time `end`, and advance the clock to it."""

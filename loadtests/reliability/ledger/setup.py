@@ -19,9 +19,7 @@ _TOPOLOGY_HIDING_LINES: Final = (
 
 
 def _read_tutorial(language: str) -> list[str]:
-    return re.findall(
-        rf"(?s)```{language}\n(.*?)```", (PROJECT_ROOT / "docs/provider.md").read_text()
-    )
+    return re.findall(rf"(?s)```{language}\n(.*?)```", (PROJECT_ROOT / "docs/provider.md").read_text())
 
 
 def _apply_regex_replacements(text: str, *changes: tuple[str, str]) -> str:
@@ -37,10 +35,7 @@ def build_policy() -> str:
     """
     return _apply_regex_replacements(
         _read_tutorial("python")[0],
-        (
-            re.escape(_LINE_AFTER_TOPOLOGY_HIDING),
-            _TOPOLOGY_HIDING_LINES + _LINE_AFTER_TOPOLOGY_HIDING,
-        ),
+        (re.escape(_LINE_AFTER_TOPOLOGY_HIDING), _TOPOLOGY_HIDING_LINES + _LINE_AFTER_TOPOLOGY_HIDING),
     )
 
 

@@ -15,13 +15,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from loadtests.phones.wire import ReceivedSipMessage
-from loadtests.reliability.ledger.agent import (
-    DOMAIN,
-    TIMEOUT_PSEUDO_STATUS,
-    Address,
-    Leg,
-    UserAgent,
-)
+from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Address, Leg, UserAgent
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 VIRTUAL_IP: Final = "192.0.2.100"
@@ -93,9 +87,7 @@ class Call:
     def has_ended(self) -> bool:
         """True once all legs of the call have ended and no BYE is still awaiting its response."""
         legs = [*self.callees, *filter(None, [self.caller])]
-        has_started = (
-            self.caller is not None or self.call_before_transfer is not None or bool(self.problems)
-        )
+        has_started = self.caller is not None or self.call_before_transfer is not None or bool(self.problems)
         return has_started and all(
             leg.ended_at and (leg.bye_completed_at or leg.end_cause != "own BYE") for leg in legs
         )
@@ -104,9 +96,7 @@ class Call:
 class SimulatedTraffic:
     """The simulated phones, two carriers and voicemail server, and a record of all their calls."""
 
-    def __init__(
-        self, scheduler: Scheduler, send: Callable[[UserAgent, bytes], object], seed: int
-    ) -> None:
+    def __init__(self, scheduler: Scheduler, send: Callable[[UserAgent, bytes], object], seed: int) -> None:
         self.scheduler, self._send = scheduler, send
         self._random = random.Random(seed)
         self.calls: dict[str, Call] = {}  # by dialled number
@@ -136,9 +126,7 @@ class SimulatedTraffic:
                 return call.call_before_transfer or call
         return None
 
-    def start_call(
-        self, scenario_names: list[str] | None = None, topology_hiding_fraction: float = 0.25
-    ) -> Call:
+    def start_call(self, scenario_names: list[str] | None = None, topology_hiding_fraction: float = 0.25) -> Call:
         """Start a new test call: register its phones and then dial.
 
         Its scenario is chosen at random from `scenario_names`, by default from all of
@@ -150,10 +138,7 @@ class SimulatedTraffic:
         if kind == "transferred":
             target = self._random.choice(("transfer to phone", "transfer to carrier"))
             call.transfer_target_call = self._plan_call(target, hides_topology=False)
-            (
-                call.transfer_target_call.call_before_transfer,
-                call.transfer_target_call.billed_user,
-            ) = (
+            (call.transfer_target_call.call_before_transfer, call.transfer_target_call.billed_user) = (
                 call,
                 call.dialled_number,
             )
@@ -175,13 +160,8 @@ class SimulatedTraffic:
         return f"{prefix}{self._last_phone_number_suffix:05}"
 
     def _plan_call(self, kind: str, hides_topology: bool) -> Call:
-        number, uniform = (
-            self._new_phone_number(CALL_SCENARIOS[kind].dialled_number_prefix),
-            self._random.uniform,
-        )
-        call = Call(
-            kind, number, hides_topology, uniform(0.3, 6), uniform(1, 14), self.scheduler.now
-        )
+        number, uniform = (self._new_phone_number(CALL_SCENARIOS[kind].dialled_number_prefix), self._random.uniform)
+        call = Call(kind, number, hides_topology, uniform(0.3, 6), uniform(1, 14), self.scheduler.now)
         self.calls[number] = call
         return call
 
@@ -212,9 +192,7 @@ class SimulatedTraffic:
 
     def _dial(self, call: Call, caller: UserAgent) -> None:
         host = DOMAIN if caller.role == "phone" else VIRTUAL_IP
-        call.caller = caller.dial(
-            call.dialled_number, host, f"{HIDE_TOPOLOGY_HEADER}: yes\r\n" * call.hides_topology
-        )
+        call.caller = caller.dial(call.dialled_number, host, f"{HIDE_TOPOLOGY_HEADER}: yes\r\n" * call.hides_topology)
         call.caller.on_event = partial(self._on_caller_event, call, call.caller)
         self.scheduler.call_later(WAIT_TIMEOUT_S, self._cancel_if_unanswered, call, call.caller)
 
@@ -307,8 +285,6 @@ class SimulatedTraffic:
         elif agent.role == "north" and call.scenario_name == "overflow":
             call_later(call.ring_s / 4, agent.send_final_response, leg, 503)
         else:
-            call_later(
-                0.05 if agent.role == "phone" else call.ring_s / 5, agent.send_180_ringing, leg
-            )
+            call_later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.send_180_ringing, leg)
             if status := CALL_SCENARIOS[call.scenario_name].callee_response_status:
                 call_later(call.ring_s, agent.send_final_response, leg, status)

@@ -45,9 +45,7 @@ ReplyHandler = TypeVar("ReplyHandler", bound=Callable[[Request, Reply], None])
 BranchHandler = TypeVar("BranchHandler", bound=Callable[[Request, Branch], None])
 TaskHandler = TypeVar("TaskHandler", bound=Callable[[Server], Coroutine[Any, Any, None]])
 EventHandler = TypeVar("EventHandler", bound=Callable[[Server, Event], Coroutine[Any, Any, None]])
-PasswordSource = TypeVar(
-    "PasswordSource", bound=Callable[[Server, str, str], Coroutine[Any, Any, str | None]]
-)
+PasswordSource = TypeVar("PasswordSource", bound=Callable[[Server, str, str], Coroutine[Any, Any, str | None]])
 
 
 class HandlerRegistration(NamedTuple):
@@ -286,18 +284,13 @@ HandlerFunction = TypeVar("HandlerFunction", bound=Callable[..., Any])
 
 
 def _register_handler(
-    kind: str,
-    handler: HandlerFunction,
-    methods_or_events: tuple[str, ...] = (),
-    options: dict[str, Any] | None = None,
+    kind: str, handler: HandlerFunction, methods_or_events: tuple[str, ...] = (), options: dict[str, Any] | None = None
 ) -> HandlerFunction:
     """Check the signature of a decorated policy function, and add the function to the handler list
     of the module that is being imported. `kind` is the decorator's name.
     """
     is_async = kind not in _SYNCHRONOUS_DECORATORS
-    signature = (
-        f"{'async ' if is_async else ''}def handler({', '.join(PARAMETERS_BY_HANDLER_KIND[kind])})"
-    )
+    signature = f"{'async ' if is_async else ''}def handler({', '.join(PARAMETERS_BY_HANDLER_KIND[kind])})"
     if not inspect.isfunction(handler) or inspect.iscoroutinefunction(handler) != is_async:
         raise TypeError(f"@sipherd.{kind} must decorate `{signature}`")
     try:

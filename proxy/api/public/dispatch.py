@@ -30,11 +30,7 @@ class InitialRequestHandler:
     """
 
     def __init__(
-        self,
-        method: str,
-        function: Callable[..., Any],
-        adds_record_route: bool,
-        allows_preloaded_route: bool,
+        self, method: str, function: Callable[..., Any], adds_record_route: bool, allows_preloaded_route: bool
     ) -> None:
         self.function = function
         self.adds_record_route = adds_record_route and method in DIALOG_FORMING_METHODS
@@ -107,9 +103,7 @@ class HandlerDispatcher:
     def _route_initial(self, request: InternalRequest) -> Any:
         method = request.method
         handler = self._initial_request_handlers.get(method)
-        has_route = (
-            request.message.has(ROUTE) and len(request.forwarding.get_remaining_routes()) > 0
-        )
+        has_route = request.message.has(ROUTE) and len(request.forwarding.get_remaining_routes()) > 0
         if handler is None:
             is_ping = method == "OPTIONS" and not has_route and request.is_for_us
             if is_ping and not request._parsed_uri().user:
@@ -129,11 +123,7 @@ class HandlerDispatcher:
         if not self._in_dialog_handlers:
             return _default_in_dialog_action(request)
         handler = self._in_dialog_handlers.get(request.method, self._fallback_in_dialog_handler)
-        return (
-            _default_in_dialog_action(request)
-            if handler is None
-            else _run_in_dialog_handler(handler, request)
-        )
+        return _default_in_dialog_action(request) if handler is None else _run_in_dialog_handler(handler, request)
 
 
 class CatchAllRequestDispatcher:
@@ -184,9 +174,7 @@ async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalR
         await _default_in_dialog_action(request)
 
 
-async def _handle_in_dialog_without_own_route(
-    request: InternalRequest, accepts_quality_reports: bool
-) -> None:
+async def _handle_in_dialog_without_own_route(request: InternalRequest, accepts_quality_reports: bool) -> None:
     """Handle an in-dialog request that lacks the signed Route entry from this server's
     Record-Route.
 
@@ -207,9 +195,7 @@ async def _raise_parse_error_when_awaited(errors: list[BadMessage]) -> None:
     raise errors.pop()
 
 
-def _make_default_action(
-    request: InternalRequest, status: int, reason: str = "", headers: bytes = b""
-) -> Any:
+def _make_default_action(request: InternalRequest, status: int, reason: str = "", headers: bytes = b"") -> Any:
     action = UnhandledRequestAction.__new__(UnhandledRequestAction)
     action.request = request
     action.status = status

@@ -18,13 +18,9 @@ from proxy.shm.gateway_table import IS_DOWN_FIELD, GatewayTable
 GATEWAY_SKIP_MODES: Final = ("unavailable", "unresponsive", "none")
 
 
-def has_gateway_with_capacity(
-    request: ProxyRequest, gateways: str | Routes, load_balancer_resource: str
-) -> bool:
+def has_gateway_with_capacity(request: ProxyRequest, gateways: str | Routes, load_balancer_resource: str) -> bool:
     """Return True if any gateway of a set is enabled, up and below its call limit."""
-    members = _resolve_gateway_set(
-        request.worker.features[Gateways], gateways, load_balancer_resource
-    ).members
+    members = _resolve_gateway_set(request.worker.features[Gateways], gateways, load_balancer_resource).members
     return any(has_free_channel(request, member, load_balancer_resource) for member in members)
 
 
@@ -44,10 +40,7 @@ def select_gateways(
         raise ValueError(f"skip must be one of {', '.join(GATEWAY_SKIP_MODES)}, not {skip!r}")
     worker = request.worker
     feature = worker.features[Gateways]
-    table, gateway_set = (
-        feature.state_table,
-        _resolve_gateway_set(feature, gateways, load_balancer_resource),
-    )
+    table, gateway_set = (feature.state_table, _resolve_gateway_set(feature, gateways, load_balancer_resource))
     usable = [
         gateway
         for gateway in gateway_set.members
@@ -55,9 +48,7 @@ def select_gateways(
         and not (skip == "unresponsive" and _is_unresponsive(table, gateway))
         and is_below_call_limit(request, table, gateway, load_balancer_resource)
     ]
-    available = [
-        each for each in usable if table.is_gateway_available(each.state_table_row, worker.wall_ms)
-    ]
+    available = [each for each in usable if table.is_gateway_available(each.state_table_row, worker.wall_ms)]
     if round_robin_position is None:
         selector = feature.create_gateway_selector(gateway_set, worker, key, load_balancer_resource)
         in_order = iter(partial(selector.next_gateway, worker.wall_ms), None)
@@ -109,9 +100,7 @@ def mark_gateway_down(worker: WorkerContext, name: str) -> None:
     """Mark a gateway as down, unless a reload has removed it."""
     feature = worker.features[Gateways]
     gateway = feature.gateway(name)
-    if gateway and set_gateway_health(
-        feature.state_table, gateway.state_table_row, True, b"policy", worker.wall_ms
-    ):
+    if gateway and set_gateway_health(feature.state_table, gateway.state_table_row, True, b"policy", worker.wall_ms):
         log_gateway_state(worker, gateway)
 
 
@@ -126,18 +115,10 @@ def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -
         return None
     candidates = feature.index_by_source_address.gateways_at_host(host)
     if set_name:
-        gateway_sets = [
-            item for name, item in feature.sets.items() if _matches_set_name(name, set_name)
-        ]
-        candidates = {
-            gateway
-            for gateway in candidates
-            if any(gateway in item.members for item in gateway_sets)
-        }
+        gateway_sets = [item for name, item in feature.sets.items() if _matches_set_name(name, set_name)]
+        candidates = {gateway for gateway in candidates if any(gateway in item.members for item in gateway_sets)}
     matching = [
-        item
-        for item in candidates
-        if not port or feature.index_by_source_address.has_host_and_port(item, host, port)
+        item for item in candidates if not port or feature.index_by_source_address.has_host_and_port(item, host, port)
     ]
     return min(matching, key=lambda item: item.name, default=None)
 
@@ -149,9 +130,7 @@ def _matches_set_name(name: str, requested_name: str) -> bool:
     return requested_name in (name, name.partition(":")[0])
 
 
-def _resolve_gateway_set(
-    gateways_feature: Gateways, gateways: str | Routes, load_balancer_resource: str
-) -> GatewaySet:
+def _resolve_gateway_set(gateways_feature: Gateways, gateways: str | Routes, load_balancer_resource: str) -> GatewaySet:
     if isinstance(gateways, Routes):
         return gateways
     gateway_set = gateways_feature.get_gateway_set(gateways)

@@ -8,12 +8,7 @@ from typing import Any, Final
 
 from proxy.api.branch_hook import BranchHandler
 from proxy.api.public.decorators import HandlerRegistration
-from proxy.api.public.dispatch import (
-    ANY_METHOD,
-    CatchAllRequestDispatcher,
-    HandlerDispatcher,
-    InitialRequestHandler,
-)
+from proxy.api.public.dispatch import ANY_METHOD, CatchAllRequestDispatcher, HandlerDispatcher, InitialRequestHandler
 from proxy.api.public.records import Event
 from proxy.api.public.request import to_public_request
 from proxy.api.public.server import create_public_server_api
@@ -51,8 +46,7 @@ class PolicyHandlers:
         if ANY_METHOD in by_method:  # these methods need their own entries, which add Record-Route
             by_method = dict.fromkeys(DIALOG_FORMING_METHODS, by_method[ANY_METHOD]) | by_method
         initial_handlers = {
-            method: InitialRequestHandler(method, item.function, **item.options)
-            for method, item in by_method.items()
+            method: InitialRequestHandler(method, item.function, **item.options) for method, item in by_method.items()
         }
         in_dialog = {
             key: item.function
@@ -61,23 +55,17 @@ class PolicyHandlers:
         }
         on_reply = self._single_handler_of_kind("on_reply")
         on_branch = self._single_handler_of_kind("on_branch")
-        dispatcher = HandlerDispatcher(
-            initial_handlers, in_dialog, on_reply, "accept_quality_report" in used_names
-        )
+        dispatcher = HandlerDispatcher(initial_handlers, in_dialog, on_reply, "accept_quality_report" in used_names)
         on_every_request = self._single_handler_of_kind("on_every_request")
         namespace[ROUTE_FUNCTION_GLOBAL_NAME] = (
-            dispatcher.route
-            if on_every_request is None
-            else CatchAllRequestDispatcher(on_every_request).route
+            dispatcher.route if on_every_request is None else CatchAllRequestDispatcher(on_every_request).route
         )
         self.handles_invites = "INVITE" in initial_handlers or on_every_request is not None
         self.handles_acks = any(item.options.get("acks") for item in registered_handlers)
         self.on_reply = None if on_reply is None else dispatcher.run_on_reply_handler
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
         source = self._single_handler_of_kind("password_source")
-        self.find_password = source and _wrap_requestless_handler(
-            source, namespace, _decode_password_arguments
-        )
+        self.find_password = source and _wrap_requestless_handler(source, namespace, _decode_password_arguments)
         self.on_start = [
             _wrap_requestless_handler(item.function, namespace)
             for item in self._registered_handlers_of_kind("on_start")
@@ -93,38 +81,24 @@ class PolicyHandlers:
                 self.on_event.setdefault(name, []).append(task)
 
     def _registered_handlers_of_kind(self, kind: str) -> list[HandlerRegistration]:
-        return [
-            registration
-            for registration in self.registered_handlers
-            if registration.decorator_name == kind
-        ]
+        return [registration for registration in self.registered_handlers if registration.decorator_name == kind]
 
     def _single_handler_of_kind(self, kind: str) -> Any:
-        return next(
-            (registration.function for registration in self._registered_handlers_of_kind(kind)),
-            None,
-        )
+        return next((registration.function for registration in self._registered_handlers_of_kind(kind)), None)
 
 
 def _reject_duplicate_handlers(registered_handlers: Sequence[HandlerRegistration]) -> None:
     """Raise ConfigError if two handlers claim the same messages, or two jobs share a name."""
     first_by_key: dict[tuple[str, str], HandlerRegistration] = {}
     catch_all = next(
-        (
-            registration
-            for registration in registered_handlers
-            if registration.decorator_name == "on_every_request"
-        ),
+        (registration for registration in registered_handlers if registration.decorator_name == "on_every_request"),
         None,
     )
     for registration in registered_handlers:
         if catch_all is not None and registration.decorator_name in ("on_request", "on_in_dialog"):
             reason = f"on_every_request at {catch_all.source_location} gets all requests"
             raise ConfigError(
-                [
-                    f"{registration.source_location}: {registration.decorator_name} "
-                    f"would never run, because {reason}."
-                ]
+                [f"{registration.source_location}: {registration.decorator_name} would never run, because {reason}."]
             )
         if registration.decorator_name == "every":  # its schedule is stored under its name
             keys: Sequence[str] = (registration.function.__name__,)
@@ -136,28 +110,19 @@ def _reject_duplicate_handlers(registered_handlers: Sequence[HandlerRegistration
             earlier = first_by_key.setdefault((registration.decorator_name, key), registration)
             if earlier is not registration:
                 description = (
-                    registration.decorator_name
-                    if key == ANY_METHOD
-                    else f"{registration.decorator_name} for {key}"
+                    registration.decorator_name if key == ANY_METHOD else f"{registration.decorator_name} for {key}"
                 )
                 raise ConfigError(
-                    [
-                        f"{registration.source_location}: {description} is "
-                        f"already at {earlier.source_location}."
-                    ]
+                    [f"{registration.source_location}: {description} is already at {earlier.source_location}."]
                 )
 
 
-def _call_on_branch(
-    handler: Callable[..., Any], request: Any, target: Target, gateway: str | None
-) -> None:
+def _call_on_branch(handler: Callable[..., Any], request: Any, target: Target, gateway: str | None) -> None:
     handler(to_public_request(request), create_public_branch(target, gateway))
 
 
 def _wrap_requestless_handler(
-    handler: Callable[..., Any],
-    namespace: dict[str, object],
-    convert: Callable[..., Sequence[object]] = lambda: (),
+    handler: Callable[..., Any], namespace: dict[str, object], convert: Callable[..., Sequence[object]] = lambda: ()
 ) -> Any:
     """Adapt a policy handler that has no request, such as `on_start`, to receive a
     `sipherd.Server`.
@@ -168,9 +133,7 @@ def _wrap_requestless_handler(
 
     @wraps(handler)
     async def run_handler(runner: Any, *arguments: Any) -> Any:
-        _policy = namespace.get(
-            ROUTE_FUNCTION_GLOBAL_NAME
-        )  # keeps the policy loaded across a reload
+        _policy = namespace.get(ROUTE_FUNCTION_GLOBAL_NAME)  # keeps the policy loaded across a reload
         return await handler(create_public_server_api(runner), *convert(*arguments))
 
     return run_handler

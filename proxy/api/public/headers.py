@@ -109,9 +109,7 @@ class Headers:
         """
         changes, encoded = self._writable_changes(), encode_text(name)
         header_line(name, value)  # an invalid value must not remove the existing lines
-        if self._underlying_sip_message().named(
-            encoded
-        ):  # otherwise the new line would precede the received ones
+        if self._underlying_sip_message().named(encoded):  # otherwise the new line would precede the received ones
             existing = self._values(encoded)
             changes.remove(encoded)
             for item in existing:
@@ -184,11 +182,7 @@ class Headers:
     def _underlying_sip_message(self) -> Message:
         if self._forwarded_request is not None:
             return self._forwarded_request.message
-        return (
-            self._received_message
-            if self._forwarded_response is None
-            else self._forwarded_response.outgoing_message
-        )
+        return self._received_message if self._forwarded_response is None else self._forwarded_response.outgoing_message
 
     def _pending_header_changes(self) -> HeaderChanges | None:
         if self._forwarded_request is not None:

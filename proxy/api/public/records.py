@@ -114,9 +114,7 @@ class Dialog:
             request.dialog.set_timeout(balance // price_per_second)
         """
         if not 1 <= seconds <= _MAX_CALL_TIMEOUT_S:
-            raise ValueError(
-                f"a call's timeout must be 1 to {_MAX_CALL_TIMEOUT_S} s, not {seconds}"
-            )
+            raise ValueError(f"a call's timeout must be 1 to {_MAX_CALL_TIMEOUT_S} s, not {seconds}")
         now = self._dialog.store.wall
         return self._dialog.modify_record(partial(_set_dialog_lifetime, seconds=seconds, now=now))
 

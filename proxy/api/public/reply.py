@@ -106,9 +106,7 @@ class Response:
 
     def _find_client_transaction(self) -> Any:
         message = self._received_message
-        client = self._worker.transaction_layer.find_client_transaction(
-            message.branch, message.cseq_method
-        )
+        client = self._worker.transaction_layer.find_client_transaction(message.branch, message.cseq_method)
         fork = self._fork
         if client is None and fork is not None:  # over TCP, a failure ends its transaction at once
             for branch in fork.branches:
@@ -120,11 +118,7 @@ class Response:
         return f"<{type(self).__name__} {self.status} {self.reason}>"
 
     def _message(self) -> Message:
-        return (
-            self._received_message
-            if self._internal_reply is None
-            else self._internal_reply.outgoing_message
-        )
+        return self._received_message if self._internal_reply is None else self._internal_reply.outgoing_message
 
 
 @cython.no_gc
@@ -163,13 +157,9 @@ class Reply(Response):
                 reply.change_status(486)
         """
         old_status = self._received_message.status
-        low, high = (
-            (101, 199) if old_status < 200 else (200, 299) if old_status < 300 else (300, 699)
-        )
+        low, high = (101, 199) if old_status < 200 else (200, 299) if old_status < 300 else (300, 699)
         if not low <= status <= high:
-            raise ValueError(
-                f"a {old_status} response can only become {low} to {high}, not {status}"
-            )
+            raise ValueError(f"a {old_status} response can only become {low} to {high}, not {status}")
         if not reason.isprintable():
             raise ValueError("a reason phrase must not contain control characters")
         phrase = encode_text(reason) if reason else reason_phrase(status)
@@ -211,9 +201,7 @@ class Reply(Response):
     def _set_status_line(self, line: bytes) -> None:
         outgoing = self._internal_reply.outgoing_message
         if line != _status_line(outgoing):
-            self._internal_reply.outgoing_message = parse(
-                line + outgoing.data[outgoing.first_line_end :]
-            )
+            self._internal_reply.outgoing_message = parse(line + outgoing.data[outgoing.first_line_end :])
 
 
 @cython.no_gc

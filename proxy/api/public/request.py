@@ -76,12 +76,7 @@ class Request(RequestEditor):
     # -- authentication ----------------------------------------------------------------------------
 
     def authorize(
-        self,
-        realm: str | None = None,
-        *,
-        www: bool | None = None,
-        check_user: bool = True,
-        password: str | None = None,
+        self, realm: str | None = None, *, www: bool | None = None, check_user: bool = True, password: str | None = None
     ) -> Awaitable[User | None]:
         """Authenticate the sender by digest (RFC 3261 §22).
 
@@ -109,9 +104,7 @@ class Request(RequestEditor):
         encoded_realm = None if realm is None else encode_text(realm)
         if password is not None or _is_ack(self._request):
             encoded_password = encode_text(password or "")
-            awaitable = authenticate(
-                self._request, encoded_realm, www, check_user, encoded_password
-            )
+            awaitable = authenticate(self._request, encoded_realm, www, check_user, encoded_password)
             return MappedAwaitable(MissingAwaitDetector("authorize", awaitable), to_public_user)
         return _make_authorization(self._request, encoded_realm, www, check_user)
 
@@ -176,9 +169,7 @@ class Request(RequestEditor):
             await request.relay(request.lookup() + request.lookup("sip:reception@example.com"))
         """
         aor = None if uri is None else parse_uri_from_policy(uri).raw
-        targets = (
-            lookup_contacts(self._request, aor, "") if any_method else self._request.lookup(aor)
-        )
+        targets = lookup_contacts(self._request, aor, "") if any_method else self._request.lookup(aor)
         return [to_public_target(target) for target in targets]
 
     def alias_lookup(self) -> Awaitable[bool]:
@@ -272,13 +263,7 @@ class Request(RequestEditor):
         """True if the caller has cancelled this INVITE."""
         return self._request.cancelled
 
-    def reply(
-        self,
-        status: int,
-        reason: str = "",
-        headers: NewHeaders | None = None,
-        body: bytes | str = b"",
-    ) -> None:
+    def reply(self, status: int, reason: str = "", headers: NewHeaders | None = None, body: bytes | str = b"") -> None:
         """Send a response. Nothing is sent if the request already has a final one.
 
         Args:
@@ -368,9 +353,7 @@ class Request(RequestEditor):
         core_targets = None if targets is None else _unwrap_targets(targets)
         if next_hop is not None or socket is not None:
             core_targets = _set_next_hop_and_socket(request, core_targets, next_hop, socket)
-        elif (
-            core_targets is None and not request.in_dialog and BranchHook in request.worker.features
-        ):
+        elif core_targets is None and not request.in_dialog and BranchHook in request.worker.features:
             core_targets = _set_next_hop_and_socket(request, None, None, None)
         is_empty = core_targets is not None and len(core_targets) == 0
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
@@ -444,9 +427,7 @@ class Request(RequestEditor):
         if fork is not None and not fork.open_branch_count:
             fork.first_branch_index_for_best_response = len(fork.branches)
 
-    def follow_redirect(
-        self, result: RelayResult, *, max_redirects: int = 5
-    ) -> Awaitable[RelayResult]:
+    def follow_redirect(self, result: RelayResult, *, max_redirects: int = 5) -> Awaitable[RelayResult]:
         """Follow a registered phone's 3xx response (call forwarding).
 
         The request enters its handler again with the new Request-URI, as a call that is placed by,
@@ -463,9 +444,7 @@ class Request(RequestEditor):
             result = await request.follow_redirect(await request.relay(request.lookup()))
         """
         awaitable = follow_if_redirected(self._request, unwrap_relay_result(result), max_redirects)
-        return MappedAwaitable(
-            MissingAwaitDetector("follow_redirect", awaitable), self._to_public_relay_result
-        )
+        return MappedAwaitable(MissingAwaitDetector("follow_redirect", awaitable), self._to_public_relay_result)
 
     # -- dialogs ----------------------------------------------------------------------------------
 
@@ -619,9 +598,7 @@ class Request(RequestEditor):
         awaitable = transfer_call(self._request, on_leave, notify, music, renegotiate)
         return MissingAwaitDetector("transfer", awaitable)
 
-    def park(
-        self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = ""
-    ) -> bool:
+    def park(self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = "") -> bool:
         """Answer this INVITE and park the caller. This needs `[dialog]`.
 
         Args:
@@ -696,9 +673,7 @@ class Request(RequestEditor):
             if not await request.accept_subscription():
                 request.reply(489)
         """
-        return MissingAwaitDetector(
-            "accept_subscription", handle_blf_subscribe(self._request, other_domains)
-        )
+        return MissingAwaitDetector("accept_subscription", handle_blf_subscribe(self._request, other_domains))
 
     def accept_quality_report(self) -> bool:
         """Store a phone's voice quality report (PUBLISH, RFC 6035) with its call, and reply 200.
@@ -736,9 +711,7 @@ class DigestAuthAwaitable:
         )
         if user is not NotImplemented:
             return known(to_public_user(user))
-        awaitable = authenticate(
-            self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
-        )
+        awaitable = authenticate(self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user)
         return _await_and_wrap_user(awaitable)
 
 
@@ -813,10 +786,7 @@ def _unwrap_targets(targets: Any) -> list[InternalTarget]:
 
 
 def _set_next_hop_and_socket(
-    request: InternalRequest,
-    targets: list[InternalTarget] | None,
-    next_hop: str | Uri | None,
-    socket: str | None,
+    request: InternalRequest, targets: list[InternalTarget] | None, next_hop: str | Uri | None, socket: str | None
 ) -> list[InternalTarget]:
     """Set the next hop and the sending socket on each target, and return the targets. If `targets`
     is None, the target comes from the request's Route or Request-URI.

@@ -9,17 +9,8 @@ from typing import Literal
 import cython
 
 from proxy.api.public.request_fields import RequestFields
-from proxy.api.public.saved_changes import (
-    SavedChanges,
-    checkpoint_request_changes,
-    roll_back_request_changes,
-)
-from proxy.api.public.values import (
-    Target,
-    Uri,
-    encode_text,
-    to_internal_target,
-)
+from proxy.api.public.saved_changes import SavedChanges, checkpoint_request_changes, roll_back_request_changes
+from proxy.api.public.values import Target, Uri, encode_text, to_internal_target
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.sip.header_ids import ROUTE
@@ -32,9 +23,7 @@ class RequestEditor(RequestFields):
 
     __slots__ = ()
 
-    def change_uri(
-        self, *, user: str | None = None, host: str | None = None, port: int | None = None
-    ) -> None:
+    def change_uri(self, *, user: str | None = None, host: str | None = None, port: int | None = None) -> None:
         """Change parts of the Request-URI, for `lookup` and for forwarding.
 
         A tel URI becomes a SIP URI with `user=phone` when it gets a host.
@@ -53,12 +42,7 @@ class RequestEditor(RequestFields):
         self._request.change_uri(user, host, port)
 
     def change_from(
-        self,
-        *,
-        name: str | None = None,
-        uri: str | Uri | None = None,
-        user: str | None = None,
-        host: str | None = None,
+        self, *, name: str | None = None, uri: str | Uri | None = None, user: str | None = None, host: str | None = None
     ) -> None:
         """Change the From header that the callee sees. The caller keeps seeing its own.
 
@@ -77,12 +61,7 @@ class RequestEditor(RequestFields):
         self._request.change_from(name, None if uri is None else encode_text(uri), user, host)
 
     def change_to(
-        self,
-        *,
-        name: str | None = None,
-        uri: str | Uri | None = None,
-        user: str | None = None,
-        host: str | None = None,
+        self, *, name: str | None = None, uri: str | Uri | None = None, user: str | None = None, host: str | None = None
     ) -> None:
         """Change the To header that the callee sees. The caller keeps seeing its own.
 
@@ -257,11 +236,7 @@ class RequestEditor(RequestFields):
         self._request.add_path()
 
     def hide_topology(
-        self,
-        *,
-        call_id: str | bool = False,
-        keep_user: bool = False,
-        dialog_id_in_user: bool = False,
+        self, *, call_id: str | bool = False, keep_user: bool = False, dialog_id_in_user: bool = False
     ) -> None:
         """Hide Via, Record-Route and Contact, so that each party sees only this server.
 

@@ -8,11 +8,7 @@ from typing import Any
 import cython
 
 from proxy.api.public.headers import Headers, create_headers_view
-from proxy.api.public.message_snapshot import (
-    Snapshot,
-    build_message_snapshot,
-    snapshot_from_message,
-)
+from proxy.api.public.message_snapshot import Snapshot, build_message_snapshot, snapshot_from_message
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
 from proxy.api.public.values import (
@@ -289,6 +285,4 @@ class RequestFields(Server):
             if forwarding.pending_header_changes is None
             else forwarding.pending_header_changes.new_header_value(header)
         )
-        return parse_name_addr(
-            new_value or forwarding.message.value(forwarding.message.first_header_index(header))
-        )
+        return parse_name_addr(new_value or forwarding.message.value(forwarding.message.first_header_index(header)))

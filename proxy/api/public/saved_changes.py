@@ -10,16 +10,7 @@ import cython
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges, header_name_key
 from proxy.registrar.lookup import Target
-from proxy.sip.header_ids import (
-    AUTHORIZATION,
-    CALL_ID,
-    CSEQ,
-    FROM,
-    PROXY_AUTHORIZATION,
-    ROUTE,
-    TO,
-    header_id,
-)
+from proxy.sip.header_ids import AUTHORIZATION, CALL_ID, CSEQ, FROM, PROXY_AUTHORIZATION, ROUTE, TO, header_id
 from proxy.sip.message import Message
 
 # The server's own edits, such as the removal of our credentials, are never undone.
@@ -49,18 +40,14 @@ class SavedChanges:
 
     def __init__(self) -> None:
         self._received_message: Message
-        self._message_with_body_set_by_policy: (
-            Message  # the message with the body that the policy has set
-        )
+        self._message_with_body_set_by_policy: Message  # the message with the body that the policy has set
         self._request_uri: bytes
         self._added_header_lines: list[bytes]
         self._header_edits: tuple[tuple[int, bytes | None], ...]
         raise TypeError("saved changes come from request.save_changes()")
 
 
-def checkpoint_request_changes(
-    forwarding_state: ForwardingState, received_request: Message
-) -> SavedChanges:
+def checkpoint_request_changes(forwarding_state: ForwardingState, received_request: Message) -> SavedChanges:
     """Return a checkpoint of the policy's changes to a request, for `roll_back_request_changes`.
 
     `forwarding_state` holds the changes. `received_request` is the request as it arrived.
@@ -76,10 +63,7 @@ def checkpoint_request_changes(
 
 
 def roll_back_request_changes(
-    forwarding_state: ForwardingState,
-    received_request: Message,
-    checkpoint: SavedChanges,
-    target: Target | None,
+    forwarding_state: ForwardingState, received_request: Message, checkpoint: SavedChanges, target: Target | None
 ) -> bytes:
     """Undo the policy's header and body changes since `checkpoint`.
 
@@ -97,8 +81,7 @@ def roll_back_request_changes(
         raise ValueError("these changes were saved from another request")
     changes = forwarding_state.pending_header_changes
     if changes is not None and (
-        changes.lines_to_insert != checkpoint._added_header_lines
-        or changes.line_edits != checkpoint._header_edits
+        changes.lines_to_insert != checkpoint._added_header_lines or changes.line_edits != checkpoint._header_edits
     ):
         if target is not None:
             _copy_header_changes_to_target(changes, checkpoint, target)
@@ -109,10 +92,7 @@ def roll_back_request_changes(
 
 
 def _restore_headers(
-    forwarding_state: ForwardingState,
-    changes: HeaderChanges,
-    saved: SavedChanges,
-    keeps_from_to: bool,
+    forwarding_state: ForwardingState, changes: HeaderChanges, saved: SavedChanges, keeps_from_to: bool
 ) -> None:
     edits = dict(saved._header_edits)
     for index, value in changes.line_edits:
@@ -126,19 +106,14 @@ def _restore_headers(
     changes.line_edits = tuple(edits.items())
 
 
-def _copy_header_changes_to_target(
-    changes: HeaderChanges, saved: SavedChanges, target: Target
-) -> None:
+def _copy_header_changes_to_target(changes: HeaderChanges, saved: SavedChanges, target: Target) -> None:
     """Copy the request's header changes since the checkpoint `saved` to one target.
 
     `changes` holds all of the policy's header changes so far. From and To are not copied.
     """
     changed_lines = {*changes.lines_to_insert} ^ {*saved._added_header_lines}
     names = [line.partition(b":")[0] for line in sorted(changed_lines)]
-    names += [
-        _header_name(changes.message, index)
-        for index, _ in {*changes.line_edits} - {*saved._header_edits}
-    ]
+    names += [_header_name(changes.message, index) for index, _ in {*changes.line_edits} - {*saved._header_edits}]
     for key, name in {header_name_key(item): item for item in names}.items():
         if key not in _NEVER_RESTORED_HEADERS and key not in (FROM, TO):
             remove_target_header(target, name)

@@ -27,9 +27,7 @@ class Sdp:
 
     __slots__ = ("_body_setter", "_message_getter")
 
-    def __init__(
-        self, get_message: Callable[[], Message], replace_body: Callable[[bytes], None] | None
-    ) -> None:
+    def __init__(self, get_message: Callable[[], Message], replace_body: Callable[[bytes], None] | None) -> None:
         self._message_getter = get_message
         self._body_setter = replace_body
 
@@ -108,9 +106,7 @@ class Sdp:
             request.sdp.remove_codecs("G729", "GSM")
         """
         unwanted = _normalize_codec_names(names)
-        return self._apply_filtered_sdp(
-            filter_codecs(self.text, "", lambda name: name not in unwanted)
-        )
+        return self._apply_filtered_sdp(filter_codecs(self.text, "", lambda name: name not in unwanted))
 
     def disable_media(self, media: str) -> None:
         """Reject all streams of a type, such as "video", by setting their port to 0.

@@ -70,12 +70,7 @@ class Server:
         self._request: InternalRequest  # set only in a `Request`
         raise TypeError("the server passes this object to handlers; tests use sipherd.testing")
 
-    def log(
-        self,
-        event: str,
-        level: Literal["debug", "info", "warning", "error"] = "info",
-        **fields: object,
-    ) -> None:
+    def log(self, event: str, level: Literal["debug", "info", "warning", "error"] = "info", **fields: object) -> None:
         """Write a log line. When called on a request, the line includes its Call-ID and method.
 
         Args:
@@ -113,10 +108,7 @@ class Server:
         Example:
             is_online = bool(server.lookup("sip:bob@example.com"))
         """
-        return [
-            to_public_target(target)
-            for target in self._internal_server.lookup(parse_uri_from_policy(uri).raw)
-        ]
+        return [to_public_target(target) for target in self._internal_server.lookup(parse_uri_from_policy(uri).raw)]
 
     def is_local(self, uri: str | Uri) -> bool:
         """Return True if a URI names one of this server's domains or listeners.
@@ -128,9 +120,7 @@ class Server:
             if not request.is_local(request.to_uri):
                 request.reply(403)
         """
-        is_ours: bool = self._internal_server.worker.server_identity.is_ours(
-            parse_uri_from_policy(uri)
-        )
+        is_ours: bool = self._internal_server.worker.server_identity.is_ours(parse_uri_from_policy(uri))
         return is_ours
 
     def is_local_domain(self, host: str) -> bool:
@@ -141,11 +131,7 @@ class Server:
                 request.challenge()
         """
         try:
-            return bool(
-                self._internal_server.worker.server_identity.serves_domain(
-                    encode_text(host.lower())
-                )
-            )
+            return bool(self._internal_server.worker.server_identity.serves_domain(encode_text(host.lower())))
         except ValueError:  # it contains a colon but is not an IPv6 address
             return False
 
@@ -156,9 +142,7 @@ class Server:
             if request.is_local_host(request.source.host):
                 request.relay(request.lookup())
         """
-        addresses = [
-            address for address, _ in self._internal_server.worker.server_identity.local_host_ports
-        ]
+        addresses = [address for address, _ in self._internal_server.worker.server_identity.local_host_ports]
         return encode_text(host.lower()) in addresses or self.is_local_domain(host)
 
     def is_listener(self, socket: str) -> bool:
@@ -168,13 +152,9 @@ class Server:
             if request.is_listener("192.0.2.10:5061;transport=tls"):
                 request.relay(socket="192.0.2.10:5061;transport=tls")
         """
-        return (
-            encode_text(socket) in self._internal_server.worker.server_identity.listener_by_socket
-        )
+        return encode_text(socket) in self._internal_server.worker.server_identity.listener_by_socket
 
-    def find_gateway(
-        self, host: str, port: int | None = None, gateways: str = ""
-    ) -> Gateway | None:
+    def find_gateway(self, host: str, port: int | None = None, gateways: str = "") -> Gateway | None:
         """Return the gateway at an IP address, or None.
 
         Args:
@@ -220,11 +200,7 @@ class Server:
         return self._internal_server.http_get(url, timeout)
 
     def http_post(
-        self,
-        url: str,
-        body: str | bytes,
-        timeout: float = 1.0,
-        content_type: str = "application/json",
+        self, url: str, body: str | bytes, timeout: float = 1.0, content_type: str = "application/json"
     ) -> Awaitable[HttpResult]:
         """Send an HTTP POST request, even if the result is not awaited. This needs `[lookups]`.
 
@@ -245,9 +221,7 @@ class Server:
         """
         return self._internal_server.http_post(url, body, timeout, content_type)
 
-    def sql_query(
-        self, statement: str, *, timeout: float = 1.0, **values: SqlValue
-    ) -> Awaitable[SqlResult]:
+    def sql_query(self, statement: str, *, timeout: float = 1.0, **values: SqlValue) -> Awaitable[SqlResult]:
         """Run a SELECT on the `[storage]` databases. At most 200 rows and 64 kB are returned.
 
         Args:
@@ -266,13 +240,10 @@ class Server:
             result = await request.sql_query("SELECT * FROM blocked WHERE number = :n", n=number)
         """
         return MappedAwaitable(
-            self._internal_server._start_sql_query(statement, values, timeout, True),
-            _to_public_sql_result,
+            self._internal_server._start_sql_query(statement, values, timeout, True), _to_public_sql_result
         )
 
-    def sql_execute(
-        self, statement: str, *, timeout: float = 1.0, **values: SqlValue
-    ) -> Awaitable[SqlChange]:
+    def sql_execute(self, statement: str, *, timeout: float = 1.0, **values: SqlValue) -> Awaitable[SqlChange]:
         """Run an INSERT, UPDATE, DELETE or REPLACE, even if the result is not awaited.
 
         A retransmitted request may run the statement twice, so give inserted rows a unique key.

@@ -8,8 +8,7 @@ from typing import Any, Final
 from proxy.features.auth.address_groups import AddressRow
 
 _SELECT_TRUSTED_PEERS_SQL: Final = (
-    "SELECT proto, from_pattern, ruri_pattern, tag FROM trusted WHERE src_ip = :address "
-    "ORDER BY priority, id"
+    "SELECT proto, from_pattern, ruri_pattern, tag FROM trusted WHERE src_ip = :address ORDER BY priority, id"
 )
 
 
@@ -26,11 +25,7 @@ async def find_trusted_peer(request: Any) -> AddressRow | None:
     caller, callee = str(request.received.from_uri), str(request.original_uri)
     for row in result.rows:
         proto, pattern = row["proto"].lower(), row["from_pattern"] or ""
-        if (
-            proto in ("any", transport)
-            and re.search(pattern, caller)
-            and re.search(row["ruri_pattern"] or "", callee)
-        ):
+        if proto in ("any", transport) and re.search(pattern, caller) and re.search(row["ruri_pattern"] or "", callee):
             mask = 128 if ":" in host else 32
             return AddressRow(0, host, mask, 0, proto, pattern, row["tag"] or "")
     return None

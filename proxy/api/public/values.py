@@ -109,9 +109,7 @@ class Uri:
         pairs = [part.partition("=") for part in decode_text(self._uri.params).split(";") if part]
         return {name.lower(): value for name, _, value in pairs}
 
-    def replace(
-        self, *, user: str | None = None, host: str | None = None, port: int | None = None
-    ) -> Uri:
+    def replace(self, *, user: str | None = None, host: str | None = None, port: int | None = None) -> Uri:
         """Return a copy of a SIP or SIPS URI with another user, host or port.
 
         Args:
@@ -326,9 +324,7 @@ class Target:
 
     __slots__ = ("_parsed_uri", "_target")
 
-    def __init__(
-        self, uri: str | Uri, *, next_hop: str | Uri | None = None, socket: str | None = None
-    ) -> None:
+    def __init__(self, uri: str | Uri, *, next_hop: str | Uri | None = None, socket: str | None = None) -> None:
         # the most recently parsed URI
         self._parsed_uri: InternalUri | None = parse_and_validate_target_uri(uri)
         self._target: InternalTarget = target_for(

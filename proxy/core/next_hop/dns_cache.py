@@ -57,11 +57,7 @@ class DnsCache:
     """A bounded DNS cache with negative entries; times are seconds of a monotonic clock."""
 
     def __init__(
-        self,
-        capacity: int = MAX_DNS_CACHE_ENTRIES,
-        max_ttl: int = 3600,
-        negative_ttl: int = 30,
-        failure_ttl: int = 2,
+        self, capacity: int = MAX_DNS_CACHE_ENTRIES, max_ttl: int = 3600, negative_ttl: int = 30, failure_ttl: int = 2
     ) -> None:
         self.capacity = capacity
         self.max_ttl = max_ttl

@@ -55,9 +55,7 @@ def switch_target_to_reconnected_flow(worker: WorkerContext, aor: bytes, target:
             return
 
 
-def party_address_after_reconnect(
-    worker: WorkerContext, aor: bytes, contact: bytes, nat_address: bytes
-) -> bytes:
+def party_address_after_reconnect(worker: WorkerContext, aor: bytes, contact: bytes, nat_address: bytes) -> bytes:
     """Return the current address of a caller or callee whose phone may have reconnected.
 
     This is normally `nat_address`, the address stored for the call. If that connection has closed
@@ -71,9 +69,7 @@ def party_address_after_reconnect(
     return target.received
 
 
-def phone_address_after_reconnect(
-    worker: WorkerContext, request: Message, previous_address: Address
-) -> Address | None:
+def phone_address_after_reconnect(worker: WorkerContext, request: Message, previous_address: Address) -> Address | None:
     """Return the address at which a phone can be reached now, given that `request` was earlier sent
     to it at `previous_address`.
 
@@ -95,9 +91,7 @@ def phone_address_after_reconnect(
 def format_connection_id(source: Address) -> bytes:
     """Return the ID of a request's connection, for the `i` parameter of this server's Via."""
     if not source.via_flow_param:
-        transport_suffix = source.hostport_with_uri_params[
-            len(source.hostport) + len(b";transport=") :
-        ]
+        transport_suffix = source.hostport_with_uri_params[len(source.hostport) + len(b";transport=") :]
         source.via_flow_param = transport_suffix.replace(b";flow=", b"-")
     return source.via_flow_param
 

@@ -30,16 +30,11 @@ class TcpFallbackForLargeRequests:
         # next hops without TCP, and when that entry expires
         self._tcp_unavailable_until: dict[Address, float] = {}
 
-    def tcp_address_if_large(
-        self, message: Message, target: Target, address: Address, now: float
-    ) -> Address | None:
+    def tcp_address_if_large(self, message: Message, target: Target, address: Address, now: float) -> Address | None:
         """Return the TCP address to try first for a large request, or None to use UDP."""
         if address.transport != UDP or message.to_tag or target.methods:
             return None
-        if (
-            parse_uri(target.next_hop or target.uri).transport
-            or self._tcp_unavailable_until.get(address, 0.0) > now
-        ):
+        if parse_uri(target.next_hop or target.uri).transport or self._tcp_unavailable_until.get(address, 0.0) > now:
             return None
         return address_with_transport(address, TCP)
 

@@ -42,11 +42,7 @@ class NextHop:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, NextHop):
             return NotImplemented
-        return (
-            self.host == other.host
-            and self.port == other.port
-            and self.transport == other.transport
-        )
+        return self.host == other.host and self.port == other.port and self.transport == other.transport
 
     def __hash__(self) -> int:
         return hash((self.host, self.port, self.transport))
@@ -63,12 +59,8 @@ class NextHopResult(NamedTuple):
 
 
 RandomFloatFunction: TypeAlias = Callable[[], float]
-NextHopLookupGenerator: TypeAlias = Generator[
-    tuple[DnsQuery, ...], tuple[DnsResult, ...], NextHopResult
-]
-_SrvLookupGenerator: TypeAlias = Generator[
-    tuple[DnsQuery, ...], tuple[DnsResult, ...], tuple[int, list[Srv]]
-]
+NextHopLookupGenerator: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsResult, ...], NextHopResult]
+_SrvLookupGenerator: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsResult, ...], tuple[int, list[Srv]]]
 
 
 class NextHopLookupError(NextHopUnreachable):
@@ -96,9 +88,7 @@ def next_hop(uri: Uri, supported_transports: tuple[bytes, ...]) -> NextHop:
     elif uri.scheme != b"sip":
         raise NextHopUnreachable(f"cannot send to a {uri.scheme.decode('ascii', 'replace')} URI")
     elif transport and transport not in supported_transports:
-        raise NextHopUnreachable(
-            f"no listener for transport {transport.decode('ascii', 'replace')}"
-        )
+        raise NextHopUnreachable(f"no listener for transport {transport.decode('ascii', 'replace')}")
     return NextHop(uri.maddr or uri.host, uri.port, transport)
 
 
@@ -108,15 +98,11 @@ def hop_address_if_ip_literal(hop: NextHop) -> Address | None:
         return address_if_ip_literal(hop.host, hop.port)
     transport = TRANSPORT_NAMES.index(hop.transport)
     return _address_with_transport(
-        address_if_ip_literal(hop.host, hop.port or TRANSPORT_SPECS[transport].default_port),
-        transport,
-        hop.host,
+        address_if_ip_literal(hop.host, hop.port or TRANSPORT_SPECS[transport].default_port), transport, hop.host
     )
 
 
-def build_next_hop_addresses_without_dns(
-    next_hop: NextHop, configured_ips: Sequence[bytes]
-) -> tuple[Address, ...]:
+def build_next_hop_addresses_without_dns(next_hop: NextHop, configured_ips: Sequence[bytes]) -> tuple[Address, ...]:
     """Return the addresses of a next hop whose IP addresses are configured, so that no DNS lookup
     is needed. Each IP address in `configured_ips` is combined with the port and transport of
     `next_hop`.
@@ -124,23 +110,18 @@ def build_next_hop_addresses_without_dns(
     transport = TRANSPORT_NAMES.index(next_hop.transport) if next_hop.transport else UDP
     port = next_hop.port or TRANSPORT_SPECS[transport].default_port
     addresses = [
-        _address_with_transport(address_if_ip_literal(host, port), transport, next_hop.host)
-        for host in configured_ips
+        _address_with_transport(address_if_ip_literal(host, port), transport, next_hop.host) for host in configured_ips
     ]
     return tuple(address for address in addresses if address is not None)
 
 
-def _address_with_transport(
-    address: Address | None, transport: int, domain: bytes
-) -> Address | None:
+def _address_with_transport(address: Address | None, transport: int, domain: bytes) -> Address | None:
     """Return a copy of `address` with the given transport. For TLS, `domain` is recorded as the
     name that the server's certificate must have.
     """
     if address is None or transport == UDP:
         return address
-    return address_with_transport(
-        address, transport, 0, domain if TRANSPORT_SPECS[transport].is_secure else b""
-    )
+    return address_with_transport(address, transport, 0, domain if TRANSPORT_SPECS[transport].is_secure else b"")
 
 
 def address_if_ip_literal(host: bytes, port: int) -> Address | None:
@@ -214,13 +195,9 @@ def _select_srv_targets(
         # A NAPTR failure is ignored, because such servers often handle SRV correctly.
         naptr = _select_naptr_service(cast("tuple[Naptr, ...]", result.records), transports)
         streams = [
-            candidate
-            for candidate in transports
-            if candidate != UDP and not TRANSPORT_SPECS[candidate].is_websocket
+            candidate for candidate in transports if candidate != UDP and not TRANSPORT_SPECS[candidate].is_websocket
         ]
-        fallbacks = [
-            (candidate, TRANSPORT_SPECS[candidate].srv_prefix + name) for candidate in streams
-        ]
+        fallbacks = [(candidate, TRANSPORT_SPECS[candidate].srv_prefix + name) for candidate in streams]
         services = [naptr] if naptr else services + fallbacks
     unsupported = ""
     for transport, service in services:
@@ -248,9 +225,7 @@ def _srv_priority(record: Srv) -> int:
     return record.priority
 
 
-def _select_naptr_service(
-    records: Sequence[Naptr], transports: Sequence[int] = (UDP,)
-) -> tuple[int, bytes] | None:
+def _select_naptr_service(records: Sequence[Naptr], transports: Sequence[int] = (UDP,)) -> tuple[int, bytes] | None:
     """Return the transport and SRV name of the best usable NAPTR record (RFC 3263 §4.1), or
     None.
     """
@@ -258,10 +233,7 @@ def _select_naptr_service(
     usable = [
         record
         for record in records
-        if record.service in services
-        and record.flags == b"S"
-        and not record.regexp
-        and is_dns_name(record.replacement)
+        if record.service in services and record.flags == b"S" and not record.regexp and is_dns_name(record.replacement)
     ]
     if not usable:
         return None

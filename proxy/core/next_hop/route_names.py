@@ -64,9 +64,7 @@ def _top_route_hop_to_resolve(request: ServerRequest) -> NextHop | None:
 def _pop_route_if_local(request: ServerRequest, dns_result: Any) -> bool:
     """Remove the top Route and return True if it resolved to one of our listeners."""
     identity = request.worker.server_identity
-    if not dns_result or not any(
-        identity.is_listening_address(hop.host, hop.port) for hop in dns_result.targets
-    ):
+    if not dns_result or not any(identity.is_listening_address(hop.host, hop.port) for hop in dns_result.targets):
         return False
     forwarding = request.forwarding
     forwarding.own_route_count += 1

@@ -147,11 +147,7 @@ def _compress_headers(text: bytes) -> bytes:
         if first_byte_flags[p[offset]]:
             for phrase, byte in _COMPRESSION_DICTIONARY:
                 phrase_end = offset + len(phrase)
-                if (
-                    phrase_end <= end
-                    and p[offset + 1] == phrase[1]
-                    and slice_equals(p, offset, phrase_end, phrase)
-                ):
+                if phrase_end <= end and p[offset + 1] == phrase[1] and slice_equals(p, offset, phrase_end, phrase):
                     draft.add_slice(text, start, offset)
                     draft.add(byte)
                     start = phrase_end

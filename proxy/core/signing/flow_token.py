@@ -47,20 +47,14 @@ _TRANSPORT_PARAMS_PATTERN = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re
 
 
 def build_flow_token(
-    signer: BranchAndRouteSigner,
-    param_prefix: bytes,
-    call_id: bytes,
-    contact: bytes,
-    nat_address: bytes,
+    signer: BranchAndRouteSigner, param_prefix: bytes, call_id: bytes, contact: bytes, nat_address: bytes
 ) -> bytes:
     """Build a flow token: a signed Record-Route parameter with the real address of a party.
 
     `nat_address` is the address at which the party is reached through NAT, and `contact` its
     Contact URI. `param_prefix` is the parameter's prefix, `;caller=` or `;callee=`.
     """
-    return _format_flow_token(
-        param_prefix, nat_address, _flow_token_mac(signer, call_id, contact, nat_address)
-    )
+    return _format_flow_token(param_prefix, nat_address, _flow_token_mac(signer, call_id, contact, nat_address))
 
 
 def nat_address_from_flow_tokens(
@@ -77,20 +71,14 @@ def nat_address_from_flow_tokens(
             end = len(tokens)
         if end - start > _MAC_HEX_DIGITS and tokens[end - _MAC_HEX_DIGITS - 1] == ord("~"):
             nat_address = _unescape_flow_address(tokens, start, end - _MAC_HEX_DIGITS - 1)
-            if matches_hex16(
-                tokens,
-                end - _MAC_HEX_DIGITS,
-                _flow_token_mac(signer, call_id, contact, nat_address),
-            ):
+            if matches_hex16(tokens, end - _MAC_HEX_DIGITS, _flow_token_mac(signer, call_id, contact, nat_address)):
                 return nat_address
         tokens = slice_bytes(tokens, end, len(tokens))
         offset = find_text(tokens, param_prefix)
     return b""
 
 
-def _flow_token_mac(
-    signer: BranchAndRouteSigner, call_id: bytes, contact: bytes, nat_address: bytes
-) -> int:
+def _flow_token_mac(signer: BranchAndRouteSigner, call_id: bytes, contact: bytes, nat_address: bytes) -> int:
     """Return the message authentication code (MAC) of a flow token. It covers the Call-ID, the host
     and port of the Contact, and the party's NAT address.
     """
@@ -103,19 +91,13 @@ def _flow_token_mac(
         params_start = find_byte(p, end, size, ord(";"))
         port = scan_number(p, end + 1, params_start if params_start >= 0 else size, 65_535)
         if port > 0:
-            return signer.flow_token_mac(
-                call_id, slice_bytes(contact, start, end), port, nat_address
-            )
+            return signer.flow_token_mac(call_id, slice_bytes(contact, start, end), port, nat_address)
     uri = parse_uri(contact)
     return signer.flow_token_mac(call_id, uri.host, uri.port or SIP_PORT, nat_address)
 
 
 def build_edits_to_add_callee_flow_token(
-    signer: BranchAndRouteSigner,
-    own_record_route_prefix: bytes,
-    response: Message,
-    contact: bytes,
-    nat_address: bytes,
+    signer: BranchAndRouteSigner, own_record_route_prefix: bytes, response: Message, contact: bytes, nat_address: bytes
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the header edits that add the callee's flow token to a response's Record-Route.
 
@@ -129,23 +111,17 @@ def build_edits_to_add_callee_flow_token(
     if index < 0 or not contact:
         return ()
     start = response.value_start[index]
-    if not slice_equals(
-        response.data, start, start + len(own_record_route_prefix), own_record_route_prefix
-    ):
+    if not slice_equals(response.data, start, start + len(own_record_route_prefix), own_record_route_prefix):
         return ()
     value = response.value(index)
-    token = build_flow_token(
-        signer, CALLEE_FLOW_TOKEN_PARAM, response.call_id, contact, nat_address
-    )
+    token = build_flow_token(signer, CALLEE_FLOW_TOKEN_PARAM, response.call_id, contact, nat_address)
     offset = find_text(value, ROUTE_SIGNATURE_PARAM)
     if offset < 0 or token in value:
         return ()
     return ((index, value[:offset] + token + value[offset:]),)
 
 
-def sign_callee_contact(
-    signer: BranchAndRouteSigner, message: Message, contact: bytes, host: bytes
-) -> bytes:
+def sign_callee_contact(signer: BranchAndRouteSigner, message: Message, contact: bytes, host: bytes) -> bytes:
     """Return a signed Record-Route parameter which proves that a Contact came from the callee.
 
     A caller could dial a new number by putting it into the Request-URI of an in-dialog request.
@@ -158,9 +134,7 @@ def sign_callee_contact(
         host: The host that sent the 2xx, which is signed too.
     """
     signed_data = b"%b%b %b" % (CALLEE_CONTACT_TOKEN_PARAM, parse_uri(contact).user, host)
-    return CALLEE_CONTACT_TOKEN_PARAM + signer.sign_record_route(
-        message.call_id, message.from_tag, signed_data
-    )
+    return CALLEE_CONTACT_TOKEN_PARAM + signer.sign_record_route(message.call_id, message.from_tag, signed_data)
 
 
 def rewrite_contact_with_nat_address(contact_uri: bytes, nat_address: bytes) -> bytes:

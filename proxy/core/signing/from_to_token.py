@@ -20,10 +20,7 @@ CALLER_CONTACT_TOKEN_PARAM = b";caller-at="
 
 
 def encrypt_header_values_for_route(
-    signer: BranchAndRouteSigner,
-    call_id: bytes,
-    values: list[bytes],
-    param_prefix: bytes = FROM_TO_TOKEN_PARAM,
+    signer: BranchAndRouteSigner, call_id: bytes, values: list[bytes], param_prefix: bytes = FROM_TO_TOKEN_PARAM
 ) -> bytes:
     """Return a Record-Route URI parameter that carries `values` in encrypted form.
 
@@ -34,10 +31,7 @@ def encrypt_header_values_for_route(
 
 
 def decrypt_header_values_from_route(
-    signer: BranchAndRouteSigner,
-    call_id: bytes,
-    route_params: bytes,
-    param_prefix: bytes = FROM_TO_TOKEN_PARAM,
+    signer: BranchAndRouteSigner, call_id: bytes, route_params: bytes, param_prefix: bytes = FROM_TO_TOKEN_PARAM
 ) -> list[bytes]:
     """Decrypt the From and To values that `encrypt_header_values_for_route` put into a parameter of
     this server's Route entry; return [] if the parameter is missing or forged.
@@ -56,10 +50,6 @@ def replace_host_in_contact(contact_value: bytes, address: bytes) -> bytes:
     except BadMessage:
         return b"<sip:" + address + b">"
     credentials, at_sign, _ = first_contact.uri.rpartition(b"@")
-    prefix = (
-        (credentials if at_sign else first_contact.uri.partition(b":")[0] or b"sip")
-        + (at_sign or b":")
-        + address
-    )
+    prefix = (credentials if at_sign else first_contact.uri.partition(b":")[0] or b"sip") + (at_sign or b":") + address
     params = b";" + first_contact.params if first_contact.params else b""
     return b"<" + prefix + b">" + params + contact_value.partition(first_contact.raw)[2]

@@ -90,9 +90,7 @@ class BranchAndRouteSigner:
         hasher.add_bytes(request.call_id)
         return hasher.finalize() & _LOW_32_BITS
 
-    def hash_target_for_via_branch(
-        self, uri: bytes, received_address: bytes, path: bytes, attempt: int
-    ) -> int:
+    def hash_target_for_via_branch(self, uri: bytes, received_address: bytes, path: bytes, attempt: int) -> int:
         """Return the 32-bit hash that makes the Via branch differ for each target and attempt.
 
         It includes the contact's Path, so that the outbound flows of one phone (RFC 5626) get
@@ -108,9 +106,7 @@ class BranchAndRouteSigner:
             hasher.add_bytes(path)
         return hasher.finalize() & _LOW_32_BITS
 
-    def make_via_branch(
-        self, request: Message, source_host_id: bytes, loop_hash: int, target_hash: int
-    ) -> bytes:
+    def make_via_branch(self, request: Message, source_host_id: bytes, loop_hash: int, target_hash: int) -> bytes:
         """Return the signed Via branch parameter with which `request` is forwarded.
 
         `source_host_id` identifies the source host. The arguments `loop_hash` and `target_hash` are
@@ -120,9 +116,7 @@ class BranchAndRouteSigner:
         same branch as its INVITE.
         """
         suffix = loop_hash << 32 | target_hash
-        return _format_branch(
-            self._branch_mac(request.branch, source_host_id, request, suffix), suffix
-        )
+        return _format_branch(self._branch_mac(request.branch, source_host_id, request, suffix), suffix)
 
     def verify_via_branch(
         self, branch: bytes, second_via_branch: bytes, source_host_id: bytes, response: Message
@@ -139,9 +133,7 @@ class BranchAndRouteSigner:
         except (ValueError, OverflowError):  # when compiled, a minus sign raises OverflowError
             return False
         return matches_hex16(
-            branch,
-            len(_MAGIC_COOKIE),
-            self._branch_mac(second_via_branch, source_host_id, response, suffix),
+            branch, len(_MAGIC_COOKIE), self._branch_mac(second_via_branch, source_host_id, response, suffix)
         )
 
     def _branch_mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
@@ -169,9 +161,7 @@ class BranchAndRouteSigner:
         """Return True if the 16 characters at `offset` are this server's Route signature for a
         dialog.
         """
-        return matches_hex16(
-            data, offset, self._route_signature_mac(call_id, caller_tag, dialog_id)
-        )
+        return matches_hex16(data, offset, self._route_signature_mac(call_id, caller_tag, dialog_id))
 
     def _route_signature_mac(self, call_id: bytes, caller_tag: bytes, dialog_id: bytes) -> int:
         hasher = _shared_hasher
@@ -190,9 +180,7 @@ class BranchAndRouteSigner:
         """
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
-        hasher.add_number(
-            _FLOW_TOKEN_MAC_DOMAIN_SEPARATOR | port | len(call_id) << 16 | len(host) << 40
-        )
+        hasher.add_number(_FLOW_TOKEN_MAC_DOMAIN_SEPARATOR | port | len(call_id) << 16 | len(host) << 40)
         hasher.add_bytes(call_id)
         hasher.add_bytes(host)
         hasher.add_bytes(nat_address)
@@ -234,9 +222,7 @@ class BranchAndRouteSigner:
             hasher.add_bytes(request.call_id)
             return _hex16(hasher.finalize())
         hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
-        hasher.add_number(
-            _TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id) | len(request.from_tag) << 24
-        )
+        hasher.add_number(_TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id) | len(request.from_tag) << 24)
         hasher.add_bytes(request.call_id)
         hasher.add_bytes(request.from_tag)
         hasher.add_bytes(request.branch)
@@ -249,10 +235,5 @@ class BranchAndRouteSigner:
         resent after a crash thus looks like a retransmission.
         """
         return _MAGIC_COOKIE + _hex16(
-            siphash(
-                self.mac_key_first_half,
-                self.mac_key_second_half,
-                _OWN_BRANCH_MAC_DOMAIN_SEPARATOR,
-                request_id,
-            )
+            siphash(self.mac_key_first_half, self.mac_key_second_half, _OWN_BRANCH_MAC_DOMAIN_SEPARATOR, request_id)
         )

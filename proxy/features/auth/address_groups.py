@@ -89,8 +89,7 @@ class AddressGroups(Feature):
             networks.setdefault(number, []).append(entry)
         self.entries[:], self.bad_row_count, self.bad_row_errors = entries, invalid_count, errors
         self._networks_by_prefix_length = [
-            (version, mask, networks)
-            for (mask, version), networks in sorted(prefixes.items(), reverse=True)
+            (version, mask, networks) for (mask, version), networks in sorted(prefixes.items(), reverse=True)
         ]
 
     def find_matching_entry(
@@ -135,9 +134,7 @@ class AddressGroups(Feature):
             return []
         return self._entries_for_ip_integer(version, number, bits)
 
-    def _entries_for_ip_integer(
-        self, ip_version: int, ip_integer: int, address_bits: int
-    ) -> list[AddressRow]:
+    def _entries_for_ip_integer(self, ip_version: int, ip_integer: int, address_bits: int) -> list[AddressRow]:
         rows: list[AddressRow] = []
         for version, mask, networks in self._networks_by_prefix_length:
             if version == ip_version:
@@ -208,9 +205,7 @@ def parse_address_row(row: DatabaseRow) -> tuple[AddressRow, int, int]:
     port = _parse_int_column(texts[3], 0, "port", 65_535)
     proto = texts[4].lower() or _ANY_PROTO
     if proto not in _VALID_PROTO_VALUES:
-        raise ValueError(
-            f"{ip} has an invalid proto {texts[4]!r}: use {', '.join(sorted(_VALID_PROTO_VALUES))}"
-        )
+        raise ValueError(f"{ip} has an invalid proto {texts[4]!r}: use {', '.join(sorted(_VALID_PROTO_VALUES))}")
     entry = AddressRow(group, ip, mask, port, proto, texts[5], texts[6])
     return entry, version, number >> (bits - mask)
 

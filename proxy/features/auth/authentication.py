@@ -15,11 +15,7 @@ from proxy.core.hooks import Feature
 from proxy.core.privacy import claimed_caller_uri, is_anonymous_uri
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.dialog.rejection_sources import (
-    REJECTED_AS_WRONG_USER,
-    REJECTED_BY_AUTHENTICATION,
-    REJECTED_DATABASE_FAILURE,
-)
+from proxy.dialog.rejection_sources import REJECTED_AS_WRONG_USER, REJECTED_BY_AUTHENTICATION, REJECTED_DATABASE_FAILURE
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import build_subscriber_from_password
@@ -54,9 +50,7 @@ from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
 RETRY_AFTER_HEADER = b"Retry-After: 5\r\n"
 MAX_AUTH_HEADERS = bounds.MAX_AUTH_HEADERS
 # baresip before 3.12 (Debian 12 has 1.0) and PJSIP before 2.11, by their User-Agent.
-_MD5_ONLY_USER_AGENTS = re.compile(
-    rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))"
-)
+_MD5_ONLY_USER_AGENTS = re.compile(rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))")
 
 
 class AuthenticationRules:
@@ -109,9 +103,7 @@ class Authentication(Feature):
         """Return True if `realm` is the digest realm that is set in the configuration."""
         return self.rules.realm == realm
 
-    def has_credentials_with_fresh_nonce(
-        self, request: Message, source: Address, now_ms: int
-    ) -> bool:
+    def has_credentials_with_fresh_nonce(self, request: Message, source: Address, now_ms: int) -> bool:
         """Return True if a request's first Authorization header has an unexpired nonce that this
         cluster issued.
 
@@ -145,24 +137,16 @@ class Authentication(Feature):
             return realm
         return domains.local_domain_for_host(uri.host) or realm
 
-    def find_credentials(
-        self, request: ServerRequest, header: int, realm: bytes, uri: Uri
-    ) -> Credentials | None:
+    def find_credentials(self, request: ServerRequest, header: int, realm: bytes, uri: Uri) -> Credentials | None:
         """Return the request's digest credentials for `realm`; None if it has none. Credentials for
         the realm that sipherd 0.1.0 used instead are accepted too.
         """
         credentials = self._credentials_for_realm(request, header, realm)
-        if (
-            credentials is None
-            and uri.host != realm
-            and self._is_host_alias_once_used_as_realm(request, uri, realm)
-        ):
+        if credentials is None and uri.host != realm and self._is_host_alias_once_used_as_realm(request, uri, realm):
             credentials = self._credentials_for_realm(request, header, uri.host)
         return credentials
 
-    def _is_host_alias_once_used_as_realm(
-        self, request: ServerRequest, uri: Uri, realm: bytes
-    ) -> bool:
+    def _is_host_alias_once_used_as_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
         """Return True if the URI's host is an alias of the domain `realm`, and may therefore be
         accepted as a digest realm for compatibility with sipherd 0.1.0.
 
@@ -171,10 +155,7 @@ class Authentication(Feature):
         an alias of `realm`. No other host is accepted, because the realm of the credentials decides
         which domain the user belongs to.
         """
-        if (
-            self.rules.realm
-            or uri.host not in request.worker.server_identity.domains.domain_by_host
-        ):
+        if self.rules.realm or uri.host not in request.worker.server_identity.domains.domain_by_host:
             return False
         return self.realm_for_uri(request, uri) == realm
 
@@ -186,9 +167,7 @@ class Authentication(Feature):
         """
         return self.realm_for_uri(request, _uri_to_check_for_ownership(request, as_registrar))
 
-    def _credentials_for_realm(
-        self, request: ServerRequest, header: int, realm: bytes
-    ) -> Credentials | None:
+    def _credentials_for_realm(self, request: ServerRequest, header: int, realm: bytes) -> Credentials | None:
         """Return the request's digest credentials for `realm` that use the strongest enabled
         algorithm (RFC 3261 §22.3).
         """
@@ -213,12 +192,7 @@ class Authentication(Feature):
         return best
 
     def challenge(
-        self,
-        request: ServerRequest,
-        as_registrar: bool,
-        realm: bytes,
-        stale: bool,
-        weaker_than_algorithm: int = 0,
+        self, request: ServerRequest, as_registrar: bool, realm: bytes, stale: bool, weaker_than_algorithm: int = 0
     ) -> None:
         """Reply with one digest challenge per algorithm, strongest first (RFC 8760).
 
@@ -232,14 +206,9 @@ class Authentication(Feature):
         if len(offered) > 1 and MD5 in offered and _supports_only_md5(request.message):
             offered = (MD5,)
         for algorithm in offered:
-            if (
-                weaker_than_algorithm
-                and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[weaker_than_algorithm]
-            ):
+            if weaker_than_algorithm and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[weaker_than_algorithm]:
                 continue
-            nonce = self.nonce_issuer.generate(
-                request.worker.wall_ms, realm, algorithm, request.source.host
-            )
+            nonce = self.nonce_issuer.generate(request.worker.wall_ms, realm, algorithm, request.source.host)
             value = build_challenge(realm, nonce, algorithm, self.rules.qop, stale)
             lines = b"".join((lines, header_prefix, value, b"\r\n"))
         request.worker.counters.add(AUTH_CHALLENGES, 1)
@@ -252,9 +221,7 @@ class Authentication(Feature):
         """
         return self.user_lookup.worker.features[PolicyServices].find_password is not None
 
-    def offer_only_algorithms_with_stored_ha1(
-        self, has_ha1_per_hash_function: tuple[bool, bool, bool]
-    ) -> None:
+    def offer_only_algorithms_with_stored_ha1(self, has_ha1_per_hash_function: tuple[bool, bool, bool]) -> None:
         """Restrict digest challenges to the algorithms for which at least one user has a stored
         HA1.
 
@@ -271,9 +238,7 @@ class Authentication(Feature):
             or self.rules.algorithms
         )
 
-    def rechallenge(
-        self, request: ServerRequest, credentials: Credentials, as_registrar: bool, realm: bytes
-    ) -> None:
+    def rechallenge(self, request: ServerRequest, credentials: Credentials, as_registrar: bool, realm: bytes) -> None:
         """Challenge again after a failed authentication, with weaker algorithms if there are any.
 
         The failure may mean that the user's HA1 is stored only for a weaker algorithm. Unknown
@@ -289,17 +254,14 @@ class Authentication(Feature):
             self.challenge(request, as_registrar, credentials.realm, True, credentials.algorithm)
             return
         uri = _uri_to_check_for_ownership(request, as_registrar)
-        switches_realm = (
-            credentials.realm == realm != uri.host
-            and self._is_host_alias_once_used_as_realm(request, uri, realm)
+        switches_realm = credentials.realm == realm != uri.host and self._is_host_alias_once_used_as_realm(
+            request, uri, realm
         )
         self.challenge(request, as_registrar, uri.host if switches_realm else realm, switches_realm)
 
     # -- authentication steps -------------------------------------------------------------------
 
-    def has_acceptable_qop_and_digest_uri(
-        self, request: ServerRequest, credentials: Credentials
-    ) -> bool:
+    def has_acceptable_qop_and_digest_uri(self, request: ServerRequest, credentials: Credentials) -> bool:
         """Return True if the credentials use an offered qop and match the Request-URI."""
         if credentials.qop == 0:
             if not self.rules.allow_rfc2069 or credentials.algorithm not in (1, 3, 5):
@@ -341,8 +303,7 @@ class Authentication(Feature):
         domains = request.worker.registrar.rules.domains
         return uri.host == request_uri.host or (
             domains.is_local_host(uri.host)
-            and domains.local_domain_for_host(uri.host)
-            == domains.local_domain_for_host(request_uri.host)
+            and domains.local_domain_for_host(uri.host) == domains.local_domain_for_host(request_uri.host)
         )
 
     def nonce_issued_ms(self, credentials: Credentials, realm: bytes, source: bytes) -> int:
@@ -352,9 +313,7 @@ class Authentication(Feature):
         here. This is for phones that ignore the `algorithm` parameter: they take the nonce of the
         first challenge and use it with MD5.
         """
-        issued_ms = self.nonce_issuer.verified_issue_time_ms(
-            credentials.nonce, realm, credentials.algorithm, source
-        )
+        issued_ms = self.nonce_issuer.verified_issue_time_ms(credentials.nonce, realm, credentials.algorithm, source)
         for algorithm in self.rules.algorithms if issued_ms == 0 else ():
             issued_ms = issued_ms or self.nonce_issuer.verified_issue_time_ms(
                 credentials.nonce, realm, algorithm, source
@@ -362,25 +321,18 @@ class Authentication(Feature):
         return issued_ms
 
     def verify_digest_response(
-        self,
-        request: ServerRequest,
-        credentials: Credentials,
-        subscriber_lookup_result: CachedUserQueryResult,
+        self, request: ServerRequest, credentials: Credentials, subscriber_lookup_result: CachedUserQueryResult
     ) -> bool:
         """Return True if the digest response in the credentials is correct. The check takes equally
         long for an unknown user, so its timing does not reveal which users exist.
         """
         kind = HASH_BY_ALGORITHM[credentials.algorithm]
         record = (
-            subscriber_lookup_result.encoded_rows
-            if subscriber_lookup_result.lookup_status == RESULT_FOUND
-            else b""
+            subscriber_lookup_result.encoded_rows if subscriber_lookup_result.lookup_status == RESULT_FOUND else b""
         )
         method = request.method.encode()
         body = request.message.body if credentials.qop == 2 else b""
-        is_correct = self.digest_verifier.is_response_correct(
-            credentials, method, body, get_ha1(record, kind)
-        )
+        is_correct = self.digest_verifier.is_response_correct(credentials, method, body, get_ha1(record, kind))
         if record and not has_ha1(record, kind):
             request.worker.counters.add(AUTH_NO_HA1_FOR_ALGORITHM, 1)
             return False
@@ -407,24 +359,16 @@ class Authentication(Feature):
         The cached entry may be out of date, because the password was changed or the user is new.
         """
         result = self._cached_subscriber(credentials, domain)
-        return not self._has_only_weaker_ha1(
-            result, credentials
-        ) and self.user_lookup.may_refresh_before_expiry(result)
+        return not self._has_only_weaker_ha1(result, credentials) and self.user_lookup.may_refresh_before_expiry(result)
 
-    def _has_only_weaker_ha1(
-        self, cached_result: CachedUserQueryResult, credentials: Credentials
-    ) -> bool:
+    def _has_only_weaker_ha1(self, cached_result: CachedUserQueryResult, credentials: Credentials) -> bool:
         """Return True if the user has no stored HA1 for the digest algorithm in `credentials`, but
         has one for a weaker algorithm that is offered.
         """
         used_hash = HASH_BY_ALGORITHM[credentials.algorithm]
-        if cached_result.lookup_status != RESULT_FOUND or has_ha1(
-            cached_result.encoded_rows, used_hash
-        ):
+        if cached_result.lookup_status != RESULT_FOUND or has_ha1(cached_result.encoded_rows, used_hash):
             return False
-        kinds = [
-            HASH_BY_ALGORITHM[offered_algorithm] for offered_algorithm in self.offered_algorithms
-        ]
+        kinds = [HASH_BY_ALGORITHM[offered_algorithm] for offered_algorithm in self.offered_algorithms]
         return any(kind < used_hash and has_ha1(cached_result.encoded_rows, kind) for kind in kinds)
 
     def report_auth_failure(
@@ -444,14 +388,10 @@ class Authentication(Feature):
                 source=request.source.host,
                 user=credentials.username,
                 realm=credentials.realm,
-                reason="wrong password"
-                if cached_result.lookup_status == RESULT_FOUND
-                else "no such user",
+                reason="wrong password" if cached_result.lookup_status == RESULT_FOUND else "no such user",
             )
 
-    def record_nonce_use(
-        self, request: ServerRequest, credentials: Credentials, issued_ms: int
-    ) -> int:
+    def record_nonce_use(self, request: ServerRequest, credentials: Credentials, issued_ms: int) -> int:
         """Record that a request has used the nonce in its credentials, for replay protection.
         Return 1 if the use is accepted, 0 if it may be a replay, and -1 if the shared nonce table
         could not be locked in time.
@@ -459,9 +399,7 @@ class Authentication(Feature):
         worker = request.worker
         if not self.nonce_issuer.was_issued_by_this_node(credentials.nonce):
             return 0  # the issuing node is unreachable, or the phone has a new connection
-        request_hash = self.nonce_issuer.hash_datagram_and_source(
-            request.message.data, request.source.hostport
-        )
+        request_hash = self.nonce_issuer.hash_datagram_and_source(request.message.data, request.source.hostport)
         nc = credentials.nc if credentials.nc else 1
         try:
             verdict = self.used_nonces.check_and_record_nonce_count(
@@ -488,16 +426,9 @@ class Authentication(Feature):
         if failed_query_count == 1 and domain != realm:
             return self.build_subscriber_query(name, realm, realm)
         user, at_sign, name_domain = name.rpartition(b"@")
-        if (
-            failed_query_count > 3
-            or not at_sign
-            or not user
-            or name_domain.lower() not in (domain, realm)
-        ):
+        if failed_query_count > 3 or not at_sign or not user or name_domain.lower() not in (domain, realm):
             return None
-        return self.build_subscriber_query(
-            user, realm, name_domain.lower(), name if failed_query_count < 3 else b""
-        )
+        return self.build_subscriber_query(user, realm, name_domain.lower(), name if failed_query_count < 3 else b"")
 
     def build_subscriber_query(
         self, username: bytes, realm: bytes, domain: bytes, username_with_domain: bytes = b""
@@ -535,9 +466,7 @@ class Authentication(Feature):
         """Return True if a URI is in the user's domain, or in a domain with the same realm."""
         if uri.host == user.realm:
             return True
-        is_local = (
-            request.worker.registrar.rules.domains.local_domain_for_host(uri.host) is not None
-        )
+        is_local = request.worker.registrar.rules.domains.local_domain_for_host(uri.host) is not None
         return is_local and self.realm_for_uri(request, uri) == user.realm
 
     def is_uri_of_user(self, request: ServerRequest, user: User, uri: Uri) -> bool:
@@ -553,9 +482,7 @@ class Authentication(Feature):
         if alias is not None and alias.lookup_status == RESULT_FOUND:
             name, _, domain = alias.encoded_rows.partition(b"\0")
             # With `use_domain`, the realm may be the domain of another user with the same name.
-            is_same_domain = domain == user.domain or (
-                domain == user.realm and not self.rules.use_domain
-            )
+            is_same_domain = domain == user.domain or (domain == user.realm and not self.rules.use_domain)
             if name == user.name and is_same_domain:
                 return True
         if not uri.user or not self._is_in_user_realm(request, user, uri):
@@ -570,9 +497,7 @@ class Authentication(Feature):
 def _supports_only_md5(message: Message) -> bool:
     """Return True if the User-Agent is known to fail when offered any algorithm besides MD5."""
     user_agent = message.header(USER_AGENT) or b""
-    return user_agent.startswith((b"baresip", b"PJSUA")) and bool(
-        _MD5_ONLY_USER_AGENTS.match(user_agent)
-    )
+    return user_agent.startswith((b"baresip", b"PJSUA")) and bool(_MD5_ONLY_USER_AGENTS.match(user_agent))
 
 
 def _user_part_equals(user: bytes, name: bytes) -> bool:
@@ -594,11 +519,7 @@ def _uri_to_check_for_ownership(request: ServerRequest, as_registrar: bool) -> U
 
 
 def challenge_for_credentials(
-    request: ServerRequest,
-    auth: Authentication,
-    realm: bytes | None,
-    as_registrar: bool,
-    check_user: bool,
+    request: ServerRequest, auth: Authentication, realm: bytes | None, as_registrar: bool, check_user: bool
 ) -> None:
     """Reply with a digest challenge to a request that has no usable credentials: 401 if
     `as_registrar` is True, otherwise 407.
@@ -606,10 +527,7 @@ def challenge_for_credentials(
     A REGISTER for a foreign domain gets 404 instead, because after a challenge the phone would
     report a wrong password. That applies only if `check_user` is True and no `realm` is given.
     """
-    uri, domains = (
-        _uri_to_check_for_ownership(request, as_registrar),
-        request.worker.registrar.rules.domains,
-    )
+    uri, domains = (_uri_to_check_for_ownership(request, as_registrar), request.worker.registrar.rules.domains)
     must_be_local = check_user and not realm and request.method == "REGISTER"
     if must_be_local and not domains.is_local_host(uri.host):
         request.reject(404)
@@ -703,11 +621,7 @@ async def _verify_stored_password(
 
 
 def _verify_policy_password(
-    request: ServerRequest,
-    auth: Authentication,
-    credentials: Credentials,
-    domain: bytes,
-    password: bytes,
+    request: ServerRequest, auth: Authentication, credentials: Credentials, domain: bytes, password: bytes
 ) -> User | None:
     """Verify digest credentials against a `password` that the policy supplies, and return the user.
     On failure, report it and return None.
@@ -720,11 +634,7 @@ def _verify_policy_password(
 
 
 async def _authenticate_user(
-    request: ServerRequest,
-    auth: Authentication,
-    credentials: Credentials,
-    domain: bytes,
-    refresh: bool,
+    request: ServerRequest, auth: Authentication, credentials: Credentials, domain: bytes, refresh: bool
 ) -> User | None:
     """Return the user whose password matches the credentials, or None.
 
@@ -751,9 +661,7 @@ async def _authenticate_user(
     return None
 
 
-async def _require_alias_owner(
-    request: ServerRequest, auth: Authentication, user: User, uri: Uri
-) -> bool:
+async def _require_alias_owner(request: ServerRequest, auth: Authentication, user: User, uri: Uri) -> bool:
     """Return True if `uri` is an alias of `user`.
 
     Otherwise reject the request with 403, or with 503 if the database lookup failed, and return

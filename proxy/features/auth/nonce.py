@@ -38,13 +38,7 @@ class DigestNonceIssuer:
     """Generator for one worker's digest nonces, and validator for those of all workers."""
 
     def __init__(
-        self,
-        secret: bytes,
-        issuer_id: int,
-        *,
-        lifetime_ms: int,
-        binds_nonce_to_source: bool = False,
-        node_id: int = 0,
+        self, secret: bytes, issuer_id: int, *, lifetime_ms: int, binds_nonce_to_source: bool = False, node_id: int = 0
     ) -> None:
         if len(secret) < 16:
             raise ValueError("the secret must have at least 16 bytes")
@@ -84,9 +78,7 @@ class DigestNonceIssuer:
         self._issued_count += 1
         return serial & ~_NONCE_TABLE_PAGE_MASK | self._serial_bits_selecting_memory_page
 
-    def verified_issue_time_ms(
-        self, nonce: bytes, realm: bytes, algorithm: int, source: bytes
-    ) -> int:
+    def verified_issue_time_ms(self, nonce: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
         """Verify a nonce and return the time at which it was issued, in milliseconds.
 
         Return 0 if the nonce was not issued by this cluster for this realm, algorithm and source.
@@ -119,9 +111,7 @@ class DigestNonceIssuer:
         hash_value = self.siphash_key0
         # a sixth of the cost of SipHash; the value is never exposed
         for offset in range(0, aligned_size, 16):
-            hash_value = fold_multiply(
-                hash_value ^ word_at(p, offset), self.siphash_key1 ^ word_at(p, offset + 8)
-            )
+            hash_value = fold_multiply(hash_value ^ word_at(p, offset), self.siphash_key1 ^ word_at(p, offset + 8))
         _mac_hasher.reset_with_key(self.siphash_key0, self.siphash_key1, True)
         _mac_hasher.add_number(hash_value)
         _mac_hasher.add_bytes(slice_bytes(data, aligned_size, len(data)))

@@ -30,14 +30,10 @@ def ha1_per_algorithm(username: bytes, realm: bytes, password: bytes) -> Ha1PerA
     return compute_all_ha1s(username, realm, password)
 
 
-def build_subscriber_from_password(
-    username: bytes, realm: bytes, password: bytes
-) -> CachedUserQueryResult:
+def build_subscriber_from_password(username: bytes, realm: bytes, password: bytes) -> CachedUserQueryResult:
     """Build a subscriber lookup result from a password that the policy supplies. An empty password
     gives "user not found".
     """
     if not password:
         return make_user_query_result(RESULT_NOT_FOUND, b"", 0)
-    return make_user_query_result(
-        RESULT_FOUND, pack_ha1s(ha1_per_algorithm(username, realm, password)), 0
-    )
+    return make_user_query_result(RESULT_FOUND, pack_ha1s(ha1_per_algorithm(username, realm, password)), 0)

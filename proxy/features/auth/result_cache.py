@@ -40,13 +40,7 @@ class CachedUserQueryResult:
     times when it was requested and received.
     """
 
-    __slots__ = (
-        "encoded_rows",
-        "last_query_sent_at",
-        "lookup_status",
-        "record_version",
-        "result_received_at",
-    )
+    __slots__ = ("encoded_rows", "last_query_sent_at", "lookup_status", "record_version", "result_received_at")
 
     lookup_status: int
     result_received_at: int
@@ -55,9 +49,7 @@ class CachedUserQueryResult:
     record_version: int
 
 
-def make_user_query_result(
-    lookup_status: int, encoded_rows: bytes, now: int
-) -> CachedUserQueryResult:
+def make_user_query_result(lookup_status: int, encoded_rows: bytes, now: int) -> CachedUserQueryResult:
     """Wrap the result of a user query in a `CachedUserQueryResult`, without storing it in the
     shared cache.
     """
@@ -72,9 +64,7 @@ def make_user_query_result(
 class UserCache:
     """One process's view of the shared cache of user query results, with its TTLs."""
 
-    def __init__(
-        self, table: QueryCacheTable, *, ttl: int, negative_ttl: int, max_age_while_db_down_s: int
-    ) -> None:
+    def __init__(self, table: QueryCacheTable, *, ttl: int, negative_ttl: int, max_age_while_db_down_s: int) -> None:
         self.table = table
         self.ttl = ttl
         self.negative_ttl = negative_ttl
@@ -90,11 +80,7 @@ class UserCache:
         cached_result.encoded_rows = b""
         cached_result.lookup_status = _RESULT_PENDING
         cached_result.result_received_at = cached_result.last_query_sent_at = 0
-        if (
-            payload is not None
-            and len(payload) >= _HEADER_BYTES
-            and 0 < payload[0] <= _RESULT_PENDING
-        ):
+        if payload is not None and len(payload) >= _HEADER_BYTES and 0 < payload[0] <= _RESULT_PENDING:
             p = payload
             cached_result.lookup_status = p[0]
             cached_result.result_received_at = get_u32(p, 1)
@@ -129,9 +115,7 @@ class UserCache:
             and now < cached_result.result_received_at + self.max_age_while_db_down_s
         )
 
-    def try_lock_key_for_database_query(
-        self, key: bytes, cached_result: CachedUserQueryResult, now: int
-    ) -> bool:
+    def try_lock_key_for_database_query(self, key: bytes, cached_result: CachedUserQueryResult, now: int) -> bool:
         """Reserve the right to query the database for a key, so that only one process does so.
 
         Return True if this process should send the query, and False if another is already running
@@ -167,9 +151,7 @@ class UserCache:
         try:
             for _ in range(_MAX_CACHE_WRITE_ATTEMPTS):
                 cas_token = self.table.read_with_cas_token(key)[1]
-                if self._write_entry_if_unchanged(
-                    key, cas_token, query_status, now, now, encoded_rows
-                ):
+                if self._write_entry_if_unchanged(key, cas_token, query_status, now, now, encoded_rows):
                     return True
         except (TableFull, LockTimeout):
             pass
@@ -199,13 +181,7 @@ class UserCache:
         return self._negative_result_count * _CACHE_SLOTS_PER_NEGATIVE_RESULT >= self.table.capacity
 
     def _write_entry_if_unchanged(
-        self,
-        key: bytes,
-        cas_token: int,
-        state: int,
-        fetched_at: int,
-        queried_at: int,
-        body: bytes,
+        self, key: bytes, cas_token: int, state: int, fetched_at: int, queried_at: int, body: bytes
     ) -> bool:
         head = bytes((state,)) + fetched_at.to_bytes(4, "little") + queried_at.to_bytes(4, "little")
         if state == _RESULT_FOUND:

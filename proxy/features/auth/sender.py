@@ -43,9 +43,7 @@ async def authenticate(
     # An ACK repeats its INVITE's credentials (RFC 3261 §22.1), which would count as wrong.
     if request.method == "ACK":
         return None
-    as_registrar = (
-        request.method == "REGISTER" if use_www_authenticate is None else use_www_authenticate
-    )
+    as_registrar = request.method == "REGISTER" if use_www_authenticate is None else use_www_authenticate
     user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
     if user is not None:
         record_billing_account(request, user)

@@ -28,11 +28,7 @@ def encode_ha1_record(
     from the HA1 `columns`.
     """
     if calculate_ha1:
-        return (
-            pack_ha1s(compute_all_ha1s(username, realm, password))
-            if password
-            else pack_ha1s((None, None, None))
-        )
+        return pack_ha1s(compute_all_ha1s(username, realm, password)) if password else pack_ha1s((None, None, None))
     return pack_ha1s(columns)
 
 

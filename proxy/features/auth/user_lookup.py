@@ -23,11 +23,7 @@ from proxy.features.auth.result_cache import (
 )
 from proxy.features.auth.user_queries import AliasQuery, ColumnValue, ResultRows, UserQuery
 from proxy.limits import bounds
-from proxy.limits.counters import (
-    AUTH_DATABASE_LOOKUP_FAILURES,
-    AUTH_DATABASE_LOOKUPS,
-    AUTH_WAITS_FOR_DATABASE,
-)
+from proxy.limits.counters import AUTH_DATABASE_LOOKUP_FAILURES, AUTH_DATABASE_LOOKUPS, AUTH_WAITS_FOR_DATABASE
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user
 from proxy.storage.queries import QueryStatus
 
@@ -74,17 +70,13 @@ class PendingUserQuery(AsyncOperation):
         key = self.query.cache_key
         if isinstance(result, TimedOutResult):
             self.user_lookup.on_query_failed(
-                key,
-                _FAILURE_QUERY_TIMED_OUT
-                if self.user_lookup.has_db_responded_recently()
-                else RESULT_PENDING,
+                key, _FAILURE_QUERY_TIMED_OUT if self.user_lookup.has_db_responded_recently() else RESULT_PENDING
             )
         elif result.status == QueryStatus.ANSWERED:
             self.user_lookup.on_query_result(key, self.query.encode_result_rows(result.rows))
         elif not was_late:
             self.user_lookup.on_query_failed(
-                key,
-                _FAILURE_QUERY_REJECTED if result.status == QueryStatus.FAILED else RESULT_PENDING,
+                key, _FAILURE_QUERY_REJECTED if result.status == QueryStatus.FAILED else RESULT_PENDING
             )
 
 
@@ -121,10 +113,7 @@ class UserLookup:
         now = self.worker.wall
         result = self.user_cache.get_result(query.cache_key)
         if self.user_cache.is_fresh(result, now):
-            if (
-                self.user_cache.needs_refresh(result, now)
-                and self.worker.now >= self.queries_paused_until
-            ):
+            if self.user_cache.needs_refresh(result, now) and self.worker.now >= self.queries_paused_until:
                 self._query_unless_in_progress(query, result)
             return result
         if self.is_db_down and self.user_cache.is_usable_while_db_down(result, now):
@@ -176,14 +165,10 @@ class UserLookup:
                 return result
         result, now = self.user_cache.get_result(query.cache_key), self.worker.wall
         # Use another worker's result whose notification was lost, or else a stale result.
-        is_usable = self.user_cache.is_fresh(
-            result, now
-        ) or self.user_cache.is_usable_while_db_down(result, now)
+        is_usable = self.user_cache.is_fresh(result, now) or self.user_cache.is_usable_while_db_down(result, now)
         return result if is_usable else None
 
-    async def wait_for_result(
-        self, query: UserQuery, refresh: bool = False
-    ) -> CachedUserQueryResult | None:
+    async def wait_for_result(self, query: UserQuery, refresh: bool = False) -> CachedUserQueryResult | None:
         """Wait for the result of a user query, whichever worker runs it; None on failure or
         timeout.
 
@@ -203,9 +188,7 @@ class UserLookup:
         if waiters is None:
             waiters = self.waiters_by_cache_key[key] = []
         waiters.append(pending)
-        if key not in self.keys_queried_by_this_worker and (
-            refresh or self._try_reserve_query(key)
-        ):
+        if key not in self.keys_queried_by_this_worker and (refresh or self._try_reserve_query(key)):
             self.keys_queried_by_this_worker.add(key)
             self._start_query(query)
         is_queried = key in self.keys_queried_by_this_worker
@@ -235,26 +218,20 @@ class UserLookup:
         lookup_result: CachedUserQueryResult | None = result or None
         return lookup_result
 
-    def _query_unless_in_progress(
-        self, query: UserQuery, cached_result: CachedUserQueryResult
-    ) -> None:
+    def _query_unless_in_progress(self, query: UserQuery, cached_result: CachedUserQueryResult) -> None:
         """Start a database query unless another process on this node is already running it.
 
         `cached_result` is the query's current cache entry, which records when the query was last
         sent.
         """
-        if self.user_cache.try_lock_key_for_database_query(
-            query.cache_key, cached_result, self.worker.wall
-        ):
+        if self.user_cache.try_lock_key_for_database_query(query.cache_key, cached_result, self.worker.wall):
             self._start_query(query)
 
     def _try_reserve_query(self, key: bytes) -> bool:
         """Reserve the right to query the database for a key; False if another process already
         does.
         """
-        return self.user_cache.try_lock_key_for_database_query(
-            key, self.user_cache.get_result(key), self.worker.wall
-        )
+        return self.user_cache.try_lock_key_for_database_query(key, self.user_cache.get_result(key), self.worker.wall)
 
     def _start_query(self, query: UserQuery) -> None:
         """Send a user query to the storage process, even if another worker is running the same
@@ -309,14 +286,10 @@ class UserLookup:
             return
         self.mark_db_up()
         if state == RESULT_NOT_FOUND:
-            self._resume_waiters(
-                key, make_user_query_result(RESULT_NOT_FOUND, b"", self.worker.wall)
-            )
+            self._resume_waiters(key, make_user_query_result(RESULT_NOT_FOUND, b"", self.worker.wall))
         elif key in self.waiters_by_cache_key:
             result = self.user_cache.get_result(key)
-            self._resume_waiters(
-                key, result if self.user_cache.is_fresh(result, self.worker.wall) else None
-            )
+            self._resume_waiters(key, result if self.user_cache.is_fresh(result, self.worker.wall) else None)
 
     def has_db_responded_recently(self) -> bool:
         """Return True if the database has responded within `USER_DB_LOOKUP_TIMEOUT_SECONDS`."""

@@ -81,21 +81,15 @@ class SubscriberQuery(UserQuery):
         if not user_rows:
             return None
         # Without `use_domain` several rows may match: prefer the requested domain.
-        domain_rows = (
-            row for row in user_rows if normalize_domain(row[_DOMAIN_COLUMN] or b"") == self.domain
-        )
+        domain_rows = (row for row in user_rows if normalize_domain(row[_DOMAIN_COLUMN] or b"") == self.domain)
         row = next(domain_rows, user_rows[0])
         hashes = [*row[_HA1B_COLUMN if self.full_name else _FIRST_HA1_COLUMN :], None, None, None]
         columns = (hashes[0], hashes[1], hashes[2])
         name = self.full_name or self.username
-        return subscriber.encode_ha1_record(
-            name, self.realm, row[_PASSWORD_COLUMN], columns, self.calculate_ha1
-        )
+        return subscriber.encode_ha1_record(name, self.realm, row[_PASSWORD_COLUMN], columns, self.calculate_ha1)
 
 
-def subscriber_cache_key(
-    username: bytes, realm: bytes, domain: bytes, username_with_domain: bytes
-) -> bytes:
+def subscriber_cache_key(username: bytes, realm: bytes, domain: bytes, username_with_domain: bytes) -> bytes:
     """Return the key under which a subscriber's HA1 values are cached. `username_with_domain` is
     the digest username if that has the form name@domain, and otherwise empty.
     """

@@ -66,18 +66,11 @@ def find_consultation_call(
             return None
         record = dialog.record()
         leg = record.find_callee(callee_tag)
-        if (
-            leg is None
-            or leg.state == DialogState.DELETED
-            or record.bridge_state
-            or record.transfer_state
-        ):
+        if leg is None or leg.state == DialogState.DELETED or record.bridge_state or record.transfer_state:
             return None
         contacts = normalize_contact(record.caller.contact), normalize_contact(leg.contact)
         if transferor_contact in contacts:
-            return CallPartyReference(
-                dialog.key, dialog.did, callee_tag, transferor_contact == contacts[0]
-            ), record
+            return CallPartyReference(dialog.key, dialog.did, callee_tag, transferor_contact == contacts[0]), record
     return None
 
 
@@ -91,9 +84,7 @@ def cancel_ringing_consultation_call(
     """
     dialog = bridged_calls.load_dialog(call_party.dialog_key)
     if dialog is not None:
-        dialog.modify_record(
-            partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridged_calls.worker.wall)
-        )
+        dialog.modify_record(partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridged_calls.worker.wall))
         bridged_calls.notify_owning_worker(call_party.dialog_key)
     return record.to_uri
 
@@ -121,8 +112,7 @@ def ask_transfer_target_for_sdp_offer(
 
     def store_offer_request(record: DialogRecord) -> bool:
         if record.bridge_state or (
-            record.transfer_state
-            and TransferState.decode(record.transfer_state).target_call_key != dialog_key
+            record.transfer_state and TransferState.decode(record.transfer_state).target_call_key != dialog_key
         ):
             return False
         if record.transfer_state:
@@ -146,11 +136,7 @@ def ask_transfer_target_for_sdp_offer(
             bridged_calls.store_transfer_and_update_timers(record, previous_state)
         return True
 
-    if (
-        target_call is None
-        or not target_call.is_live
-        or not target_call.modify_record(store_offer_request)
-    ):
+    if target_call is None or not target_call.is_live or not target_call.modify_record(store_offer_request):
         return False
     bridged_calls.notify_owning_worker(transfer_state.target_call_key)
     return True
@@ -174,12 +160,7 @@ class TransferTargetSdpFetcher(Reinvite):
         self.connected_line_header = transfer_state.connected_identity_header
         self.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
         layer = transfer.worker.transaction_layer
-        layer.timers.start(
-            transfer.worker.now,
-            _OFFER_WAIT_AS_MULTIPLE_OF_64_T1 * layer.transaction_timeout_s,
-            self,
-            1,
-        )
+        layer.timers.start(transfer.worker.now, _OFFER_WAIT_AS_MULTIPLE_OF_64_T1 * layer.transaction_timeout_s, self, 1)
 
     def send_reinvite(self) -> None:
         """Send the re-INVITE that gets the transfer target's SDP.
@@ -200,9 +181,7 @@ class TransferTargetSdpFetcher(Reinvite):
         """
         if timer == 0:
             super().on_timer(timer, now)
-        elif (
-            self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key) is self
-        ):
+        elif self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key) is self:
             del self.bridged_calls.reinvites_for_target_sdp_offer[self.recipient.dialog_key]
 
     def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
@@ -212,22 +191,13 @@ class TransferTargetSdpFetcher(Reinvite):
         The SDP, as rewritten by any media relay, or the failure is passed to the worker that runs
         the transfer.
         """
-        dialog, response, self.on_sdp = (
-            self.transfer.load_dialog(),
-            self.final_response,
-            noop_sdp_callback,
-        )
-        if (
-            self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key)
-            is not self
-        ):
+        dialog, response, self.on_sdp = (self.transfer.load_dialog(), self.final_response, noop_sdp_callback)
+        if self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key) is not self:
             if raw_sdp and not self.offer:  # the transfer has been abandoned
                 self.send_ack(copy_sdp_with_streams_inactive(raw_sdp))
         elif self.offer and offer:
             self._report_to_transfer(offer, b"")
-        elif (
-            self.response_lacks_offer or self._is_target_still_on_hold(raw_sdp)
-        ) and self._retry_with_offer():
+        elif (self.response_lacks_offer or self._is_target_still_on_hold(raw_sdp)) and self._retry_with_offer():
             return
         elif offer and dialog is not None and response is not None:
             if self._is_target_still_on_hold(raw_sdp):
@@ -242,18 +212,14 @@ class TransferTargetSdpFetcher(Reinvite):
         elif response is None:
             self._report_to_transfer(b"", b"408 Refused")
         else:
-            self._report_to_transfer(
-                b"", b"488 No Offer" if response.status < 300 else b"%d Refused" % response.status
-            )
+            self._report_to_transfer(b"", b"488 No Offer" if response.status < 300 else b"%d Refused" % response.status)
 
     def _is_target_still_on_hold(self, offer: bytes) -> bool:
         """Return True if the transfer target's SDP offer shows that it still considers itself on
         hold.
         """
         party = self.bridged_calls.find_party(self.recipient)
-        if party is None or (
-            not self.recipient.is_caller and is_leg_answered_locally(party.record, party.leg)
-        ):
+        if party is None or (not self.recipient.is_caller and is_leg_answered_locally(party.record, party.leg)):
             return False
         return is_hold_offer(offer)
 
@@ -286,19 +252,13 @@ class TransferTargetSdpFetcher(Reinvite):
             hold_sdp = copy_sdp_with_streams_inactive(transfer_state.transferee_updated_sdp)
             if transfer_state.transferee_sdp:
                 Reinvite(
-                    self.transfer,
-                    self.recipient,
-                    "transferor_hold_cseq",
-                    hold_sdp,
-                    noop_sdp_callback,
+                    self.transfer, self.recipient, "transferor_hold_cseq", hold_sdp, noop_sdp_callback
                 ).send_reinvite()
         elif transfer_state.transferee_sdp:
             self.cseq = transfer_state.transferee_reinvite_cseq
             self.send_ack(transfer_state.transferee_sdp)
         if dialog is not None:
-            dialog.modify_record(
-                partial(self.bridged_calls.store_transfer_and_update_timers, transfer_state=None)
-            )
+            dialog.modify_record(partial(self.bridged_calls.store_transfer_and_update_timers, transfer_state=None))
             _release_transfer_target(self.bridged_calls, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
@@ -310,19 +270,13 @@ class TransferTargetSdpFetcher(Reinvite):
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
         transfer_call = (
-            None
-            if transfer_state is None
-            else self.bridged_calls.load_dialog(transfer_state.target_call_key)
+            None if transfer_state is None else self.bridged_calls.load_dialog(transfer_state.target_call_key)
         )
         if transfer_state is None or transfer_call is None:
             return
 
         def store_result(record: DialogRecord) -> bool:
-            stored_state = (
-                TransferState.decode(record.transfer_state)
-                if record.transfer_state
-                else TransferState()
-            )
+            stored_state = TransferState.decode(record.transfer_state) if record.transfer_state else TransferState()
             if (
                 stored_state.step != STEP_AWAITING_TARGET_OFFER
                 or stored_state.sdp_renegotiation_count != self.sdp_renegotiation_count
@@ -337,9 +291,7 @@ class TransferTargetSdpFetcher(Reinvite):
             self.bridged_calls.notify_owning_worker(transfer_state.target_call_key)
 
 
-def restore_consultation_call(
-    bridged_calls: BridgedCalls, transfer_state: TransferState, status: bytes
-) -> None:
+def restore_consultation_call(bridged_calls: BridgedCalls, transfer_state: TransferState, status: bytes) -> None:
     """Reconnect the transfer target to the transferor in their consultation call, after an attended
     transfer has failed.
     """
@@ -348,18 +300,13 @@ def restore_consultation_call(
         return
 
     def store_failure(record: DialogRecord) -> bool:
-        stored_state = (
-            TransferState.decode(record.transfer_state)
-            if record.transfer_state
-            else TransferState()
-        )
+        stored_state = TransferState.decode(record.transfer_state) if record.transfer_state else TransferState()
         stored_state.failure_reason, stored_state.transferee_sdp = (
             status,
             copy_sdp_with_streams_inactive(transfer_state.target_sdp),
         )
-        return (
-            stored_state.step == STEP_REQUESTING_SDP_OFFER
-            and bridged_calls.store_transfer_and_update_timers(record, stored_state)
+        return stored_state.step == STEP_REQUESTING_SDP_OFFER and bridged_calls.store_transfer_and_update_timers(
+            record, stored_state
         )
 
     if dialog.modify_record(store_failure):
@@ -388,13 +335,10 @@ def is_hold_offer(offer: bytes) -> bool:
     """
     audio = [item for item in parse_sdp(offer).streams if item.kind == "audio" and item.port]
     return bool(audio) and all(
-        item.direction in ("recvonly", "inactive") or item.address in NULL_ADDRESSES
-        for item in audio
+        item.direction in ("recvonly", "inactive") or item.address in NULL_ADDRESSES for item in audio
     )
 
 
 def copy_sdp_with_streams_inactive(sdp: bytes) -> bytes:
     """Return a copy of an SDP with all streams inactive, usable as a hold answer."""
-    return _SDP_MEDIA_SECTION_START_PATTERN.sub(
-        rb"\1\r\na=inactive", SDP_DIRECTION_PATTERN.sub(b"", sdp)
-    )
+    return _SDP_MEDIA_SECTION_START_PATTERN.sub(rb"\1\r\na=inactive", SDP_DIRECTION_PATTERN.sub(b"", sdp))

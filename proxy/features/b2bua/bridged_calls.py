@@ -7,11 +7,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, NamedTuple
 
-from proxy.constants import (
-    BRIDGED_LEG_ACTION_DUE_IPC_TYPE,
-    LISTENER_ID_FOR_IPC_MESSAGES,
-    reason_phrase,
-)
+from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES, reason_phrase
 from proxy.core.client_request import noop_status_callback
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import (
@@ -57,9 +53,7 @@ class BridgedCalls:
     this class, and transfers use it too.
     """
 
-    def __init__(
-        self, worker: WorkerContext, dialog_tracker: DialogTracker, in_dialog_sender: InDialogSender
-    ) -> None:
+    def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker, in_dialog_sender: InDialogSender) -> None:
         self.worker = worker
         self.dialog_tracker = dialog_tracker
         self.in_dialog_sender = in_dialog_sender
@@ -82,9 +76,7 @@ class BridgedCalls:
             return None
         return DialogAndCalleeLeg(dialog, record, leg)
 
-    def store_transfer_and_update_timers(
-        self, record: DialogRecord, transfer_state: TransferState | None
-    ) -> bool:
+    def store_transfer_and_update_timers(self, record: DialogRecord, transfer_state: TransferState | None) -> bool:
         """Store the state of a transfer in a dialog record, and recompute when the dialog's timers
         are next due. Always return True, meaning that the record has changed.
         """
@@ -104,10 +96,7 @@ class BridgedCalls:
         record = dialog.record()
         if record.end_reason != EndReason.FAILED or record.end_code < 300:
             return b"487 Request Terminated"
-        return b"%d %b" % (
-            record.end_code,
-            record.rejection_phrase or reason_phrase(record.end_code),
-        )
+        return b"%d %b" % (record.end_code, record.rejection_phrase or reason_phrase(record.end_code))
 
     def find_dialog_bridged_to(self, dialog: Dialog) -> Dialog | None:
         """Return the dialog that `dialog` is bridged to, or None if there is none.
@@ -158,14 +147,10 @@ class BridgedCalls:
     def build_ack_for_transfer_target(self, transfer_state: TransferState) -> AckRequest | None:
         """Build the ACK for the transfer target's 2xx, with the SDP answer to its offer."""
         return self.build_ack(
-            transfer_state.target_endpoint,
-            transfer_state.target_ack_cseq,
-            transfer_state.transferee_sdp,
+            transfer_state.target_endpoint, transfer_state.target_ack_cseq, transfer_state.transferee_sdp
         )
 
-    def build_ack(
-        self, call_party: CallPartyReference, cseq: int, body: bytes
-    ) -> AckRequest | None:
+    def build_ack(self, call_party: CallPartyReference, cseq: int, body: bytes) -> AckRequest | None:
         """Build the ACK for the 2xx of `call_party`, with the SDP `body`. Return None if no ACK has
         to be sent, for example because the call is gone or the party is this server itself.
         """
@@ -185,9 +170,7 @@ class BridgedCalls:
 
         def build(method: str, via: bytes, local_hostport: bytes) -> bytes:
             content = HeadersAndBody(b"", body)
-            ack_request = build_in_dialog_request(
-                record, leg, to_caller, method, cseq, dialog_routing, via, content
-            )
+            ack_request = build_in_dialog_request(record, leg, to_caller, method, cseq, dialog_routing, via, content)
             return rewrite_tag_and_cseq_for_recipient(
                 self.worker.branch_and_route_signer, record, leg, to_caller, ack_request
             )

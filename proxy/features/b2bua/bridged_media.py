@@ -96,9 +96,7 @@ def _find_dialog_about_to_be_bridged(worker: WorkerContext, dialog: Dialog) -> D
         transfer_state = None if item is None else read_transfer_state(item.encoded_record)
         if transfer_state is not None and transfer_state.step in _TRANSFER_STEPS_THAT_EXCHANGE_SDP:
             target_call: Dialog | None = bridged_calls.load_dialog(transfer_state.target_call_key)
-            return target_call and (
-                bridged_calls.find_dialog_bridged_to(target_call) or target_call
-            )
+            return target_call and (bridged_calls.find_dialog_bridged_to(target_call) or target_call)
     return None
 
 
@@ -120,11 +118,7 @@ def _rewrite_sdp_at_media_relay(
     media = worker.features.get(MediaAnchor) if has_media_relay(dialog) else None
     is_exact = source_dialog is not None and has_media_relay(source_dialog)
     if media is None or not media.rewrite_sdp(
-        dialog,
-        message,
-        lambda rewritten: callback(rewritten or message),
-        receiver,
-        is_exact=is_exact,
+        dialog, message, lambda rewritten: callback(rewritten or message), receiver, is_exact=is_exact
     ):
         callback(message)
 
@@ -145,9 +139,7 @@ class BridgedSdpRewriter:
     `from_caller` gives the direction in which the request travels within that call.
     """
 
-    def __init__(
-        self, media_anchor: MediaAnchor, sender_dialog: Dialog, receiver_dialog: Dialog
-    ) -> None:
+    def __init__(self, media_anchor: MediaAnchor, sender_dialog: Dialog, receiver_dialog: Dialog) -> None:
         self.media_anchor = media_anchor
         self.sender_dialog = sender_dialog
         self.receiver_dialog = receiver_dialog
@@ -182,23 +174,13 @@ class BridgedSdpRewriter:
 
         def pass_to_last_relay(rewritten: Message) -> None:
             _rewrite_sdp_at_media_relay(
-                worker,
-                last_dialog,
-                _with_dialog_tags(last_dialog, rewritten),
-                finish,
-                first_dialog,
-                receiver,
+                worker, last_dialog, _with_dialog_tags(last_dialog, rewritten), finish, first_dialog, receiver
             )
 
         # only the last relay faces the receiver
         first_receiver = None if has_media_relay(last_dialog) else receiver
         _rewrite_sdp_at_media_relay(
-            worker,
-            first_dialog,
-            _with_dialog_tags(first_dialog, message),
-            pass_to_last_relay,
-            None,
-            first_receiver,
+            worker, first_dialog, _with_dialog_tags(first_dialog, message), pass_to_last_relay, None, first_receiver
         )
         return True
 
@@ -219,16 +201,10 @@ def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
     return copy_message_with_header_values(message, dict(zip((FROM, TO), values, strict=True)))
 
 
-def copy_message_with_header_values(
-    message: Message, values_by_header: dict[int, bytes]
-) -> Message:
+def copy_message_with_header_values(message: Message, values_by_header: dict[int, bytes]) -> Message:
     """Return a copy of a message with new values for the headers in `values_by_header`."""
     data = message.data
-    header_offsets = [
-        message.header_line_offsets(message.first_header_index(name)) for name in values_by_header
-    ]
-    for name, _, start, end, _ in sorted(
-        header_offsets, key=lambda offsets: offsets[2], reverse=True
-    ):
+    header_offsets = [message.header_line_offsets(message.first_header_index(name)) for name in values_by_header]
+    for name, _, start, end, _ in sorted(header_offsets, key=lambda offsets: offsets[2], reverse=True):
         data = data[:start] + values_by_header[name] + data[end:]
     return parse(data)

@@ -50,10 +50,7 @@ from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, copy_message_
 from proxy.features.b2bua.local_leg import has_local_callee
 from proxy.features.b2bua.parking import retrieve_or_recall_if_due, start_parking_recall
 from proxy.features.b2bua.recall import may_recall_transferor
-from proxy.features.b2bua.reinvite import (
-    SessionRefreshResponseHandler,
-    update_dialog_from_reinvite_2xx,
-)
+from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, update_dialog_from_reinvite_2xx
 from proxy.features.b2bua.sdp_origin import SdpOriginRewriter, has_stored_sdp_origins
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.b2bua.transferor import bye_end_reason
@@ -84,17 +81,10 @@ _STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
 _MAX_TRANSFER_RESUME_ATTEMPTS: Final = 3
 _MAX_REASON_HEADER_BYTES: Final = 512
 SESSION_UPDATE_METHODS: Final = ("INVITE", "UPDATE")
-_METHODS_GIVEN_200_IF_NO_OTHER_PARTY: Final = (
-    "INFO",
-    "OPTIONS",
-)  # safe to acknowledge without forwarding
+_METHODS_GIVEN_200_IF_NO_OTHER_PARTY: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
 _CALL_ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
 # steps that exchange SDP between the parties
-_SDP_RENEGOTIATION_STEPS: Final = (
-    STEP_REINVITING_TRANSFEREE,
-    STEP_REINVITING_TARGET,
-    STEP_BRIDGING_CALLS,
-)
+_SDP_RENEGOTIATION_STEPS: Final = (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET, STEP_BRIDGING_CALLS)
 ResumeTransferCallback = Callable[[Dialog, TransferState], None]
 
 
@@ -105,9 +95,7 @@ class BridgeManager(BridgedCalls):
     `resume_transfer_callback` restarts a transfer from the state stored in its dialog record.
     """
 
-    def __init__(
-        self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender
-    ) -> None:
+    def __init__(self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender) -> None:
         super().__init__(worker, tracker, sender)
         self.resume_transfer_callback: ResumeTransferCallback | None = None
 
@@ -134,19 +122,13 @@ class BridgeManager(BridgedCalls):
         method = forwarding_state.message.method
         if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
             return self._on_request_from_removed_party(dialog, method)
-        if (
-            bridge is not None
-            and bridge.has_caller_left
-            and bridge.callee_tag not in (b"", current_callee_tag(dialog))
-        ):
+        if bridge is not None and bridge.has_caller_left and bridge.callee_tag not in (b"", current_callee_tag(dialog)):
             return _on_unbridged_callee_request(dialog, forwarding_state.message)
         if method == "BYE":
             return self._on_bye(forwarding_state.message, dialog, transfer_state)
         local_dialog = self.find_locally_answered_dialog(dialog)
         if local_dialog is not None:
-            return self.uas_for_call_parking.on_in_dialog_request(
-                forwarding_state, dialog, local_dialog
-            )
+            return self.uas_for_call_parking.on_in_dialog_request(forwarding_state, dialog, local_dialog)
         partner = self.find_dialog_bridged_to(dialog)
         if partner is None:
             is_renegotiating = transfer_state is not None and (
@@ -163,9 +145,7 @@ class BridgeManager(BridgedCalls):
             has_no_other_party = bridge is not None or (
                 transfer_state is not None and transfer_state.has_transferor_left > 0
             )
-            if dialog.is_live and (
-                has_no_other_party or (is_renegotiating and method in SESSION_UPDATE_METHODS)
-            ):
+            if dialog.is_live and (has_no_other_party or (is_renegotiating and method in SESSION_UPDATE_METHODS)):
                 # 491 does not end the dialog (RFC 5057 §5.1)
                 return 200 if method in _METHODS_GIVEN_200_IF_NO_OTHER_PARTY else 491
             return _VERDICT_FORWARD_IN_SAME_DIALOG
@@ -193,9 +173,7 @@ class BridgeManager(BridgedCalls):
         `_VERDICT_FORWARD_IN_SAME_DIALOG` if the BYE is to be forwarded.
         """
         parking_state = (
-            None
-            if transfer_state is not None or dialog.from_caller
-            else read_parking_state(dialog.encoded_record)
+            None if transfer_state is not None or dialog.from_caller else read_parking_state(dialog.encoded_record)
         )
         if (
             parking_state is not None
@@ -216,20 +194,14 @@ class BridgeManager(BridgedCalls):
             if is_transferor:  # the transferor needs no final NOTIFY
                 self.get_or_create_transfer(dialog.key).set_transfer_state_fields(suppress_notify=1)
             self.get_or_create_transfer(dialog.key).cancel()
-        elif transfer_state is not None and _should_call_transferor_back_after_bye(
-            dialog, transfer_state
-        ):
+        elif transfer_state is not None and _should_call_transferor_back_after_bye(dialog, transfer_state):
             self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
             return 200
         elif transfer_state is not None:
             self.get_or_create_transfer(dialog.key).end_music_on_hold()
             self._complete_interrupted_transfer(dialog)
-        is_bridged_or_parked = read_bridge_state(
-            dialog.encoded_record
-        ) is not None or has_local_callee(dialog)
-        if not is_bridged_or_parked and (
-            transfer_state is None or not transfer_state.has_transferor_left
-        ):
+        is_bridged_or_parked = read_bridge_state(dialog.encoded_record) is not None or has_local_callee(dialog)
+        if not is_bridged_or_parked and (transfer_state is None or not transfer_state.has_transferor_left):
             return _VERDICT_FORWARD_IN_SAME_DIALOG
         partner = self._mark_other_leg_ended(dialog, headers=_reason_header_lines(bye))
         dialog.on_bye_response(bye.cseq, 200)
@@ -271,16 +243,10 @@ class BridgeManager(BridgedCalls):
 
         That may be `dialog` or the dialog bridged to it. The result is None if it is neither.
         """
-        candidates = (
-            item
-            for item in (dialog, self.find_dialog_bridged_to(dialog))
-            if item and has_local_callee(item)
-        )
+        candidates = (item for item in (dialog, self.find_dialog_bridged_to(dialog)) if item and has_local_callee(item))
         return next(candidates, None)
 
-    def absorb_ack_or_cancel_if_uas(
-        self, forwarding_state: ForwardingState, dialog: Dialog
-    ) -> bool:
+    def absorb_ack_or_cancel_if_uas(self, forwarding_state: ForwardingState, dialog: Dialog) -> bool:
         """Absorb an ACK or CANCEL if the server itself is the callee, as for a parked call.
 
         Return True in that case, and False if the request must be forwarded.
@@ -290,9 +256,7 @@ class BridgeManager(BridgedCalls):
             self.uas_for_call_parking.on_ack(forwarding_state.message, local_dialog)
         return local_dialog is not None
 
-    def rewrite_ack_or_cancel_for_other_leg(
-        self, forwarding_state: ForwardingState, dialog: Dialog
-    ) -> bool:
+    def rewrite_ack_or_cancel_for_other_leg(self, forwarding_state: ForwardingState, dialog: Dialog) -> bool:
         """Rewrite an ACK or CANCEL so that it is forwarded in the other dialog of a bridged call.
         Return False if it is not meant for that dialog.
         """
@@ -303,9 +267,7 @@ class BridgeManager(BridgedCalls):
         self._rewrite_request_for_other_leg(forwarding_state, partner)
         return True
 
-    def _rewrite_request_for_other_leg(
-        self, forwarding_state: ForwardingState, partner: Dialog
-    ) -> None:
+    def _rewrite_request_for_other_leg(self, forwarding_state: ForwardingState, partner: Dialog) -> None:
         """Rewrite a request so that it is forwarded in the other leg's dialog."""
         record = partner.record()
         leg = record.find_callee(current_callee_tag(partner)) or Leg()
@@ -321,17 +283,13 @@ class BridgeManager(BridgedCalls):
         forwarding_state.loop_hash = -1
         forwarding_state.flow_tokens = b""
         party = record.caller if not partner.from_caller else leg
-        forwarding_state.outgoing_listener = self.worker.server_identity.listener_by_socket.get(
-            party.socket, -1
-        )
+        forwarding_state.outgoing_listener = self.worker.server_identity.listener_by_socket.get(party.socket, -1)
         forwarding_state.dialog = partner
         if (
             forwarding_state.topology_hiding_state is None
             and (hiding_state := topology_hiding_state_of_leg(record, leg)) is not None
         ):
-            forwarding_state.topology_hiding_state = topology_hiding_state_after_transfer(
-                hiding_state
-            )
+            forwarding_state.topology_hiding_state = topology_hiding_state_after_transfer(hiding_state)
         translate_in_dialog_request_cseq(forwarding_state, partner)
 
     def rewrite_response_for_other_leg(self, response: Message) -> Message | None:
@@ -343,15 +301,9 @@ class BridgeManager(BridgedCalls):
         dialog = self.dialog_tracker.match_dialog(response)
         if dialog is None or not has_bridge_state(dialog.encoded_record):
             return None
-        if (
-            response.cseq == get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET)
-            and dialog.from_caller
-        ):
+        if response.cseq == get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET) and dialog.from_caller:
             return None  # a response to the initial INVITE
-        partner, bridge = (
-            self.find_dialog_bridged_to(dialog),
-            read_bridge_state(dialog.encoded_record),
-        )
+        partner, bridge = (self.find_dialog_bridged_to(dialog), read_bridge_state(dialog.encoded_record))
         if partner is None or bridge is None or bool(bridge.has_caller_left) != dialog.from_caller:
             return None
         record = partner.record()
@@ -361,11 +313,7 @@ class BridgeManager(BridgedCalls):
         cseq = cseq_before_forwarding(
             dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
         )
-        values = {
-            FROM: sender,
-            TO: recipient,
-            CSEQ: b"%d %b" % (cseq, response.cseq_method.encode()),
-        }
+        values = {FROM: sender, TO: recipient, CSEQ: b"%d %b" % (cseq, response.cseq_method.encode())}
         if record.call_id == response.call_id:
             return copy_message_with_header_values(response, values)
         message = copy_message_with_header_values(response, {**values, CALL_ID: record.call_id})
@@ -387,16 +335,9 @@ class BridgeManager(BridgedCalls):
         `find_dialog_bridged_to` returned for it.
         """
         media: Any = self.worker.features.get(MediaAnchor)
-        if not (
-            may_be_transferred
-            or has_bridge_state(dialog.encoded_record)
-            or has_stored_sdp_origins(dialog)
-        ):
+        if not (may_be_transferred or has_bridge_state(dialog.encoded_record) or has_stored_sdp_origins(dialog)):
             return media
-        bridge, partner = (
-            read_bridge_state(dialog.encoded_record),
-            self.find_dialog_bridged_to(dialog),
-        )
+        bridge, partner = (read_bridge_state(dialog.encoded_record), self.find_dialog_bridged_to(dialog))
         if bridge is None or partner is None:
             return SdpOriginRewriter(self.dialog_tracker, media, dialog, dialog)
         sender, receiver = dialog, partner
@@ -466,8 +407,7 @@ class BridgeManager(BridgedCalls):
             return
         has_to_call = self.needs_invite_to_target(transfer_state)
         if (
-            transfer_state.step
-            in (STEP_AWAITING_TARGET_OFFER, STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET)
+            transfer_state.step in (STEP_AWAITING_TARGET_OFFER, STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET)
             and not has_to_call
         ):
             if transfer is None:
@@ -479,10 +419,7 @@ class BridgeManager(BridgedCalls):
         if transfer is not None:
             transfer.renew_worker_ownership()
             return
-        if (
-            has_to_call
-            and transfer_state.internal_start_attempt_count < _MAX_TRANSFER_RESUME_ATTEMPTS
-        ):
+        if has_to_call and transfer_state.internal_start_attempt_count < _MAX_TRANSFER_RESUME_ATTEMPTS:
             if self.resume_transfer_callback is None:
                 return  # this worker is still starting; the timekeeper will retry
             self.get_or_create_transfer(dialog.key).set_transfer_state_fields(
@@ -500,13 +437,10 @@ class BridgeManager(BridgedCalls):
             if offer_request is not None:  # its 2xx may be retransmitted
                 offer_request.ack_request = transfer.ack_request
         elif transfer_state.step == STEP_TRANSFER_FAILED:
-            transfer.notify_transferor(
-                transfer_state.failure_reason, transfer.clean_up_after_failure
-            )
+            transfer.notify_transferor(transfer_state.failure_reason, transfer.clean_up_after_failure)
         else:
             transfer.fail(
-                self.final_status_of_ended_call(transfer_state.target_call_key)
-                or b"500 Server Internal Error"
+                self.final_status_of_ended_call(transfer_state.target_call_key) or b"500 Server Internal Error"
             )
 
     def _negotiate_with_target(self, key: bytes, transfer_state: TransferState) -> None:
@@ -519,16 +453,10 @@ class BridgeManager(BridgedCalls):
         reinvite = self.reinvites_for_target_sdp_offer.get(key)
         if transfer_state.failure_reason:
             (
-                reinvite
-                or TransferTargetSdpFetcher(self.get_or_create_transfer(key), transfer_state)
+                reinvite or TransferTargetSdpFetcher(self.get_or_create_transfer(key), transfer_state)
             ).clean_up_after_failed_transfer(transfer_state)
-        elif (
-            reinvite is None
-            or reinvite.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count
-        ):
-            TransferTargetSdpFetcher(
-                self.get_or_create_transfer(key), transfer_state
-            ).send_reinvite()
+        elif reinvite is None or reinvite.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count:
+            TransferTargetSdpFetcher(self.get_or_create_transfer(key), transfer_state).send_reinvite()
 
     def needs_invite_to_target(self, transfer_state: TransferState) -> bool:
         """Return True if a blind transfer still has to send an INVITE to the transfer target.
@@ -536,8 +464,7 @@ class BridgeManager(BridgedCalls):
         That includes sending the INVITE again after a worker crash.
         """
         if (
-            transfer_state.step
-            not in (STEP_TRANSFEREE_NOT_YET_CALLED, STEP_CALLING_TARGET, STEP_REINVITING_TRANSFEREE)
+            transfer_state.step not in (STEP_TRANSFEREE_NOT_YET_CALLED, STEP_CALLING_TARGET, STEP_REINVITING_TRANSFEREE)
             or transfer_state.is_attended
             or transfer_state.target_ack_cseq
         ):
@@ -569,11 +496,7 @@ class BridgeManager(BridgedCalls):
             internal = copy_message_with_header_values(internal, {CALL_ID: call_id})
         dialog = self.dialog_tracker.match_dialog(internal)
         bridge = None if dialog is None else read_bridge_state(dialog.encoded_record)
-        if (
-            dialog is not None
-            and bridge is not None
-            and self._is_orphaned_2xx(internal, dialog, bridge)
-        ):
+        if dialog is not None and bridge is not None and self._is_orphaned_2xx(internal, dialog, bridge):
             self.send_ack_and_bye_for_unwanted_2xx(dialog.key, internal.to_tag)
             return True
         if dialog is not None and bridge is not None and _is_late_2xx(internal, dialog, bridge):
@@ -596,11 +519,7 @@ class BridgeManager(BridgedCalls):
         if leg is not None and leg.is_confirmed:
             self.send_ack_and_bye_for_unwanted_2xx(dialog.key, response.to_tag)
         else:
-            self.send_ack(
-                CallPartyReference(dialog.key, dialog.did, response.to_tag, False),
-                response.cseq,
-                b"",
-            )
+            self.send_ack(CallPartyReference(dialog.key, dialog.did, response.to_tag, False), response.cseq, b"")
 
     def _ack_orphaned_2xx(self, response: Message, dialog: Dialog) -> bool:
         """Acknowledge a 2xx to a server-generated re-INVITE whose transaction no longer exists.
@@ -609,9 +528,7 @@ class BridgeManager(BridgedCalls):
         session timer and Contact of its 2xx are stored too. Return False for any other response.
         """
         hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
-        cseq = response.cseq + (
-            0 if hiding_state is None else hiding_state.cseq_offset(dialog.from_caller)
-        )
+        cseq = response.cseq + (0 if hiding_state is None else hiding_state.cseq_offset(dialog.from_caller))
         is_first = dialog.from_caller and cseq == get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET)
         method = response.cseq_method
         if method not in SESSION_UPDATE_METHODS or not 200 <= response.status < 300 or is_first:
@@ -623,15 +540,11 @@ class BridgeManager(BridgedCalls):
             for transfer_state in transfer_states
         ):
             return False
-        end = CallPartyReference(
-            dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller
-        )
+        end = CallPartyReference(dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller)
         leg = dialog.record().find_callee(end.callee_tag) or Leg()
         last_seed = via_branch_hash_input(end, method, last_sent_cseq(leg, end.is_caller))
         # otherwise it is late or forged
-        if response.branch == self.worker.branch_and_route_signer.via_branch_for_own_request(
-            last_seed
-        ):
+        if response.branch == self.worker.branch_and_route_signer.via_branch_for_own_request(last_seed):
             update_dialog_from_reinvite_2xx(self, end, response)
         return method == "UPDATE" or self.send_ack(end, cseq, b"") is not None
 
@@ -640,11 +553,7 @@ class BridgeManager(BridgedCalls):
 
         Nothing else is going to acknowledge such a response.
         """
-        if (
-            bridge.bridged_dialog_key
-            or not bridge.has_caller_left
-            or response.cseq_method != "INVITE"
-        ):
+        if bridge.bridged_dialog_key or not bridge.has_caller_left or response.cseq_method != "INVITE":
             return False
         if self.is_transfer_active(dialog.key, bridge.transfer_dialog_key):
             return False
@@ -661,21 +570,10 @@ class BridgeManager(BridgedCalls):
         server.
         """
         dialog = self.load_dialog(transfer_call_key) if transfer_call_key else None
-        transfer_state = (
-            None
-            if dialog is None or not dialog.is_live
-            else read_transfer_state(dialog.encoded_record)
-        )
-        if transfer_state is None or transfer_state.step in (
-            STEP_CALLS_BRIDGED,
-            STEP_TRANSFER_FAILED,
-        ):
+        transfer_state = None if dialog is None or not dialog.is_live else read_transfer_state(dialog.encoded_record)
+        if transfer_state is None or transfer_state.step in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED):
             return False
-        return dialog_key in (
-            transfer_call_key,
-            transfer_state.target_call_key,
-            transfer_state.moh_call_key,
-        )
+        return dialog_key in (transfer_call_key, transfer_state.target_call_key, transfer_state.moh_call_key)
 
     def on_call_ended(self, dialog: Dialog, reason: EndReason) -> None:
         """After the server ended a call, cancel its transfer and end its other leg."""
@@ -701,11 +599,7 @@ def _should_call_transferor_back_after_bye(dialog: Dialog, transfer_state: Trans
     failure.
     """
     is_transferor = bool(transfer_state.transferor_is_caller) == dialog.from_caller
-    return (
-        transfer_state.step == STEP_TRANSFER_FAILED
-        and is_transferor
-        and may_recall_transferor(transfer_state)
-    )
+    return transfer_state.step == STEP_TRANSFER_FAILED and is_transferor and may_recall_transferor(transfer_state)
 
 
 def _reason_header_lines(bye: Message) -> bytes:
@@ -719,10 +613,7 @@ def _is_late_2xx(response: Message, dialog: Dialog, bridge: Bridge) -> bool:
 
     This applies to an INVITE that the server sent itself, such as the one to a transfer target.
     """
-    is_other_leg = bool(bridge.has_caller_left) and bridge.callee_tag not in (
-        b"",
-        current_callee_tag(dialog),
-    )
+    is_other_leg = bool(bridge.has_caller_left) and bridge.callee_tag not in (b"", current_callee_tag(dialog))
     is_invite_2xx = response.cseq_method == "INVITE" and 200 <= response.status < 300
     return is_other_leg and is_invite_2xx and dialog.from_caller
 
@@ -744,7 +635,5 @@ def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeMana
     bridged_calls = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
     if CallTracker in worker.features:
         worker.features[CallTracker].bridged_calls = bridged_calls
-    install_media_anchoring(
-        worker, worker.features.get(MediaAnchor)
-    )  # its hooks also rewrite o= lines
+    install_media_anchoring(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines
     return bridged_calls

@@ -83,9 +83,7 @@ def mark_transferee_and_target_as_bridged(
     is_anchored = is_media_anchored(target_call) or is_media_anchored(transferee_call)
     flags = FLAG_USES_MEDIA_RELAY if is_anchored else 0
     target_leg = _CallToBridge(replaced_end, target_call.record().unique_dialog_id.encode(), flags)
-    transferee_leg = _CallToBridge(
-        transferee.opposite_party, transferee_call.record().unique_dialog_id.encode(), flags
-    )
+    transferee_leg = _CallToBridge(transferee.opposite_party, transferee_call.record().unique_dialog_id.encode(), flags)
     link = partial(_store_bridge_partner, transfer)
     if not _is_linked_to(transferee_call, target_call):
         target_call.modify_record(
@@ -95,9 +93,7 @@ def mark_transferee_and_target_as_bridged(
             target_call.modify_record(partial(_finish_consultation_transfer, transfer_state=state))
         if transferee.dialog_key != transfer.dialog_key:
             other_end = transferee.opposite_party
-            transferee_call.modify_record(
-                partial(link, call_party=other_end, partner=target_leg, cseq_pairs=cseqs)
-            )
+            transferee_call.modify_record(partial(link, call_party=other_end, partner=target_leg, cseq_pairs=cseqs))
 
     def mark_bridged(record: DialogRecord, state: TransferState) -> bool:
         if not apply_transfer_event(state, TransferEvent.LEGS_BRIDGED):
@@ -105,16 +101,12 @@ def mark_transferee_and_target_as_bridged(
         state.target_sdp = b""
         if state.is_attended:  # the consultation call's worker sends the ACK
             state.transferee_sdp, state.target_ack_cseq = b"", 0
-        transferor = CallPartyReference(
-            record.key, dialog.did, state.callee_tag, bool(state.transferor_is_caller)
-        )
+        transferor = CallPartyReference(record.key, dialog.did, state.callee_tag, bool(state.transferor_is_caller))
         if transferee.dialog_key == transfer.dialog_key:
             link(record, transferor, target_leg, cseqs)
         else:
             partner_did = Bridge.decode(record.bridge_state).bridged_unique_dialog_id
-            mark_party_as_having_left(
-                record, transferor.opposite_party, bridged_dialog_id=partner_did
-            )
+            mark_party_as_having_left(record, transferor.opposite_party, bridged_dialog_id=partner_did)
         return True
 
     return transfer.update_stored_state(mark_bridged)
@@ -138,9 +130,7 @@ def _store_bridge_partner(
     leg = record.find_callee(call_party.callee_tag)
     if leg is None:
         return False
-    adjust_cseq_offset_after_transfer(
-        leg, not call_party.is_caller, cseq_pairs[0][0], cseq_pairs[1][1]
-    )
+    adjust_cseq_offset_after_transfer(leg, not call_party.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
     mark_party_as_having_left(record, call_party, partner.transferor_endpoint, partner.cdr_call_id)
     record.flags |= partner.flags_to_copy_to_other_call
     if call_party.is_caller:

@@ -60,9 +60,7 @@ class _ClickToCall(Transfer):
         """Handle a response to the first party's INVITE."""
         if response.status >= 300:
             if self.target_invite_server_request is not None:
-                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(
-                    self.target_invite_server_request
-                )
+                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(self.target_invite_server_request)
             self.close()
         elif response.status >= 200:
             self.on_2xx(response)
@@ -73,10 +71,7 @@ class _ClickToCall(Transfer):
         This repeats every second while the first party rings. If it stops, another worker resends
         the INVITE.
         """
-        if (
-            self.bridged_calls.transfers.get(self.dialog_key) is self
-            and self.set_transfer_state_fields()
-        ):
+        if self.bridged_calls.transfers.get(self.dialog_key) is self and self.set_transfer_state_fields():
             self.worker.transaction_layer.timers.start(
                 self.worker.now, _WORKER_HEARTBEAT_INTERVAL_S, self, _HEARTBEAT_TIMER_ID
             )
@@ -111,9 +106,7 @@ class _ClickToCall(Transfer):
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(tag)
         if dialog is None or record is None or leg is None or not extract_sdp(response):
-            self.ack_request = self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(
-                self.dialog_key, tag
-            )
+            self.ack_request = self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(self.dialog_key, tag)
             self.close()
             return
         cseq, offer = last_sent_cseq(leg, False), extract_sdp_to_store(response)
@@ -125,10 +118,7 @@ class _ClickToCall(Transfer):
             record, leg, False, "ACK", cseq, copy_sdp_with_streams_inactive(extract_sdp(response))
         )
         rewrite_sdp_for_leg(
-            self.worker,
-            dialog,
-            ack,
-            lambda rewritten: self._call_second_party(cseq, extract_sdp(rewritten), offer),
+            self.worker, dialog, ack, lambda rewritten: self._call_second_party(cseq, extract_sdp(rewritten), offer)
         )
 
     def _call_second_party(self, cseq: int, sdp_answer: bytes, offer: bytes) -> None:
@@ -145,9 +135,7 @@ class _ClickToCall(Transfer):
             leg = record.find_callee(tag)
             if leg is None or not record.transfer_state:
                 return False
-            transfer_state = TransferState.decode(
-                TransferState.decode(record.transfer_state).follow_up_transfer
-            )
+            transfer_state = TransferState.decode(TransferState.decode(record.transfer_state).follow_up_transfer)
             transfer_state.callee_tag = tag
             transfer_state.interim_answer_sdp = sdp_answer
             transfer_state.interim_ack_cseq = cseq
@@ -182,9 +170,7 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     click_to_call = _ClickToCall(bridged_calls, dialog.key)
     click_to_call.add_to_running_transfers()
     call = create_invite_on_behalf_of_user(worker, invite, address, 0, user)
-    AcceptedTransfer(click_to_call, transfer_state, invite, user, address).prepare_invite_to_target(
-        call
-    )
+    AcceptedTransfer(click_to_call, transfer_state, invite, user, address).prepare_invite_to_target(call)
     call.run(core.policy)
     click_to_call.renew_dialog_ownership()
 

@@ -21,9 +21,7 @@ from proxy.features.toll_fraud.parties import find_dialog_party
 from proxy.sip.message import parse
 
 
-def connected_line_header(
-    tracker: DialogTracker, party: CallPartyReference, refer: bytes = b""
-) -> bytes:
+def connected_line_header(tracker: DialogTracker, party: CallPartyReference, refer: bytes = b"") -> bytes:
     """Return a P-Asserted-Identity header line that names `party`, for display on the phone at the
     other end of the call.
 
@@ -55,8 +53,6 @@ def connected_line_header(
     return b"P-Asserted-Identity: %b\r\n" % name_addr
 
 
-def should_send_connected_line_updates(
-    worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool
-) -> bool:
+def should_send_connected_line_updates(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool) -> bool:
     """Return True if a party is a registered phone, and so gets connected line updates."""
     return find_dialog_party(worker, record, leg, is_caller).binding is not None

@@ -21,19 +21,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import (
-    STEP_CALLING_TARGET,
-    CallPartyReference,
-    TransferState,
-    confirm_leg,
-    last_sent_cseq,
-)
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState, confirm_leg, last_sent_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.attended_transfer import (
-    SDP_DIRECTION_PATTERN,
-    copy_sdp_with_streams_inactive,
-)
+from proxy.features.b2bua.attended_transfer import SDP_DIRECTION_PATTERN, copy_sdp_with_streams_inactive
 from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.offer_answer import is_new_sdp_usable_without_reinvite, reusable_sdp_offer
 from proxy.features.b2bua.refer import find_leg_of_party
@@ -60,10 +51,7 @@ class MusicOnHold(TimerOwner):
     """
 
     def __init__(
-        self,
-        transfer: Transfer,
-        transferee: CallPartyReference,
-        media_server_dialog_key: bytes = b"",
+        self, transfer: Transfer, transferee: CallPartyReference, media_server_dialog_key: bytes = b""
     ) -> None:
         self.transfer = transfer
         self.bridged_calls = transfer.bridged_calls
@@ -104,9 +92,7 @@ class MusicOnHold(TimerOwner):
         """Handle a response to the INVITE to the media server."""
         if response.status >= 300:
             if self.media_server_invite is not None:
-                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(
-                    self.media_server_invite
-                )
+                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(self.media_server_invite)
             self.continue_without_music_server()
         elif response.status >= 200:
             self._on_media_server_2xx(response)
@@ -137,10 +123,7 @@ class MusicOnHold(TimerOwner):
             or transfer_state.is_call_ending
         ):
             connect(b"", b"")
-        elif (
-            self.transfer.offerless_reinvite_to_transferee is not None
-            and transfer_state.interim_ack_cseq
-        ):
+        elif self.transfer.offerless_reinvite_to_transferee is not None and transfer_state.interim_ack_cseq:
             resume = self._pause_transfer_during_reinvite(connect)
             received_sdp = self.transfer.offerless_reinvite_to_transferee.received_sdp
             self.transfer.send_ack_with_sdp_answer(raw_sdp, lambda: resume(received_sdp, b""))
@@ -176,14 +159,10 @@ class MusicOnHold(TimerOwner):
             return leg is not None
 
         if dialog.modify_record(confirm_server_leg):
-            end = CallPartyReference(
-                self.media_server_dialog_key, b"", self.media_server_tag, False
-            )
+            end = CallPartyReference(self.media_server_dialog_key, b"", self.media_server_tag, False)
             self.media_server_ack = self.bridged_calls.send_ack(end, cseq[0], sdp_answer)
             self.transferee_sdp = raw_sdp
-            self.worker.transaction_layer.timers.start(
-                self.worker.now, _TRANSFEROR_HOLD_DELAY_S, self, 0
-            )
+            self.worker.transaction_layer.timers.start(self.worker.now, _TRANSFEROR_HOLD_DELAY_S, self, 0)
 
     def continue_without_music_server(self) -> None:
         """Continue the transfer without the music-on-hold server, whose call has failed.
@@ -195,9 +174,7 @@ class MusicOnHold(TimerOwner):
         _, transfer_state = self.transfer.load_dialog_and_state()
         if transfer_state is None or transfer_state.step != STEP_CALLING_TARGET:
             return
-        self.transfer.set_transfer_state_fields(
-            moh_uri=b"", moh_reinvite_cseq=transfer_state.interim_ack_cseq
-        )
+        self.transfer.set_transfer_state_fields(moh_uri=b"", moh_reinvite_cseq=transfer_state.interim_ack_cseq)
         if transfer_state.has_transferor_left and not transfer_state.interim_answer_sdp:
             self.transfer.control_music_on_hold(self.transferee, start_music)
 
@@ -214,15 +191,12 @@ class MusicOnHold(TimerOwner):
                 transfer_state.sdp_offered_to_target, offer, offer
             )
             self.transfer.set_transfer_state_fields(
-                needs_transferee_offer=int(is_new),
-                interim_ack_cseq=transfer_state.interim_ack_cseq if offer else 0,
+                needs_transferee_offer=int(is_new), interim_ack_cseq=transfer_state.interim_ack_cseq if offer else 0
             )
             self.transfer.start_offer_timer()
             on_offer(offer)
 
-        self.transfer.request_transferee_offer(
-            self._pause_transfer_during_reinvite(on_transferee_offer)
-        )
+        self.transfer.request_transferee_offer(self._pause_transfer_during_reinvite(on_transferee_offer))
 
     def send_hold_offer(self, offer: bytes, on_sdp: SdpCallback) -> None:
         """Send the transferee a re-INVITE with the SDP `offer`, which puts the transferee on hold
@@ -258,11 +232,7 @@ class MusicOnHold(TimerOwner):
         `cseq_field` names the `TransferState` field in which the re-INVITE's CSeq is stored.
         """
         Reinvite(
-            self.transfer,
-            self.transferee,
-            cseq_field,
-            offer,
-            self._pause_transfer_during_reinvite(on_sdp),
+            self.transfer, self.transferee, cseq_field, offer, self._pause_transfer_during_reinvite(on_sdp)
         ).send_reinvite()
 
     def _pause_transfer_during_reinvite(self, on_sdp: SdpCallback) -> SdpCallback:
@@ -301,11 +271,7 @@ class MusicOnHold(TimerOwner):
             hold_sdp = copy_sdp_with_streams_inactive(self.transferee_sdp)
             self.transfer.is_hold_reinvite_pending = True
             Reinvite(
-                self.transfer,
-                call_party,
-                "transferor_hold_cseq",
-                hold_sdp,
-                self._on_transferor_held,
+                self.transfer, call_party, "transferor_hold_cseq", hold_sdp, self._on_transferor_held
             ).send_reinvite()
 
     def _on_transferor_held(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
@@ -329,14 +295,8 @@ class MusicOnHold(TimerOwner):
         """
         request = self.transferor_reinvite
         if offer:
-            self._reinvite_transferee(
-                "transferee_reconnect_cseq", offer, self._on_transferee_sdp_answer
-            )
-        elif (
-            request is None
-            or not request.response_lacks_offer
-            or not self._offer_sdp_to_transferor()
-        ):
+            self._reinvite_transferee("transferee_reconnect_cseq", offer, self._on_transferee_sdp_answer)
+        elif request is None or not request.response_lacks_offer or not self._offer_sdp_to_transferor():
             self.transfer.close(EndReason.UPSTREAM_BYE)
 
     def _offer_sdp_to_transferor(self) -> bool:
@@ -351,11 +311,7 @@ class MusicOnHold(TimerOwner):
             return False
         offer = reusable_sdp_offer(party.dialog, self.transferee)
         party_leg = find_leg_of_party(party.record, self.transferee)
-        if (
-            offer
-            and party_leg is not None
-            and self.transferee.dialog_key == self.transfer.dialog_key
-        ):
+        if offer and party_leg is not None and self.transferee.dialog_key == self.transfer.dialog_key:
             # the stored SDP has not passed this call's media relay yet
             offer = SDP_DIRECTION_PATTERN.sub(b"", party_leg.sdp)
         if not offer:
@@ -363,11 +319,7 @@ class MusicOnHold(TimerOwner):
         call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
         self.transferor_reinvite = None
         Reinvite(
-            self.transfer,
-            call_party,
-            "transferor_offer_cseq",
-            offer,
-            self._on_transferor_sdp_answer,
+            self.transfer, call_party, "transferor_offer_cseq", offer, self._on_transferor_sdp_answer
         ).send_reinvite()
         return True
 
@@ -379,8 +331,7 @@ class MusicOnHold(TimerOwner):
         The call is ended if the transferor gave no answer.
         """
         self._on_transferor_offer(
-            raw_sdp,
-            raw_sdp if self.transferee.dialog_key == self.transfer.dialog_key else sdp_answer,
+            raw_sdp, raw_sdp if self.transferee.dialog_key == self.transfer.dialog_key else sdp_answer
         )
 
     def _on_transferee_sdp_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:

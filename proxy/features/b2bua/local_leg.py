@@ -33,10 +33,7 @@ from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag, is_me
 from proxy.features.media.music_on_hold import start_music, stop_music
 from proxy.features.media.session import MediaSession
 from proxy.features.media.stateless_sdp import get_sdp_rewriter
-from proxy.features.topology_hiding.responses import (
-    hide_topology_in_response,
-    restore_topology_in_response,
-)
+from proxy.features.topology_hiding.responses import hide_topology_in_response, restore_topology_in_response
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import Address
@@ -68,9 +65,7 @@ class CallParkingUas:
 
     # -- requests from callers --------------------------------------------------------------------
 
-    def answer_call(
-        self, request: ServerRequest, dialog: Dialog, parking_state: ParkingState
-    ) -> None:
+    def answer_call(self, request: ServerRequest, dialog: Dialog, parking_state: ParkingState) -> None:
         """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked
         call.
         """
@@ -79,12 +74,7 @@ class CallParkingUas:
             b"waits " + dialog.key
         )[len(VIA_BRANCH_MAGIC_COOKIE) :]
         dialog.modify_record(partial(store_parking_state, parking_state=parking_state))
-        if (
-            media is not None
-            and media.music_on_hold_path
-            and parking_state.slot
-            and not is_media_anchored(dialog)
-        ):
+        if media is not None and media.music_on_hold_path and parking_state.slot and not is_media_anchored(dialog):
             media.anchor_call(dialog, MediaSession())
         listener: Address = self.worker.server_identity.listeners[forwarding.listener]
 
@@ -96,9 +86,7 @@ class CallParkingUas:
         if request.final_status == 200:  # otherwise the call ends with the policy, freeing its slot
             forwarding.dialog = None
 
-    def on_in_dialog_request(
-        self, forwarding_state: ForwardingState, dialog: Dialog, local_dialog: Dialog
-    ) -> int:
+    def on_in_dialog_request(self, forwarding_state: ForwardingState, dialog: Dialog, local_dialog: Dialog) -> int:
         """Handle an in-dialog request to the built-in UAS and return the response status.
 
         `local_dialog` is the dialog in which this server is the callee. `dialog`, in which the
@@ -109,9 +97,7 @@ class CallParkingUas:
             return 405
         if message.method not in ("INVITE", "UPDATE"):
             return 200
-        server = self.worker.transaction_layer.server_transactions.find(
-            message.method, server_transaction_key(message)
-        )
+        server = self.worker.transaction_layer.server_transactions.find(message.method, server_transaction_key(message))
         request = None if server is None else server.transaction_user
         if not isinstance(request, ServerRequest):
             return 500
@@ -144,18 +130,12 @@ class CallParkingUas:
         request.final_status = 200  # prevents another response meanwhile
         target = target_for(b"sip:" + identity.contact_address(forwarding.listener, b""))
         forwarded = parse(
-            forwarding.build_branch_request(
-                target, forwarding.make_via_branch(target, 0), forwarding.listener, 0
-            )
+            forwarding.build_branch_request(target, forwarding.make_via_branch(target, 0), forwarding.listener, 0)
         )
 
         def build_response(rewritten: Message) -> None:
-            response = self._build_200(
-                forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener
-            )
-            _pass_through_media_relay(
-                media, dialog, restore_topology_in_response(self.worker, response), send_response
-            )
+            response = self._build_200(forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener)
+            _pass_through_media_relay(media, dialog, restore_topology_in_response(self.worker, response), send_response)
 
         def send_response(response: Message) -> None:
             is_caller = response.from_tag == dialog_caller_tag(dialog)
@@ -167,31 +147,21 @@ class CallParkingUas:
 
         _pass_through_media_relay(media, dialog, request.message, build_response)
 
-    def _build_200(
-        self, request: Message, offer: bytes, local_dialog: Dialog, listener: int
-    ) -> Message:
+    def _build_200(self, request: Message, offer: bytes, local_dialog: Dialog, listener: int) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
         parking_state = read_parking_state(local_dialog.encoded_record) or ParkingState()
         identity, media = self.worker.server_identity, self.worker.features.get(MediaAnchor)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
         headers += parking_state.connected_identity_header
         if offer or request.method == "INVITE":
-            has_music = (
-                media is not None
-                and bool(media.music_on_hold_path)
-                and is_media_anchored(local_dialog)
-            )
+            has_music = media is not None and bool(media.music_on_hold_path) and is_media_anchored(local_dialog)
             # a retrieving party gets audio soon
             has_audio = has_music or bool(parking_state.retrieved_call_key)
-            body = build_placeholder_sdp(
-                offer, identity.advertised_addresses[listener], request.cseq, has_audio
-            )
+            body = build_placeholder_sdp(offer, identity.advertised_addresses[listener], request.cseq, has_audio)
             if parking_state.answer_sdp and offer == parking_state.offer_sdp:
                 body = parking_state.answer_sdp
             headers += b"Content-Type: application/sdp\r\n"
-        response = build_response(
-            request, 200, b"OK", parking_state.local_to_tag, headers, body, record_route=True
-        )
+        response = build_response(request, 200, b"OK", parking_state.local_to_tag, headers, body, record_route=True)
         return parse(response)
 
     def _send_200(self, request: ServerRequest, ok_response: Message) -> None:
@@ -199,9 +169,7 @@ class CallParkingUas:
         server, layer = request.server_transaction, self.worker.transaction_layer
         if server is None:
             return
-        datagram = hide_topology_in_response(
-            self.worker, ok_response, build_forwarded_response(ok_response)
-        )
+        datagram = hide_topology_in_response(self.worker, ok_response, build_forwarded_response(ok_response))
         server.send_response(200, datagram, self.worker.now)
         if ok_response.cseq_method == "INVITE" and server.listener != LISTENER_ID_FOR_OWN_REQUESTS:
             invite_key = _invite_key(request.message)
@@ -225,15 +193,9 @@ class CallParkingUas:
         record = dialog.record()
         invite_key = b"%b %b %d" % (record.call_id, dialog_caller_tag(dialog), record.invite_cseq)
         since_s = (self.worker.wall_ms - record.answered_ms) / 1000
-        is_late = (
-            TRANSFER_RECHECK_INTERVAL_S
-            <= since_s
-            < self.worker.transaction_layer.transaction_timeout_s
-        )
+        is_late = TRANSFER_RECHECK_INTERVAL_S <= since_s < self.worker.transaction_layer.transaction_timeout_s
         return (
-            is_parked_call_unacked(record, parking_state)
-            and is_late
-            and invite_key not in self.unacked_2xx_responses
+            is_parked_call_unacked(record, parking_state) and is_late and invite_key not in self.unacked_2xx_responses
         )
 
     # -- server-generated requests to the built-in UAS --------------------------------------------
@@ -300,9 +262,7 @@ class Invite2xxRetransmitter(TimerOwner):
         if self.elapsed_s >= layer.transaction_timeout_s:
             del self.unacked_2xx_by_invite_key[self.invite_key]
             return
-        layer.send_stateless(
-            self.datagram, self.server_transaction.address, self.server_transaction.listener
-        )
+        layer.send_stateless(self.datagram, self.server_transaction.address, self.server_transaction.listener)
         interval = min(self.elapsed_s + layer.t1, layer.t2)  # twice the previous interval
         self.elapsed_s += interval
         layer.timers.start(now, interval, self, 0)
@@ -312,9 +272,7 @@ def _pass_through_media_relay(
     media: MediaAnchor | None, dialog: Dialog, message: Message, callback: SendResponseCallback
 ) -> None:
     """Pass a message through the call's media relay, if any, then call `callback` with it."""
-    if media is None or not media.rewrite_sdp(
-        dialog, message, lambda rewritten: callback(rewritten or message)
-    ):
+    if media is None or not media.rewrite_sdp(dialog, message, lambda rewritten: callback(rewritten or message)):
         callback(message)
 
 
@@ -353,8 +311,7 @@ def has_local_callee(dialog: Dialog) -> bool:
     parking_state = read_parking_state(dialog.encoded_record) if dialog.from_caller else None
     if (
         parking_state is None
-        or read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-        != parking_state.local_to_tag
+        or read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX) != parking_state.local_to_tag
     ):
         return False
     return is_party_still_in_call(dialog.record(), False)

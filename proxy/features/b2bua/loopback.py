@@ -42,16 +42,12 @@ class InternalRequestInjector(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Dispatch the queued responses to their handlers."""
         while self.queued_responses:
-            message = unmask_tags_in_response(
-                self.worker.branch_and_route_signer, parse(self.queued_responses.pop(0))
-            )
+            message = unmask_tags_in_response(self.worker.branch_and_route_signer, parse(self.queued_responses.pop(0)))
             handler = self.handlers_by_via_branch.get(message.branch)
             if handler is not None:
                 handler(message)
 
-    def inject_request(
-        self, request: ServerRequest, receiver: Address, on_response: LoopbackHandler
-    ) -> None:
+    def inject_request(self, request: ServerRequest, receiver: Address, on_response: LoopbackHandler) -> None:
         """Create a server transaction for a request that this server has generated, so that the
         policy can route it like a received one.
 

@@ -29,14 +29,7 @@ def wrap_sdp_in_synthetic_request(
     content = HeadersAndBody(b"", body)
     return parse(
         build_in_dialog_request(
-            record,
-            leg,
-            to_caller,
-            method,
-            cseq,
-            in_dialog_destination_of(party),
-            _DUMMY_VIA,
-            content,
+            record, leg, to_caller, method, cseq, in_dialog_destination_of(party), _DUMMY_VIA, content
         )
     )
 
@@ -53,11 +46,7 @@ class AckRequest(UacRequest):
     def _send(self, address: Address) -> None:
         identity = self.worker.server_identity
         listener = identity.select_listener(address, self.preferred_listener, 0)
-        if listener >= 0 and (
-            self.is_destination_allowed is None or self.is_destination_allowed(address)
-        ):
+        if listener >= 0 and (self.is_destination_allowed is None or self.is_destination_allowed(address)):
             local_hostport = identity.contact_address(listener, self.advertised_name)
-            datagram = self.request_builder(
-                "ACK", self._build_via_line(listener, b"ACK"), local_hostport
-            )
+            datagram = self.request_builder("ACK", self._build_via_line(listener, b"ACK"), local_hostport)
             self.worker.transaction_layer.send_stateless(datagram, address, listener)

@@ -19,11 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import STEP_REINVITING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.dialog import Dialog
-from proxy.features.b2bua.attended_transfer import (
-    SDP_DIRECTION_PATTERN,
-    copy_sdp_with_streams_inactive,
-    is_hold_offer,
-)
+from proxy.features.b2bua.attended_transfer import SDP_DIRECTION_PATTERN, copy_sdp_with_streams_inactive, is_hold_offer
 from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
@@ -38,12 +34,8 @@ from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-_SRTP_ICE_ATTRIBUTE_PATTERN: Final = re.compile(
-    rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):"
-)
-_RTPMAP_PATTERN: Final = re.compile(
-    rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)"
-)  # payload type and codec name
+_SRTP_ICE_ATTRIBUTE_PATTERN: Final = re.compile(rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):")
+_RTPMAP_PATTERN: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
 STATUS_REQUEST_PENDING: Final = 491
 # two parties could each change their port in every answer, endlessly
 _MAX_SDP_RENEGOTIATIONS: Final = 4
@@ -59,18 +51,12 @@ def reusable_sdp_offer(dialog: Dialog, call_party: CallPartyReference) -> bytes:
         party_leg = find_leg_of_party(record, call_party)
         text = b"" if party_leg is None else party_leg.sdp
     addresses = parse_sdp(text).addresses
-    if (
-        not addresses
-        or _SRTP_ICE_ATTRIBUTE_PATTERN.search(text)
-        or not set(addresses).isdisjoint(NULL_ADDRESSES)
-    ):
+    if not addresses or _SRTP_ICE_ATTRIBUTE_PATTERN.search(text) or not set(addresses).isdisjoint(NULL_ADDRESSES):
         return b""
     return SDP_DIRECTION_PATTERN.sub(b"", text)  # the party may be on hold
 
 
-def is_new_sdp_usable_without_reinvite(
-    new_sdp: bytes, previously_offered_sdp: bytes, peer_answer: bytes
-) -> bool:
+def is_new_sdp_usable_without_reinvite(new_sdp: bytes, previously_offered_sdp: bytes, peer_answer: bytes) -> bool:
     """Return True if a party's new SDP has changed so little that its peer needs no re-INVITE.
 
     `new_sdp` is the party's new SDP. `previously_offered_sdp` is its earlier SDP, which the peer
@@ -84,12 +70,7 @@ def is_new_sdp_usable_without_reinvite(
         if not current.port and not other_stream.port:
             continue
         media_endpoint = (current.port, current.address, current.protocol, current.direction)
-        if media_endpoint != (
-            previous.port,
-            previous.address,
-            previous.protocol,
-            previous.direction,
-        ):
+        if media_endpoint != (previous.port, previous.address, previous.protocol, previous.direction):
             return False
         if not set(other_stream.codecs) <= set(current.codecs):
             return False
@@ -102,10 +83,7 @@ def is_valid_sdp_answer(sdp: bytes, offer: bytes) -> bool:
     Payload types must match too, because some phones receive only those that they send.
     """
     answer_streams, offer_streams = (
-        [
-            (stream.kind, stream.protocol, stream.direction, {*stream.codecs})
-            for stream in parsed.streams
-        ]
+        [(stream.kind, stream.protocol, stream.direction, {*stream.codecs}) for stream in parsed.streams]
         for parsed in map(parse_sdp, (sdp, offer))
     )
     return answer_streams == offer_streams != [] and {*_RTPMAP_PATTERN.findall(sdp)} == {
@@ -115,10 +93,7 @@ def is_valid_sdp_answer(sdp: bytes, offer: bytes) -> bool:
 
 def has_media_address_changed(sdp: bytes, previous_sdp: bytes) -> bool:
     """Return True if two SDPs differ in any media address or port."""
-    addresses = [
-        [(stream.port, stream.address) for stream in parse_sdp(item).streams]
-        for item in (sdp, previous_sdp)
-    ]
+    addresses = [[(stream.port, stream.address) for stream in parse_sdp(item).streams] for item in (sdp, previous_sdp)]
     return addresses[0] != addresses[1]
 
 
@@ -130,9 +105,7 @@ def has_transferee_accepted_target_sdp(transfer_state: TransferState) -> bool:
     """
     if not transfer_state.accepted_target_sdp or not transfer_state.sdp_offered_to_target:
         return False
-    return not has_media_address_changed(
-        transfer_state.target_sdp, transfer_state.accepted_target_sdp
-    )
+    return not has_media_address_changed(transfer_state.target_sdp, transfer_state.accepted_target_sdp)
 
 
 class OfferlessReinviteToTransferee(Reinvite):
@@ -146,9 +119,7 @@ class OfferlessReinviteToTransferee(Reinvite):
     `interim_answer_sdp`.
     """
 
-    def __init__(
-        self, transfer: Transfer, transferee: CallPartyReference, on_sdp: SdpCallback
-    ) -> None:
+    def __init__(self, transfer: Transfer, transferee: CallPartyReference, on_sdp: SdpCallback) -> None:
         super().__init__(transfer, transferee, "interim_ack_cseq", b"", on_sdp)
         self.has_sdp_answer = False
 
@@ -171,21 +142,14 @@ class OfferlessReinviteToTransferee(Reinvite):
 
         party_sdp = self.received_sdp or (record.caller if self.recipient.is_caller else leg).sdp
         ack = wrap_sdp_in_synthetic_request(
-            record,
-            leg,
-            self.recipient.is_caller,
-            "ACK",
-            self.cseq,
-            sdp or copy_sdp_with_streams_inactive(party_sdp),
+            record, leg, self.recipient.is_caller, "ACK", self.cseq, sdp or copy_sdp_with_streams_inactive(party_sdp)
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, ack, send)
         return True
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Store the SDP answer in the transfer state, then send it to the transferee in the ACK."""
-        if self.transfer.set_transfer_state_fields(
-            interim_answer_sdp=sdp_answer, moh_reinvite_cseq=self.cseq
-        ):
+        if self.transfer.set_transfer_state_fields(interim_answer_sdp=sdp_answer, moh_reinvite_cseq=self.cseq):
             super().send_ack(sdp_answer)
 
 
@@ -196,34 +160,24 @@ def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> Non
     hold, it is offered the target's SDP instead.
     """
     request = transfer.offerless_reinvite_to_transferee
-    if (
-        request is None
-        or request.final_response is None
-        or not (offer or request.response_lacks_offer)
-    ):
+    if request is None or request.final_response is None or not (offer or request.response_lacks_offer):
         transfer.abort_after_target_answered(b"488 Not Acceptable Here")
     elif offer and not is_hold_offer(offer):
         transfer.pass_sdp_to_target(request.final_response)
-    elif not offer or not request.send_ack_with_sdp_answer(
-        b"", partial(_offer_sdp_to_transferee, transfer)
-    ):
+    elif not offer or not request.send_ack_with_sdp_answer(b"", partial(_offer_sdp_to_transferee, transfer)):
         _offer_sdp_to_transferee(transfer, interim_ack_cseq=0)
 
 
 def _offer_sdp_to_transferee(transfer: Transfer, **values: int) -> None:
     """Re-INVITE the transferee with the target's SDP, instead of asking for an offer."""
-    transfer.set_transfer_state_fields(
-        needs_transferee_offer=0, transferee_reinvite_cseq=0, **values
-    )
+    transfer.set_transfer_state_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0, **values)
     transfer.retry_transferee_reinvite()
 
 
 class TransfereeReinvite(Reinvite):
     """The re-INVITE that gives the transferee the transfer target's SDP."""
 
-    def __init__(
-        self, transfer: Transfer, transferee: CallPartyReference, transfer_state: TransferState
-    ) -> None:
+    def __init__(self, transfer: Transfer, transferee: CallPartyReference, transfer_state: TransferState) -> None:
         super().__init__(
             transfer,
             transferee,
@@ -283,9 +237,7 @@ class ReinviteToTransferTarget(Reinvite):
             return
         if status != STATUS_REQUEST_PENDING:
             super().on_final_status(status)
-        elif not self.transfer.send_ack_with_sdp_answer(
-            transfer_state.target_sdp, self.transfer.back_off_after_glare
-        ):
+        elif not self.transfer.send_ack_with_sdp_answer(transfer_state.target_sdp, self.transfer.back_off_after_glare):
             self.transfer.back_off_after_glare()
 
 
@@ -296,13 +248,8 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
     too many such renegotiations.
     """
     _, transfer_state = transfer.load_dialog_and_state()
-    if (
-        transfer_state is not None
-        and transfer_state.sdp_renegotiation_count >= _MAX_SDP_RENEGOTIATIONS
-    ):
-        transfer.set_transfer_state_fields(
-            moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
-        )
+    if transfer_state is not None and transfer_state.sdp_renegotiation_count >= _MAX_SDP_RENEGOTIATIONS:
+        transfer.set_transfer_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
         transfer.abort_after_target_answered(b"488 Not Acceptable Here")
     elif transfer_state is not None and transfer_state.is_attended:
         transfer.advance_state_machine(

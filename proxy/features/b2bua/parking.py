@@ -56,17 +56,13 @@ _MAX_PARK_SECONDS: Final = 86_400
 _INFINITE_RECALL_TIMEOUT_S: Final = 10 * 365 * _MAX_PARK_SECONDS
 
 
-def park(
-    request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: bytes, music: bytes
-) -> bool:
+def park(request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: bytes, music: bytes) -> bool:
     """Park the caller of an INVITE in the slot `slot_name`; return False if the slot is occupied.
     After `seconds`, the call is sent to `recall_uri`, by default the user who parked it. `music` is
     the URI of a music-on-hold server, if any.
     """
     if not 1 <= seconds <= _MAX_PARK_SECONDS:
-        raise ValueError(
-            f"the parking time must be 1 to {_MAX_PARK_SECONDS} seconds, not {seconds!r}"
-        )
+        raise ValueError(f"the parking time must be 1 to {_MAX_PARK_SECONDS} seconds, not {seconds!r}")
     for item in filter(None, (recall_uri, music)):
         if not is_sip_uri(item):
             raise ValueError(f"{item!r} is not a SIP URI that can be called")
@@ -85,9 +81,7 @@ def park(
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
-        _require_call_tracker(request).bridged_calls.uas_for_call_parking.answer_call(
-            request, dialog, parking_state
-        )
+        _require_call_tracker(request).bridged_calls.uas_for_call_parking.answer_call(request, dialog, parking_state)
     return True
 
 
@@ -132,9 +126,7 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
         parking_state.offer_sdp, parking_state.answer_sdp = offer, parked_sdp
     if request.is_from_us:
         parked_party = CallPartyReference(parked_call.key, parked_call.did, b"", True)
-        parking_state.connected_identity_header = connected_line_header(
-            bridged_calls.dialog_tracker, parked_party
-        )
+        parking_state.connected_identity_header = connected_line_header(bridged_calls.dialog_tracker, parked_party)
     bridged_calls.uas_for_call_parking.answer_call(request, dialog, parking_state)
     return True
 
@@ -151,9 +143,7 @@ def _create_dialog_or_reject(request: ProxyRequest) -> Dialog | None:
     """Create the dialog of an initial INVITE; reply 503 and return None if the table is full."""
     calls, forwarding = _require_call_tracker(request), request.forwarding
     if request.method != "INVITE" or request.in_dialog:
-        raise ValueError(
-            "only an initial INVITE can be parked; park an established call by a transfer"
-        )
+        raise ValueError("only an initial INVITE can be parked; park an established call by a transfer")
     request.ensure_worker_owns_request()
     forwarding.adds_record_route = True
     if not calls.create_dialog(forwarding, 0, 0, b"") or forwarding.dialog is None:
@@ -180,19 +170,13 @@ def _find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | Non
     for hash32 in store.profiles.table.list_dialog_hashes(key):
         for name, _, _ in store.table.records_in_hash_bucket(hash32):
             dialog = bridged_calls.load_dialog(name)
-            if (
-                dialog is None
-                or not dialog.is_live
-                or not store.is_owned_by_this_node(dialog.encoded_record)
-            ):
+            if dialog is None or not dialog.is_live or not store.is_owned_by_this_node(dialog.encoded_record):
                 continue
             parking_state = read_parking_state(dialog.encoded_record)
             if parking_state is None or parking_state.slot != slot:
                 continue
             transfer_state = read_transfer_state(dialog.encoded_record)
-            if transfer_state is not None and not transfer_state.has_replaced_consultation_caller(
-                name
-            ):
+            if transfer_state is not None and not transfer_state.has_replaced_consultation_caller(name):
                 continue
             # otherwise it is still ringing at the media server
             if _callee_tag_of_parked_call(dialog.record(), parking_state):
@@ -219,14 +203,10 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
     """
     parking_state = read_parking_state(parked_dialog.encoded_record) or ParkingState()
     tag = _callee_tag_of_parked_call(parked_dialog.record(), parking_state)
-    return reusable_sdp_offer(
-        parked_dialog, CallPartyReference(parked_dialog.key, parked_dialog.did, tag, True)
-    )
+    return reusable_sdp_offer(parked_dialog, CallPartyReference(parked_dialog.key, parked_dialog.did, tag, True))
 
 
-def retrieve_or_recall_if_due(
-    bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState
-) -> None:
+def retrieve_or_recall_if_due(bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState) -> None:
     """Take the next step for a parked call, or for a call that retrieves a parked call.
 
     If the call's ACK was lost, the call is treated as confirmed. A retrieving call is bridged to
@@ -239,9 +219,7 @@ def retrieve_or_recall_if_due(
     elif parking_state.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
             _bridge_parked_call(bridged_calls, dialog, parking_state)
-    elif parking_state.expires_at > bridged_calls.worker.wall or _is_parking_in_progress(
-        bridged_calls, dialog
-    ):
+    elif parking_state.expires_at > bridged_calls.worker.wall or _is_parking_in_progress(bridged_calls, dialog):
         return
     elif not start_parking_recall(bridged_calls, dialog, parking_state):
         bridged_calls.in_dialog_sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
@@ -253,9 +231,7 @@ def _confirm_dialog_without_ack(record: DialogRecord) -> bool:
     return True
 
 
-def start_parking_recall(
-    bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState
-) -> bool:
+def start_parking_recall(bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState) -> bool:
     """Ring back after a parking timeout: transfer the parked caller to the recall URI, by default
     the user who parked the call.
 
@@ -293,9 +269,7 @@ def _callee_tag_of_parked_call(record: DialogRecord, parking_state: ParkingState
     """Return the To tag of a parked call. The tag is this server's if it answered the call itself,
     and otherwise that of the music-on-hold server.
     """
-    return parking_state.local_to_tag or next(
-        (leg.tag for leg in record.callees if leg.is_confirmed), b""
-    )
+    return parking_state.local_to_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
 
 
 def uri_of_user_who_parked(record: DialogRecord) -> bytes:
@@ -309,9 +283,7 @@ def uri_of_user_who_parked(record: DialogRecord) -> bytes:
     return b"sip:" + account if account else record.from_uri
 
 
-def _bridge_parked_call(
-    bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState
-) -> None:
+def _bridge_parked_call(bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState) -> None:
     """Start connecting a parked call to the call that retrieves it.
 
     If the parked call is no longer available, the retrieving call is ended.
@@ -323,11 +295,7 @@ def _bridge_parked_call(
             return  # the retrieving call stays due and is retried
         tag = _callee_tag_of_parked_call(parked_call.record(), parked_state)
         transfer_state = TransferState(
-            STEP_AWAITING_TARGET_OFFER,
-            callee_tag=tag,
-            suppress_notify=1,
-            is_attended=1,
-            target_call_key=dialog.key,
+            STEP_AWAITING_TARGET_OFFER, callee_tag=tag, suppress_notify=1, is_attended=1, target_call_key=dialog.key
         )
         transfer_state.target_call_callee_tag = parking_state.local_to_tag
         transfer_state.target_is_caller = 1

@@ -11,11 +11,7 @@ from typing import Final
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.bridge import TransferState
-from proxy.features.b2bua.refer import (
-    build_aor_uri,
-    decode_billed_user,
-    make_server_initiated_transfer,
-)
+from proxy.features.b2bua.refer import build_aor_uri, decode_billed_user, make_server_initiated_transfer
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
 
@@ -34,9 +30,7 @@ def may_recall_transferor(transfer_state: TransferState) -> bool:
         and not transfer_state.target_call_callee_tag
     )
     # the policy has ruled out a recall
-    is_disabled = (
-        transfer_state.cancels_on_transferor_hangup or transfer_state.sends_bye_to_transferor
-    )
+    is_disabled = transfer_state.cancels_on_transferor_hangup or transfer_state.sends_bye_to_transferor
     is_reinvited = transfer_state.transferor_reinvite_cseq > 0
     return (
         is_blind
@@ -54,9 +48,7 @@ def build_recall_after_failed_transfer(
     """
     user = decode_billed_user(failed_state.billed_user)
     assert user is not None
-    token = signer.via_branch_for_own_request(b"recall " + failed_state.target_call_key)[
-        len(VIA_BRANCH_MAGIC_COOKIE) :
-    ]
+    token = signer.via_branch_for_own_request(b"recall " + failed_state.target_call_key)[len(VIA_BRANCH_MAGIC_COOKIE) :]
     refer_to_header = parse(failed_state.refer_request).header(TO) or b""
     transfer_state = make_server_initiated_transfer(
         failed_state.transferor_endpoint(key),

@@ -57,13 +57,8 @@ def parse_refer_to(
         if uri.scheme == b"tel":
             local_uri = local_uri or _default_domain_uri(refer, domains)
             number = uri.user.partition(b";")[0].translate(None, VISUAL_SEPARATORS)
-            return ReferTarget(
-                uri_with(local_uri, number, None, None) if local_uri else target_uri,
-                replaces,
-            )
-        contact_hosts = {
-            parse_uri(item).host for item in map(_uri_of_contact, refer.named(b"Contact")) if item
-        }
+            return ReferTarget(uri_with(local_uri, number, None, None) if local_uri else target_uri, replaces)
+        contact_hosts = {parse_uri(item).host for item in map(_uri_of_contact, refer.named(b"Contact")) if item}
         if local_uri is not None and is_sender_a_phone and uri.user and uri.host in contact_hosts:
             return ReferTarget(uri_with(local_uri, uri.user, None, None), replaces)
         return ReferTarget(_without_method_param(target_uri), replaces)
@@ -125,13 +120,9 @@ def build_referred_by_and_diversion(refer: Message, user: User | None, domains: 
     is_anonymous = sender.is_sip and is_anonymous_uri(sender)
     is_own_from = is_anonymous or (sender.is_sip and domains.is_local_host(sender.host))
     transferor_uri = refer.from_uri if user is None else build_aor_uri(user)
-    referrer = refer.header(REFERRED_BY) or b"<%b>" % (
-        refer.from_uri if is_own_from else transferor_uri
-    )
+    referrer = refer.header(REFERRED_BY) or b"<%b>" % (refer.from_uri if is_own_from else transferor_uri)
     is_private = is_anonymous or asks_for_identity_privacy(refer, None)
-    return header_line(b"Referred-By", referrer) + build_diversion_header_line(
-        transferor_uri, is_private
-    )
+    return header_line(b"Referred-By", referrer) + build_diversion_header_line(transferor_uri, is_private)
 
 
 def build_diversion_header_line(transferor_uri: bytes, is_private: bool = False) -> bytes:
@@ -146,9 +137,7 @@ def derive_dialog_key_for_new_call(existing_dialog_key: bytes, token: bytes) -> 
 
     The call has its own Call-ID, because a trunk that has seen the old one rejects it with 482.
     """
-    return dialog_key(
-        new_call_id_with_same_worker_hash(token, existing_dialog_key.partition(b"\0")[0]), token
-    )
+    return dialog_key(new_call_id_with_same_worker_hash(token, existing_dialog_key.partition(b"\0")[0]), token)
 
 
 def is_sip_uri(uri: bytes) -> bool:
@@ -167,9 +156,7 @@ def _uri_of_contact(value: bytes) -> bytes:
 def _without_method_param(uri: bytes) -> bytes:
     """Return a URI without its `method` parameter."""
     head, *params = uri.split(b";")
-    return b";".join(
-        [head, *(param for param in params if not param.lower().startswith(b"method="))]
-    )
+    return b";".join([head, *(param for param in params if not param.lower().startswith(b"method="))])
 
 
 def _replaces_from_uri_headers(headers: bytes) -> bytes:
@@ -191,9 +178,7 @@ def has_refer_sub_false(refer: Message) -> bool:
     return any(value.strip().lower() == b"false" for value in refer.named(b"Refer-Sub"))
 
 
-def transferee_name_addr(
-    refer: Message, record: DialogRecord, call_party: CallPartyReference
-) -> bytes:
+def transferee_name_addr(refer: Message, record: DialogRecord, call_party: CallPartyReference) -> bytes:
     """Return the transferee's display name and URI as the transferor saw them."""
     caller = record.mangled_from_uri or record.from_uri
     uri = caller if call_party.is_caller else record.to_uri
@@ -202,13 +187,7 @@ def transferee_name_addr(
 
 
 def build_target_invite(
-    refer_target: ReferTarget,
-    key: bytes,
-    caller: bytes,
-    headers: bytes,
-    contact: bytes,
-    via: bytes,
-    offer: bytes,
+    refer_target: ReferTarget, key: bytes, caller: bytes, headers: bytes, contact: bytes, via: bytes, offer: bytes
 ) -> bytes:
     """Build the INVITE from the transferee to the transfer target; `offer` may be empty.
 
@@ -234,11 +213,7 @@ def build_target_invite(
 
 
 def make_server_initiated_transfer(
-    transferor: CallPartyReference,
-    target: bytes,
-    token: bytes,
-    command: bytes,
-    transferee_from_header: bytes = b"",
+    transferor: CallPartyReference, target: bytes, token: bytes, command: bytes, transferee_from_header: bytes = b""
 ) -> TransferState:
     """Build the state of a transfer that this server starts itself. The state includes a synthetic
     REFER.

@@ -73,11 +73,7 @@ from proxy.features.dialog_tracking.identity import has_privacy_header, stored_c
 from proxy.features.gateways.failover import find_source_gateway
 from proxy.features.toll_fraud.parties import find_dialog_party, find_sender_and_receiver, local_aor
 from proxy.features.toll_fraud.payers import user_for_aor
-from proxy.features.toll_fraud.refer import (
-    REASON_UNKNOWN_SENDER,
-    may_refer_without_authentication,
-    reject_refer,
-)
+from proxy.features.toll_fraud.refer import REASON_UNKNOWN_SENDER, may_refer_without_authentication, reject_refer
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from proxy.sip.address import Address, parse_address
 from proxy.sip.header_ids import REFER_TO
@@ -115,9 +111,7 @@ class AcceptedTransfer:
         # the transferee's address, for which responses are prepared
         self.transferee_address = transferee_address
 
-    def route_target_invite_through_policy(
-        self, refer: ServerRequest, call: ServerRequest
-    ) -> AsyncOperation:
+    def route_target_invite_through_policy(self, refer: ServerRequest, call: ServerRequest) -> AsyncOperation:
         """Start the INVITE to the transfer target, and return an awaitable for the policy.
 
         The policy coroutine that handled the REFER awaits it, and then continues with the INVITE as
@@ -134,9 +128,7 @@ class AcceptedTransfer:
         """
         transfer = self.transfer_handler
         transfer.target_invite_server_request, transfer.target_invite = call, self.invite_to_target
-        transfer.bridged_calls.channel_to_own_policy.inject_request(
-            call, self.transferee_address, transfer.on_response
-        )
+        transfer.bridged_calls.channel_to_own_policy.inject_request(call, self.transferee_address, transfer.on_response)
         _track_transfer_call(call, self.transfer_state, self.billed_user, transfer.dialog_key)
         if self.transfer_state.moh_uri == _HOLD_WITHOUT_MUSIC:
             self._hold_transferee()
@@ -144,23 +136,17 @@ class AcceptedTransfer:
             self._start_music_on_hold(type(call))
         # the transferee's offer awaits an answer
         elif self.transfer_state.interim_ack_cseq and not self.transfer_state.interim_answer_sdp:
-            transfer.start_offer_timer(
-                SDP_ANSWER_TIMEOUT_S if self.transfer_state.sdp_offered_to_target else 0.0
-            )
+            transfer.start_offer_timer(SDP_ANSWER_TIMEOUT_S if self.transfer_state.sdp_offered_to_target else 0.0)
 
     def _hold_transferee(self) -> None:
         """Put the transferee on hold, if its SDP is known."""
         transfer, transfer_state = self.transfer_handler, self.transfer_state
         dialog = transfer.load_dialog()
         if dialog is not None and transfer_state.sdp_offered_to_target:
-            music_on_hold = transfer.music_on_hold = MusicOnHold(
-                transfer, find_transferee(dialog, transfer_state)
-            )
+            music_on_hold = transfer.music_on_hold = MusicOnHold(transfer, find_transferee(dialog, transfer_state))
             music_on_hold.send_hold_offer(
                 copy_sdp_with_streams_inactive(transfer_state.sdp_offered_to_target),
-                lambda raw_sdp, answer: (
-                    None if answer else music_on_hold.continue_without_music_server()
-                ),
+                lambda raw_sdp, answer: None if answer else music_on_hold.continue_without_music_server(),
             )
 
     def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
@@ -176,9 +162,7 @@ class AcceptedTransfer:
         dialog = bridged_calls.load_dialog(handler.dialog_key)
         stored_call = bridged_calls.load_dialog(key)
         transferee = None if dialog is None else find_transferee(dialog, transfer_state)
-        transferee_call = (
-            None if transferee is None else bridged_calls.load_dialog(transferee.dialog_key)
-        )
+        transferee_call = None if transferee is None else bridged_calls.load_dialog(transferee.dialog_key)
         if (
             transferee is None
             or transferee_call is None
@@ -198,20 +182,12 @@ class AcceptedTransfer:
 
         def invite_media_server(offer: bytes) -> None:
             music_invite = _build_transfer_invite(
-                worker,
-                transfer_state,
-                transferee,
-                transferee_call,
-                key,
-                ReferTarget(transfer_state.moh_uri),
-                offer,
+                worker, transfer_state, transferee, transferee_call, key, ReferTarget(transfer_state.moh_uri), offer
             )
             call = music_on_hold.media_server_invite = request_class(
                 worker, music_invite, self.transferee_address, transfer_state.refer_listener_id
             )
-            bridged_calls.channel_to_own_policy.inject_request(
-                call, self.transferee_address, music_on_hold.on_response
-            )
+            bridged_calls.channel_to_own_policy.inject_request(call, self.transferee_address, music_on_hold.on_response)
             _track_transfer_call(call, transfer_state, self.billed_user, handler.dialog_key)
             call.forwarding.topology_hiding_state = _inherited_topology_hiding(record, transferee)
             call.run(_relay_to_request_uri)
@@ -234,9 +210,7 @@ async def accept_refer(
     `music` and `renegotiate`.
     """
     if on_leave not in _TRANSFEROR_HANG_UP_MODES:
-        raise ValueError(
-            f"on_leave must be {' or '.join(_TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}"
-        )
+        raise ValueError(f"on_leave must be {' or '.join(_TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}")
     if notify not in _TRANSFER_NOTIFY_MODES:
         raise ValueError(f"notify must be {' or '.join(_TRANSFER_NOTIFY_MODES)}, not {notify!r}")
     if music not in (b"", _HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):
@@ -267,8 +241,7 @@ async def accept_refer(
     is_phone = gateway is None or not gateway.advertised_hostport
     refer_target = parse_refer_to(request.message, domains, user, is_phone) or refer_target
     transfer_state = TransferState(
-        cancels_on_transferor_hangup=int(on_leave == "cancel"),
-        final_notify_only=int(notify == "result"),
+        cancels_on_transferor_hangup=int(on_leave == "cancel"), final_notify_only=int(notify == "result")
     )
     transfer_state.needs_transferee_offer = int(renegotiate)
     transfer_state.sends_bye_to_transferor, transfer_state.moh_uri = int(notify == "never"), music
@@ -346,9 +319,7 @@ def _start_transfer(
     with the transfer target. `call_party` then identifies the transferor in that call.
     """
     refer, worker = request.message, request.worker
-    dialog = (
-        worker.dialog_tracker.match_dialog(refer) if worker.dialog_tracker is not None else None
-    )
+    dialog = worker.dialog_tracker.match_dialog(refer) if worker.dialog_tracker is not None else None
     if dialog is None or not dialog.is_live:
         request.reply(481)
         return None
@@ -363,16 +334,12 @@ def _start_transfer(
     if state is None:
         state = transfer_state
         _fill_state_from_refer(state, request, dialog, refer_target, user, call_party)
-        if not dialog.modify_record(
-            partial(bridged_calls.store_transfer_and_update_timers, transfer_state=state)
-        ):
+        if not dialog.modify_record(partial(bridged_calls.store_transfer_and_update_timers, transfer_state=state)):
             request.reply(503)
             return None
         worker.counters.add(CALL_TRANSFERS_STARTED, 1)
     has_to_call = bridged_calls.needs_invite_to_target(state)
-    target_call = (
-        prepare_call_to_transfer_target(bridged_calls, dialog, state, user) if has_to_call else None
-    )
+    target_call = prepare_call_to_transfer_target(bridged_calls, dialog, state, user) if has_to_call else None
     if target_call is None and has_to_call:
         request.reply(481)
         return None
@@ -380,9 +347,7 @@ def _start_transfer(
     if state.sends_bye_to_transferor:
         bridged_calls.get_or_create_transfer(dialog.key).send_bye_before_transfer_completes()
     elif state.step not in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED):
-        bridged_calls.get_or_create_transfer(dialog.key).notify_transferor(
-            state.last_notify_status or b"100 Trying"
-        )
+        bridged_calls.get_or_create_transfer(dialog.key).notify_transferor(state.last_notify_status or b"100 Trying")
     if not has_to_call:
         bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     return target_call
@@ -407,9 +372,7 @@ def _fill_state_from_refer(
         current_callee_tag(dialog),
         int(dialog.from_caller),
     )
-    transfer_state.billed_user = (
-        b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
-    )
+    transfer_state.billed_user = b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
     transfer_state.suppress_notify = int(has_refer_sub_false(refer))
     # the transferor is about to get a BYE
     transfer_state.has_transferor_left = transfer_state.sends_bye_to_transferor
@@ -441,41 +404,23 @@ def prepare_call_to_transfer_target(
     if transferee_call is None or record is None or party_leg is None:
         return None
     if transfer_state.interim_answer_sdp:
-        bridged_calls.send_ack(
-            transferee, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp
-        )
+        bridged_calls.send_ack(transferee, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp)
     transfer = Transfer(bridged_calls, dialog.key)
     transfer.add_to_running_transfers()
     # otherwise the INVITE may already have been sent
-    if (
-        not transfer_state.sdp_offered_to_target
-        and bridged_calls.load_dialog(transfer_state.target_call_key) is None
-    ):
+    if not transfer_state.sdp_offered_to_target and bridged_calls.load_dialog(transfer_state.target_call_key) is None:
         transfer_state.sdp_offered_to_target = reusable_sdp_offer(transferee_call, transferee)
-        transfer.set_transfer_state_fields(
-            sdp_offered_to_target=transfer_state.sdp_offered_to_target
-        )
+        transfer.set_transfer_state_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
-    headers = _referred_by_and_diversion_lines(
-        bridged_calls.worker, transfer_state, user, record, transferee
-    )
+    headers = _referred_by_and_diversion_lines(bridged_calls.worker, transfer_state, user, record, transferee)
     invite = _build_transfer_invite(
-        bridged_calls.worker,
-        transfer_state,
-        transferee,
-        transferee_call,
-        key,
-        refer_target,
-        offer,
-        headers,
+        bridged_calls.worker, transfer_state, transferee, transferee_call, key, refer_target, offer, headers
     )
     address = record.source if transferee.is_caller else party_leg.destination
     # with a media relay, the relay receives the SDP instead
     receiver = None if has_media_relay(transferee_call) else parse_stored_address(address)
-    return AcceptedTransfer(
-        transfer, transfer_state, invite, user, receiver or parse_address(b"127.0.0.1", 0)
-    )
+    return AcceptedTransfer(transfer, transfer_state, invite, user, receiver or parse_address(b"127.0.0.1", 0))
 
 
 def _referred_by_and_diversion_lines(
@@ -499,11 +444,7 @@ def _referred_by_and_diversion_lines(
     caller = record.from_uri if transferee.is_caller else record.to_uri
     leg = record.find_callee(transferee.callee_tag) or Leg()
     diverter_aor = find_dialog_party(worker, record, leg, transferee.is_caller).aor
-    is_party = user.aor in (
-        diverter_aor,
-        local_aor(worker, caller),
-        local_aor(worker, transfer_state.target),
-    )
+    is_party = user.aor in (diverter_aor, local_aor(worker, caller), local_aor(worker, transfer_state.target))
     return b"" if is_party else build_diversion_header_line(build_aor_uri(user))
 
 
@@ -525,38 +466,24 @@ def _build_transfer_invite(
     refer, record = parse(transfer_state.refer_request), dialog.record()
     identity = stored_caller_id_headers(dialog, transferee)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
-    if has_privacy_header(identity) and not worker.server_identity.is_ours(
-        parse_uri(refer_target.uri)
-    ):
+    if has_privacy_header(identity) and not worker.server_identity.is_ours(parse_uri(refer_target.uri)):
         identity = strip_identity_headers(identity)
     if key != transfer_state.target_call_key:  # music on hold
         identity = b""
-    local_hostport = worker.server_identity.contact_address(
-        transfer_state.refer_listener_id, b""
-    ).partition(b";")[0]
-    branch = _via_branch_from_refer(
-        worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music "
-    )
+    local_hostport = worker.server_identity.contact_address(transfer_state.refer_listener_id, b"").partition(b";")[0]
+    branch = _via_branch_from_refer(worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music ")
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (local_hostport, branch)
     party_leg = find_leg_of_party(record, transferee) or Leg()
     name = transferee_name_addr(refer, record, transferee)
-    return parse(
-        build_target_invite(
-            refer_target, key, name, headers + identity, party_leg.contact, via, offer
-        )
-    )
+    return parse(build_target_invite(refer_target, key, name, headers + identity, party_leg.contact, via, offer))
 
 
-def _inherited_topology_hiding(
-    record: DialogRecord, call_party: CallPartyReference
-) -> TopologyHidingState | None:
+def _inherited_topology_hiding(record: DialogRecord, call_party: CallPartyReference) -> TopologyHidingState | None:
     """Return the topology hiding state for the call to a transfer target, or None if the existing
     call in `record` has no topology hiding. The Call-ID prefix and the B2BUA and keep-Contact-user
     flags are copied from that call.
     """
-    hiding_state = topology_hiding_state_of_leg(
-        record, record.find_callee(call_party.callee_tag) or Leg()
-    )
+    hiding_state = topology_hiding_state_of_leg(record, record.find_callee(call_party.callee_tag) or Leg())
     if hiding_state is None:
         return None
     return TopologyHidingState(
@@ -586,14 +513,10 @@ def _local_tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message)
     for a retransmission.
     """
     seed = b"%b %b %b %d" % (purpose, refer.call_id, refer.from_tag, refer.cseq)
-    return worker.branch_and_route_signer.via_branch_for_own_request(seed)[
-        len(VIA_BRANCH_MAGIC_COOKIE) :
-    ]
+    return worker.branch_and_route_signer.via_branch_for_own_request(seed)[len(VIA_BRANCH_MAGIC_COOKIE) :]
 
 
-def _track_transfer_call(
-    call: ServerRequest, transfer_state: TransferState, user: User | None, key: bytes
-) -> bool:
+def _track_transfer_call(call: ServerRequest, transfer_state: TransferState, user: User | None, key: bytes) -> bool:
     """Create the dialog record for the call to a transfer target; False if the table is full.
 
     `key` identifies the dialog in which the transfer was requested.
@@ -610,17 +533,13 @@ def _track_transfer_call(
     )
 
     def store_transferor(record: DialogRecord) -> bool:
-        mark_party_as_having_left(
-            record, CallPartyReference(record.key, dialog.did, b"", True), transfer_call_key=key
-        )
+        mark_party_as_having_left(record, CallPartyReference(record.key, dialog.did, b"", True), transfer_call_key=key)
         record.transferred_by = transferor
         record.forwarded_by = b"" if user is None else user.aor
         return True
 
     is_stored = dialog.modify_record(store_transferor)
-    if (
-        calls.call_setup_takeover is not None
-    ):  # the transfer may be resuming after a crash or failover
+    if calls.call_setup_takeover is not None:  # the transfer may be resuming after a crash or failover
         calls.call_setup_takeover.attach_recovery_state_to_invite(call, dialog)
     return is_stored
 
@@ -667,9 +586,7 @@ class _TransferInvitePolicyFunction:
     run the normal routing policy.
     """
 
-    def __init__(
-        self, suspended_coroutine: Coroutine[Any, Any, None], policy: Policy | None
-    ) -> None:
+    def __init__(self, suspended_coroutine: Coroutine[Any, Any, None], policy: Policy | None) -> None:
         self.suspended_coroutine: Coroutine[Any, Any, None] | None = suspended_coroutine
         self.policy = policy
 

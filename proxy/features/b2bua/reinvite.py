@@ -109,9 +109,7 @@ class Reinvite(TimerOwner):
                 headers += self.connected_line_header
             content = HeadersAndBody(headers, self.sent_sdp)
             party = CallPartyReference(record.key, b"", leg.tag, self.recipient.is_caller)
-            self.transfer.reinvite_branch_seed_by_party[party] = via_branch_hash_input(
-                party, "INVITE", self.cseq
-            )
+            self.transfer.reinvite_branch_seed_by_party[party] = via_branch_hash_input(party, "INVITE", self.cseq)
             arguments = ("INVITE", self.cseq, self.on_final_status, content)
             self.transfer.in_dialog_sender.send_in_dialog_request(
                 record, leg, self.recipient.is_caller, *arguments, None, self.on_response
@@ -138,9 +136,7 @@ class Reinvite(TimerOwner):
             return 0
         return (
             allocated_cseq[0]
-            if self.transfer.set_transfer_state_fields(
-                **{self.cseq_field_in_transfer_state: allocated_cseq[0]}
-            )
+            if self.transfer.set_transfer_state_fields(**{self.cseq_field_in_transfer_state: allocated_cseq[0]})
             else 0
         )
 
@@ -153,9 +149,7 @@ class Reinvite(TimerOwner):
         # it was resent with credentials
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
-            self.transfer.set_transfer_state_fields(
-                **{self.cseq_field_in_transfer_state: self.cseq}
-            )
+            self.transfer.set_transfer_state_fields(**{self.cseq_field_in_transfer_state: self.cseq})
         awaits_answer = not self.offer and self.received_sdp != b""
         bridged_calls = self.transfer.bridged_calls
         has_new_contact = is_new and update_dialog_from_reinvite_2xx(
@@ -169,9 +163,7 @@ class Reinvite(TimerOwner):
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
-        self.ack_request = self.transfer.bridged_calls.send_ack(
-            self.recipient, self.cseq, sdp_answer
-        )
+        self.ack_request = self.transfer.bridged_calls.send_ack(self.recipient, self.cseq, sdp_answer)
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status: retry after glare, else pass the SDP to `on_sdp`."""
@@ -185,10 +177,7 @@ class Reinvite(TimerOwner):
         elif self.offer:
             response = self.final_response
             rewrite_sdp_for_leg(
-                worker,
-                dialog,
-                response,
-                lambda rewritten: self.on_sdp(raw_sdp, extract_sdp(rewritten)),
+                worker, dialog, response, lambda rewritten: self.on_sdp(raw_sdp, extract_sdp(rewritten))
             )
         else:
             self.on_sdp(raw_sdp, raw_sdp)
@@ -229,10 +218,7 @@ class SessionRefreshResponseHandler:
 
 
 def update_dialog_from_reinvite_2xx(
-    bridged_calls: BridgedCalls,
-    call_party: CallPartyReference,
-    response: Message,
-    offer: bytes = b"",
+    bridged_calls: BridgedCalls, call_party: CallPartyReference, response: Message, offer: bytes = b""
 ) -> bool:
     """Update the dialog record from the 2xx to a re-INVITE that this server has sent.
 
@@ -244,14 +230,10 @@ def update_dialog_from_reinvite_2xx(
         return False
     on_2xx_to_own_reinvite(bridged_calls.worker, dialog, call_party.is_caller, response)
     store_sent_sdp(dialog, call_party, offer)
-    return dialog.modify_record(
-        partial(update_remote_target, call_party=call_party, contact=remote_target(response))
-    )
+    return dialog.modify_record(partial(update_remote_target, call_party=call_party, contact=remote_target(response)))
 
 
-def update_remote_target(
-    record: DialogRecord, call_party: CallPartyReference, contact: bytes
-) -> bool:
+def update_remote_target(record: DialogRecord, call_party: CallPartyReference, contact: bytes) -> bool:
     """Store a party's new Contact from a 2xx in the dialog record (RFC 3261 §12.2.1.2).
 
     Return True if the stored Contact changed, and False if the old one is kept.

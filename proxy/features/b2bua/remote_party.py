@@ -23,10 +23,7 @@ class InDialogRequestRecipient:
     """
 
     def __init__(
-        self,
-        worker: WorkerContext,
-        dialog: Dialog | None,
-        forwarding_state: ForwardingState | None = None,
+        self, worker: WorkerContext, dialog: Dialog | None, forwarding_state: ForwardingState | None = None
     ) -> None:
         self.worker = worker
         self.dialog = dialog
@@ -53,25 +50,14 @@ class InDialogRequestRecipient:
         if dialog is None or dialog.callee_leg_offset < 0:
             return True
         record = dialog.record()
-        calls = (
-            self.worker.features.get(CallTracker)
-            if has_bridge_state(dialog.encoded_record)
-            else None
-        )
-        if (
-            calls is not None
-            and calls.bridged_calls.find_locally_answered_dialog(dialog) is not None
-        ):
+        calls = self.worker.features.get(CallTracker) if has_bridge_state(dialog.encoded_record) else None
+        if calls is not None and calls.bridged_calls.find_locally_answered_dialog(dialog) is not None:
             return True  # the other party is this server, which rejects it itself
         # the server already performs this call's transfers
         if record.bridge_state or record.transfer_state:
             return False
         receiver = find_sender_and_receiver(self.worker, dialog)[1]
-        if (
-            method == "REFER"
-            and self.forwarding is not None
-            and refer_denial_reason(self.forwarding, None)
-        ):
+        if method == "REFER" and self.forwarding is not None and refer_denial_reason(self.forwarding, None):
             return False  # transfer() then bills the transferor, or rejects an unknown one
         if method == "REFER" and self._is_phone_refer_server_can_handle(dialog):
             return False

@@ -11,12 +11,7 @@ from typing import TYPE_CHECKING
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.core.user import User
-from proxy.dialog.bridge import (
-    STEP_TRANSFEREE_NOT_YET_CALLED,
-    CallPartyReference,
-    TransferState,
-    read_parking_state,
-)
+from proxy.dialog.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, CallPartyReference, TransferState, read_parking_state
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
@@ -66,13 +61,9 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     call_party = transfer_state.transferor_endpoint(dialog.key)
     transferee_call, record = bridged_calls.load_dialog(transferee.dialog_key), dialog.record()
     party_leg = find_leg_of_party(record, call_party)
-    parties = [(record, call_party)] + (
-        [] if transferee_call is None else [(transferee_call.record(), transferee)]
-    )
+    parties = [(record, call_party)] + ([] if transferee_call is None else [(transferee_call.record(), transferee)])
     transfer_state.refer_listener_id = (
-        0
-        if party_leg is None
-        else worker.server_identity.listener_by_socket.get(party_leg.socket, 0)
+        0 if party_leg is None else worker.server_identity.listener_by_socket.get(party_leg.socket, 0)
     )
     is_recall = _is_recall_transfer(dialog, transfer_state)
     user = decode_billed_user(transfer_state.billed_user) or (
@@ -82,20 +73,12 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     )
     target_call = prepare_call_to_transfer_target(bridged_calls, dialog, transfer_state, user)
     if target_call is None or party_leg is None:
-        bridged_calls.get_or_create_transfer(dialog.key).fail(
-            b"481 Call/Transaction Does Not Exist"
-        )
+        bridged_calls.get_or_create_transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
         return
-    address = parse_stored_address(
-        record.source if call_party.is_caller or is_recall else party_leg.destination
-    )
+    address = parse_stored_address(record.source if call_party.is_caller or is_recall else party_leg.destination)
     source = address or parse_address(b"127.0.0.1", 0)
     invite = create_invite_on_behalf_of_user(
-        worker,
-        target_call.invite_to_target,
-        source,
-        transfer_state.refer_listener_id,
-        target_call.billed_user,
+        worker, target_call.invite_to_target, source, transfer_state.refer_listener_id, target_call.billed_user
     )
     if is_recall or transfer_state.billed_user:
         invite.forwarding.uri_from_3xx_or_refer = transfer_state.target
@@ -103,9 +86,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     invite.run(core.policy)
 
 
-def find_user_to_bill_for_transfer(
-    worker: WorkerContext, parties: list[DialogRecordAndEndpoint]
-) -> User | None:
+def find_user_to_bill_for_transfer(worker: WorkerContext, parties: list[DialogRecordAndEndpoint]) -> User | None:
     """Return the user to bill for a transfer that a control command has started.
 
     That is the user billed for the existing call, else a local user in that call. If there is

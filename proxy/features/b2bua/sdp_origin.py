@@ -20,12 +20,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_field
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.media.anchoring import (
-    MediaAnchor,
-    SdpRewriteCallback,
-    is_media_anchored,
-    load_media_session,
-)
+from proxy.features.media.anchoring import MediaAnchor, SdpRewriteCallback, is_media_anchored, load_media_session
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -34,9 +29,7 @@ from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
 _SDP_ORIGINS_RECORD_FIELD: Final = b"origins"
 MAX_TAG_BYTES: Final = 64  # how much of the callee's tag is used in an entry's name
 # user name and session ID, version, address
-_ORIGIN_LINE_PATTERN: Final = re.compile(
-    rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)"
-)
+_ORIGIN_LINE_PATTERN: Final = re.compile(rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)")
 
 
 class _SdpOrigin(NamedTuple):
@@ -100,22 +93,14 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
 
     def update(payload: bytes) -> dict[bytes, bytes]:
         origins = _stored_origins(payload)
-        last_origin = _decode_origin(origins.get(party_key, b"")) or _initial_sdp_origin(
-            dialog, party
-        )
+        last_origin = _decode_origin(origins.get(party_key, b"")) or _initial_sdp_origin(dialog, party)
         sent_origin[0] = origin
         if last_origin is not None and (last_origin.is_rewritten or has_bridge_state(payload)):
             version = last_origin.version + (last_origin.sdp_hash != origin.sdp_hash)
-            sent_origin[0] = last_origin._replace(
-                is_rewritten=True, sdp_hash=origin.sdp_hash, version=version
-            )
+            sent_origin[0] = last_origin._replace(is_rewritten=True, sdp_hash=origin.sdp_hash, version=version)
         if origins.get(party_key) == sent_origin[0].encode():
             return {}
-        return {
-            _SDP_ORIGINS_RECORD_FIELD: encode_pairs(
-                [*(origins | {party_key: sent_origin[0].encode()}).items()]
-            )
-        }
+        return {_SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(origins | {party_key: sent_origin[0].encode()}).items()])}
 
     dialog.update_optional_fields(update)
     if sent_origin[0].line() == origin.line():
@@ -146,15 +131,11 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
     sent_origins = {}
     for leg in record.callees:
         for is_caller, peer_tag in ((True, leg.tag), (False, record.caller.tag)):
-            origin = (
-                _parse_origin(sdp_by_tag[peer_tag].rewritten_sdp)
-                if peer_tag in sdp_by_tag
-                else None
-            )
+            origin = _parse_origin(sdp_by_tag[peer_tag].rewritten_sdp) if peer_tag in sdp_by_tag else None
             if origin is not None and leg.is_confirmed:
-                sent_origins[
-                    _party_origin_key(CallPartyReference(record.key, b"", leg.tag, is_caller))
-                ] = origin.encode()
+                sent_origins[_party_origin_key(CallPartyReference(record.key, b"", leg.tag, is_caller))] = (
+                    origin.encode()
+                )
 
     def update(payload: bytes) -> dict[bytes, bytes]:
         origins = _stored_origins(payload)
@@ -186,9 +167,7 @@ class SdpOriginRewriter:
         self.dialog_tracker = dialog_tracker
         self.media_anchor = media_anchor
         self.request_sender = _caller_or_callee_endpoint(sender_dialog, sender_dialog.from_caller)
-        self.request_receiver = _caller_or_callee_endpoint(
-            receiver_dialog, not receiver_dialog.from_caller
-        )
+        self.request_receiver = _caller_or_callee_endpoint(receiver_dialog, not receiver_dialog.from_caller)
 
     def rewrite_sdp(
         self,
@@ -203,22 +182,13 @@ class SdpOriginRewriter:
         """
         media = self.media_anchor
         if not extract_sdp(message):
-            return media is not None and media.rewrite_sdp(
-                dialog, message, callback, receiver, branch
-            )
+            return media is not None and media.rewrite_sdp(dialog, message, callback, receiver, branch)
         party = self.request_receiver if message.is_request else self.request_sender
 
         def finish(rewritten: Message | None) -> None:
-            callback(
-                None
-                if rewritten is None
-                else update_sdp_origin_version(self.dialog_tracker, party, rewritten)
-            )
+            callback(None if rewritten is None else update_sdp_origin_version(self.dialog_tracker, party, rewritten))
 
-        if (
-            media is not None
-            and (current := self.dialog_tracker.get_dialog(party.dialog_key)) is not None
-        ):
+        if media is not None and (current := self.dialog_tracker.get_dialog(party.dialog_key)) is not None:
             store_media_relay_sdp_origins(current)
         if media is None or not media.rewrite_sdp(dialog, message, finish, receiver, branch):
             finish(message)
@@ -232,9 +202,7 @@ class SdpOriginRewriter:
             self.media_anchor.roll_back_offer(dialog, request)
 
 
-def update_sdp_origin_version(
-    dialog_tracker: DialogTracker, party: CallPartyReference, message: Message
-) -> Message:
+def update_sdp_origin_version(dialog_tracker: DialogTracker, party: CallPartyReference, message: Message) -> Message:
     """Return a message whose SDP o= line continues the SDP session that `party` has seen so far,
     with an updated version number.
     """

@@ -23,9 +23,7 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 
-def sdp_for_session_refresh_if_due(
-    record: DialogRecord, transfer_state: TransferState, now: int
-) -> bytes:
+def sdp_for_session_refresh_if_due(record: DialogRecord, transfer_state: TransferState, now: int) -> bytes:
     """Return the SDP to repeat in a session refresh re-INVITE to the transferee.
 
     The result is empty if no refresh is due, or if an SDP offer is still unanswered.
@@ -57,9 +55,7 @@ class SessionRefreshReinvite(Reinvite):
         super().__init__(transfer, transferee, "session_refresh_cseq", sdp, on_sdp)
         self.cseq = transfer_state.session_refresh_cseq
         # other SDPs are stored as the media relay rewrote them
-        self.uses_media_relay = (
-            not transfer_state.interim_answer_sdp and transfer_state.moh_reinvite_cseq > 0
-        )
+        self.uses_media_relay = not transfer_state.interim_answer_sdp and transfer_state.moh_reinvite_cseq > 0
 
     def send_reinvite(self) -> None:
         """Send the re-INVITE that refreshes the transferee's session. After a worker crash, it is
@@ -75,9 +71,7 @@ class SessionRefreshReinvite(Reinvite):
             self.on_sdp(b"", b"")
             return
         arguments = "INVITE", self.cseq, self.on_final_status
-        content = HeadersAndBody(
-            session_timer_headers_for_reinvite(party.record, to_caller), self.offer
-        )
+        content = HeadersAndBody(session_timer_headers_for_reinvite(party.record, to_caller), self.offer)
         self.transfer.in_dialog_sender.send_in_dialog_request(
             party.record, party.leg, to_caller, *arguments, content, None, self.on_response
         )
@@ -91,16 +85,12 @@ class SessionRefreshReinvite(Reinvite):
         def record_refresh(record: DialogRecord, transfer_state: TransferState) -> bool:
             transfer_state.session_refresh_cseq = 0
             retry_after_s = GLARE_RETRY_S if status in GLARE_STATUSES else 0
-            restart_session_timer(
-                record, self.recipient.is_caller, transfer.worker.wall, retry_after_s
-            )
+            restart_session_timer(record, self.recipient.is_caller, transfer.worker.wall, retry_after_s)
             return True
 
         transfer.update_stored_state(record_refresh)
         if status in DIALOG_GONE_STATUSES:
-            transfer.bridged_calls.end_call(
-                self.recipient.dialog_key, EndReason.REINVITE_PING_TIMEOUT
-            )
+            transfer.bridged_calls.end_call(self.recipient.dialog_key, EndReason.REINVITE_PING_TIMEOUT)
         if self.uses_media_relay and status not in GLARE_STATUSES:
             super().on_final_status(status)
         else:

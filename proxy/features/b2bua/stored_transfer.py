@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.dialog.bridge import (
-    CallPartyReference,
-    TransferState,
-    read_bridge_state,
-    read_transfer_state,
-)
+from proxy.dialog.bridge import CallPartyReference, TransferState, read_bridge_state, read_transfer_state
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState, EndReason
@@ -63,15 +58,11 @@ class PersistentTransfer(TimerOwner):
             if not record.transfer_state:
                 return False
             transfer_state = TransferState.decode(record.transfer_state)
-            return change(
+            return change(record, transfer_state) and self.bridged_calls.store_transfer_and_update_timers(
                 record, transfer_state
-            ) and self.bridged_calls.store_transfer_and_update_timers(record, transfer_state)
+            )
 
-        return (
-            dialog is not None
-            and not self.is_detached_from_stored_state
-            and dialog.modify_record(edit)
-        )
+        return dialog is not None and not self.is_detached_from_stored_state and dialog.modify_record(edit)
 
     def set_transfer_state_fields(self, **values: bytes | int) -> bool:
         """Set the fields given as keyword arguments in the `TransferState` in the dialog record.

@@ -36,11 +36,7 @@ from proxy.dialog.bridge import (
     read_parking_state,
 )
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import (
-    FLAG_BYE_TO_CALLEE_PENDING,
-    FLAG_BYE_TO_CALLER_PENDING,
-    FLAG_END_REQUESTED,
-)
+from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING, FLAG_END_REQUESTED
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.attended_transfer import (
@@ -50,10 +46,7 @@ from proxy.features.b2bua.attended_transfer import (
 )
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
-from proxy.features.b2bua.bridging import (
-    can_complete_bridging,
-    mark_transferee_and_target_as_bridged,
-)
+from proxy.features.b2bua.bridging import can_complete_bridging, mark_transferee_and_target_as_bridged
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.local_leg import release_parking_slot
@@ -81,11 +74,7 @@ from proxy.features.b2bua.transferor import (
 )
 from proxy.features.dialog_tracking.setup_state import remove_pending_invite_state
 from proxy.features.media.music_on_hold import stop_music
-from proxy.features.uac.dialog_requests import (
-    OneShotCallback,
-    mark_bye_as_completed,
-    mark_byes_pending,
-)
+from proxy.features.uac.dialog_requests import OneShotCallback, mark_bye_as_completed, mark_byes_pending
 from proxy.limits.counters import CALL_TRANSFERS_COMPLETED, CALL_TRANSFERS_FAILED
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
@@ -116,9 +105,7 @@ class Transfer(TransferorDialog):
         # the last 18x with SDP; some UAs send SDP only there
         self.early_sdp_response: Message | None = None
         self.target_to_tag = b""  # To tag of the transfer target's 2xx
-        self.late_2xx_acks: dict[
-            CallPartyReference, AckRequest
-        ] = {}  # ACKs for unwanted 2xx responses
+        self.late_2xx_acks: dict[CallPartyReference, AckRequest] = {}  # ACKs for unwanted 2xx responses
         # asks the transferee for an offer
         self.offerless_reinvite_to_transferee: OfferlessReinviteToTransferee | None = None
         # by party: the seed of the Via branch of the latest re-INVITE
@@ -136,9 +123,7 @@ class Transfer(TransferorDialog):
         status = b"%d %b" % (response.status, response.reason)
         if response.status >= 300:
             if self.target_invite_server_request is not None:
-                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(
-                    self.target_invite_server_request
-                )
+                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(self.target_invite_server_request)
             self.fail(status)
         elif response.status >= 200:
             self.on_2xx(response)
@@ -189,16 +174,12 @@ class Transfer(TransferorDialog):
         """Send ACK and BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
         is_offer = invite is None or not extract_sdp(invite)
         answer = copy_sdp_with_streams_inactive(extract_sdp(response)) if is_offer else b""
-        return self._ack_and_bye(
-            dialog_key(response.call_id, response.from_tag), response.to_tag, answer
-        )
+        return self._ack_and_bye(dialog_key(response.call_id, response.from_tag), response.to_tag, answer)
 
     def _hang_up_target(self, transfer_state: TransferState, tag: bytes) -> None:
         """Send ACK and BYE to the transfer target."""
         answer = (
-            b""
-            if transfer_state.sdp_offered_to_target
-            else copy_sdp_with_streams_inactive(transfer_state.target_sdp)
+            b"" if transfer_state.sdp_offered_to_target else copy_sdp_with_streams_inactive(transfer_state.target_sdp)
         )
         self.ack_request = self._ack_and_bye(transfer_state.target_call_key, tag, answer)
 
@@ -207,29 +188,19 @@ class Transfer(TransferorDialog):
         end = CallPartyReference(key, b"", tag, False)
         if end in self.late_2xx_acks:
             self.late_2xx_acks[end].send()
-        elif (
-            ack := self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(key, tag, sdp_answer)
-        ) is not None:
+        elif (ack := self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(key, tag, sdp_answer)) is not None:
             self.late_2xx_acks[end] = ack
         return self.late_2xx_acks.get(end)
 
     def _last_target_cseq(self, transfer_state: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
         target_call = self.bridged_calls.load_dialog(transfer_state.target_call_key)
-        leg = (
-            None
-            if target_call is None
-            else target_call.record().find_callee(transfer_state.target_call_callee_tag)
-        )
+        leg = None if target_call is None else target_call.record().find_callee(transfer_state.target_call_callee_tag)
         return 0 if leg is None else last_sent_cseq(leg, bool(transfer_state.target_is_caller))
 
     def _offer_target_sdp_to_transferee(self, transfer_state: TransferState) -> None:
         """Store the transfer target's SDP and offer it to the transferee in a re-INVITE."""
-        cseq = (
-            transfer_state.transferee_reinvite_cseq
-            if transfer_state.step == STEP_REINVITING_TRANSFEREE
-            else 0
-        )
+        cseq = transfer_state.transferee_reinvite_cseq if transfer_state.step == STEP_REINVITING_TRANSFEREE else 0
         if self.advance_state_machine(
             TransferEvent.TARGET_SDP_RECEIVED,
             target_call_callee_tag=transfer_state.target_call_callee_tag,
@@ -290,8 +261,7 @@ class Transfer(TransferorDialog):
         elif transfer_state.sdp_offered_to_target and transfer_state.needs_transferee_offer:
             self.request_transferee_offer(partial(on_transferee_offer, self))
         elif transfer_state.sdp_offered_to_target and self.send_ack_with_sdp_answer(
-            transfer_state.target_sdp,
-            partial(self.start_bridging, transfer_state.target_ack_cseq, b""),
+            transfer_state.target_sdp, partial(self.start_bridging, transfer_state.target_ack_cseq, b"")
         ):
             return  # the target's SDP answered the transferee's open offer
         elif not self.send_ack_with_sdp_answer(b"", self._reinvite_transferee):
@@ -311,8 +281,7 @@ class Transfer(TransferorDialog):
             and not self.offerless_reinvite_to_transferee.has_sdp_answer
         ):
             on_sdp(
-                self.offerless_reinvite_to_transferee.received_sdp,
-                self.offerless_reinvite_to_transferee.received_sdp,
+                self.offerless_reinvite_to_transferee.received_sdp, self.offerless_reinvite_to_transferee.received_sdp
             )
             return
         if transfer_state.interim_answer_sdp:
@@ -322,9 +291,7 @@ class Transfer(TransferorDialog):
             self, find_transferee(dialog, transfer_state), on_sdp
         )
         if transfer_state.target_call_callee_tag:
-            connected_line = connected_line_header(
-                self.bridged_calls.dialog_tracker, transfer_state.target_endpoint
-            )
+            connected_line = connected_line_header(self.bridged_calls.dialog_tracker, transfer_state.target_endpoint)
             self.offerless_reinvite_to_transferee.connected_line_header = connected_line
         self.offerless_reinvite_to_transferee.send_reinvite()
 
@@ -342,11 +309,8 @@ class Transfer(TransferorDialog):
             or not transfer_state.interim_ack_cseq
         ):
             return False
-        self.offerless_reinvite_to_transferee = (
-            self.offerless_reinvite_to_transferee
-            or OfferlessReinviteToTransferee(
-                self, find_transferee(dialog, transfer_state), noop_sdp_callback
-            )
+        self.offerless_reinvite_to_transferee = self.offerless_reinvite_to_transferee or OfferlessReinviteToTransferee(
+            self, find_transferee(dialog, transfer_state), noop_sdp_callback
         )
         self.offerless_reinvite_to_transferee.cseq = transfer_state.interim_ack_cseq
         return self.offerless_reinvite_to_transferee.send_ack_with_sdp_answer(sdp_answer, on_done)
@@ -369,9 +333,7 @@ class Transfer(TransferorDialog):
 
         When it fires, the offer gets an answer that puts the transferee on hold.
         """
-        self.worker.transaction_layer.timers.start(
-            self.worker.now, seconds, self, SDP_OFFER_TIMER_ID
-        )
+        self.worker.transaction_layer.timers.start(self.worker.now, seconds, self, SDP_OFFER_TIMER_ID)
 
     def back_off_after_glare(self) -> None:
         """Schedule a retry of the re-INVITE to the transferee after glare (RFC 3261 §14.1). After
@@ -381,12 +343,8 @@ class Transfer(TransferorDialog):
         if self.glare_retries > MAX_GLARE_RETRIES:
             self.abort_after_target_answered(b"491 Request Pending")
             return
-        self.is_in_glare_backoff = self.advance_state_machine(
-            TransferEvent.REINVITE_GLARE, transferee_reinvite_cseq=0
-        )
-        self.worker.transaction_layer.timers.start(
-            self.worker.now, GLARE_BACKOFF_S, self, GLARE_TIMER_ID
-        )
+        self.is_in_glare_backoff = self.advance_state_machine(TransferEvent.REINVITE_GLARE, transferee_reinvite_cseq=0)
+        self.worker.transaction_layer.timers.start(self.worker.now, GLARE_BACKOFF_S, self, GLARE_TIMER_ID)
 
     def retry_transferee_reinvite(self) -> None:
         """Re-INVITE the transferee again with a new CSeq."""
@@ -404,13 +362,9 @@ class Transfer(TransferorDialog):
         if dialog is None or transfer_state is None:
             return
         party = self.bridged_calls.find_party(transfer_state.target_endpoint)
-        transferee_call = self.bridged_calls.load_dialog(
-            find_transferee(dialog, transfer_state).dialog_key
-        )
+        transferee_call = self.bridged_calls.load_dialog(find_transferee(dialog, transfer_state).dialog_key)
         if party is None or transferee_call is None or not party.dialog.is_live:
-            self.set_transfer_state_fields(
-                moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
-            )
+            self.set_transfer_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
             self.abort_after_target_answered(b"487 Request Terminated")
             return
         target_call, record, leg = party
@@ -427,14 +381,9 @@ class Transfer(TransferorDialog):
                 update_target_sdp(self, sdp)
 
         def pass_to_target(message: Message) -> None:
-            ack = wrap_sdp_in_synthetic_request(
-                record, leg, is_caller, "ACK", cseq, extract_sdp(message)
-            )
+            ack = wrap_sdp_in_synthetic_request(record, leg, is_caller, "ACK", cseq, extract_sdp(message))
             rewrite_sdp_for_leg(
-                self.worker,
-                target_call,
-                ack,
-                lambda rewritten: self.start_bridging(cseq, extract_sdp(rewritten)),
+                self.worker, target_call, ack, lambda rewritten: self.start_bridging(cseq, extract_sdp(rewritten))
             )
 
         rewrite_sdp_for_leg(
@@ -472,9 +421,7 @@ class Transfer(TransferorDialog):
 
         `cseq` and `sdp_answer` are stored for the ACK to the transfer target.
         """
-        if self.advance_state_machine(
-            TransferEvent.SDP_AGREED, transferee_sdp=sdp_answer, target_ack_cseq=cseq
-        ):
+        if self.advance_state_machine(TransferEvent.SDP_AGREED, transferee_sdp=sdp_answer, target_ack_cseq=cseq):
             self.bridge_calls()
 
     def bridge_calls(self) -> None:
@@ -487,17 +434,11 @@ class Transfer(TransferorDialog):
         transferee = find_transferee(dialog, state)
         target_call = self.bridged_calls.load_dialog(state.target_call_key)
         transferee_call = self.bridged_calls.load_dialog(transferee.dialog_key)
-        if (
-            target_call is None
-            or transferee_call is None
-            or not can_complete_bridging(transferee_call, target_call)
-        ):
+        if target_call is None or transferee_call is None or not can_complete_bridging(transferee_call, target_call):
             self.target_to_tag = state.target_call_callee_tag
             self.abort_after_target_answered(b"487 Request Terminated")
             return
-        if mark_transferee_and_target_as_bridged(
-            self, dialog, state, transferee, transferee_call, target_call
-        ):
+        if mark_transferee_and_target_as_bridged(self, dialog, state, transferee, transferee_call, target_call):
             self.worker.counters.add(CALL_TRANSFERS_COMPLETED, 1)
         if state.is_attended:
             self.bridged_calls.notify_owning_worker(state.target_call_key)
@@ -519,9 +460,7 @@ class Transfer(TransferorDialog):
             if transfer_state is None or not transfer_state.target_ack_cseq:
                 return
             self.ack_request = self.bridged_calls.build_ack_for_transfer_target(transfer_state)
-            if (
-                target_call := self.bridged_calls.load_dialog(transfer_state.target_call_key)
-            ) is not None:
+            if (target_call := self.bridged_calls.load_dialog(transfer_state.target_call_key)) is not None:
                 remove_pending_invite_state(target_call)
         if self.ack_request is not None:
             self.ack_request.send()
@@ -534,28 +473,18 @@ class Transfer(TransferorDialog):
         bridge = read_bridge_state(dialog.encoded_record)
         if bridge is None or bridge.bridged_call_reference is None:
             if transfer_state.has_transferor_left:
-                dialog.modify_record(
-                    partial(
-                        mark_leg_ended, tag=transfer_state.callee_tag, now_ms=self.worker.wall_ms
-                    )
-                )
+                dialog.modify_record(partial(mark_leg_ended, tag=transfer_state.callee_tag, now_ms=self.worker.wall_ms))
             self.close(bye_end_reason(bool(transfer_state.transferor_is_caller)))
             return
         parking_state = read_parking_state(dialog.encoded_record)
         close_once = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
-        if parking_state is not None and transfer_state.has_replaced_consultation_caller(
-            self.dialog_key
-        ):
-            self.worker.transaction_layer.timers.start(
-                self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, close_once, 0
-            )
+        if parking_state is not None and transfer_state.has_replaced_consultation_caller(self.dialog_key):
+            self.worker.transaction_layer.timers.start(self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, close_once, 0)
         # the call was parked at a media server
         elif parking_state is not None and not parking_state.local_to_tag:
             release_parking_slot(dialog)
-        if transfer_state.has_transferor_left or not self._send_bye_to_transferor(
-            close_once.on_final_status
-        ):
+        if transfer_state.has_transferor_left or not self._send_bye_to_transferor(close_once.on_final_status):
             close_once.on_final_status(0)
 
     # -- failure ----------------------------------------------------------------------------------
@@ -564,9 +493,7 @@ class Transfer(TransferorDialog):
         """Fail a transfer whose target has already answered, and release the target."""
         _, transfer_state = self.load_dialog_and_state()
         if transfer_state is not None and transfer_state.step == STEP_REINVITING_TARGET:
-            self.set_transfer_state_fields(
-                moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
-            )
+            self.set_transfer_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
         if transfer_state is not None and transfer_state.is_attended:
             restore_consultation_call(self.bridged_calls, transfer_state, status)
         elif transfer_state is not None and self.target_to_tag:
@@ -591,12 +518,7 @@ class Transfer(TransferorDialog):
         log = self.worker.log
         log_method = log.warning if status[:3] in (b"401", b"403", b"407") else log.info
         target = b"" if transfer_state is None else transfer_state.target
-        log_method(
-            "transfer failed",
-            call_id=self.dialog_key.partition(b"\0")[0],
-            target=target,
-            status=status,
-        )
+        log_method("transfer failed", call_id=self.dialog_key.partition(b"\0")[0], target=target, status=status)
 
     def _recall_transferor(self) -> bool:
         """After a failed transfer, start calling back the transferor, who has already hung up.
@@ -619,11 +541,7 @@ class Transfer(TransferorDialog):
             ) and self.bridged_calls.store_transfer_and_update_timers(record, transfer_state)
 
         dialog = self.load_dialog()
-        if (
-            dialog is None
-            or self.is_detached_from_stored_state
-            or not dialog.modify_record(store_recall)
-        ):
+        if dialog is None or self.is_detached_from_stored_state or not dialog.modify_record(store_recall):
             return False
         self.remove_from_running_transfers()
         self.in_dialog_sender.send_due_requests_for_dialog(self.dialog_key)
@@ -636,14 +554,9 @@ class Transfer(TransferorDialog):
         The original call continues. A transferor that has hung up is called back, or the call is
         ended.
         """
-        if self.music_on_hold is not None and self.music_on_hold.defer_if_reinvite_pending(
-            self.clean_up_after_failure
-        ):
+        if self.music_on_hold is not None and self.music_on_hold.defer_if_reinvite_pending(self.clean_up_after_failure):
             return
-        if (
-            self.send_ack_with_sdp_answer(b"", self.clean_up_after_failure)
-            or self._recall_transferor()
-        ):
+        if self.send_ack_with_sdp_answer(b"", self.clean_up_after_failure) or self._recall_transferor():
             return
         dialog, transfer_state = self.load_dialog_and_state()
         if (
@@ -652,9 +565,7 @@ class Transfer(TransferorDialog):
             and transfer_state.moh_reinvite_cseq
             and transfer_state.has_transferor_and_transferee
         ):
-            self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, find_transferee(dialog, transfer_state)
-            )
+            self.music_on_hold = self.music_on_hold or MusicOnHold(self, find_transferee(dialog, transfer_state))
             self.music_on_hold.reconnect_transferor(transfer_state)
             return
         abandoned: list[TransferState] = []
@@ -709,15 +620,9 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        self.set_transfer_state_fields(
-            internal_start_attempt_count=min(transfer_state.internal_start_attempt_count, 1)
-        )
-        if text := sdp_for_session_refresh_if_due(
-            dialog.record(), transfer_state, self.worker.wall
-        ):
-            self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, find_transferee(dialog, transfer_state)
-            )
+        self.set_transfer_state_fields(internal_start_attempt_count=min(transfer_state.internal_start_attempt_count, 1))
+        if text := sdp_for_session_refresh_if_due(dialog.record(), transfer_state, self.worker.wall):
+            self.music_on_hold = self.music_on_hold or MusicOnHold(self, find_transferee(dialog, transfer_state))
             self.music_on_hold.refresh_session(transfer_state, text)
 
     def close(self, end_reason: EndReason | None = None) -> None:
@@ -729,17 +634,9 @@ class Transfer(TransferorDialog):
 
         def edit(record: DialogRecord) -> bool:
             transfer_state = TransferState.decode(record.transfer_state)
-            bit = (
-                FLAG_BYE_TO_CALLER_PENDING
-                if transfer_state.transferor_is_caller
-                else FLAG_BYE_TO_CALLEE_PENDING
-            )
+            bit = FLAG_BYE_TO_CALLER_PENDING if transfer_state.transferor_is_caller else FLAG_BYE_TO_CALLEE_PENDING
             mark_bye_as_completed(
-                record,
-                transfer_state.callee_tag,
-                bit,
-                self.worker.wall,
-                self.in_dialog_sender.timer_settings,
+                record, transfer_state.callee_tag, bit, self.worker.wall, self.in_dialog_sender.timer_settings
             )
             self.bridged_calls.store_transfer_and_update_timers(record, None)
             if end_reason is not None:
@@ -767,13 +664,9 @@ class Transfer(TransferorDialog):
             return
         _, transfer_state = self.load_dialog_and_state()
         server = (
-            None
-            if self.target_invite_server_request is None
-            else self.target_invite_server_request.server_transaction
+            None if self.target_invite_server_request is None else self.target_invite_server_request.server_transaction
         )
-        if transfer_state is None and (
-            server is None or server.state > TransactionState.PROCEEDING
-        ):
+        if transfer_state is None and (server is None or server.state > TransactionState.PROCEEDING):
             self.remove_from_running_transfers()
         else:
             self._start_timer(WATCHDOG_TIMER_ID)
@@ -808,9 +701,7 @@ class Transfer(TransferorDialog):
             self._stop_if_stored_transfer_is_gone()
         elif timer == CLEANUP_TIMER_ID:
             if self.target_invite is not None:
-                self.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(
-                    self.target_invite.branch, None
-                )
+                self.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(self.target_invite.branch, None)
             self.ack_request = self.offerless_reinvite_to_transferee = None
             if self.music_on_hold is not None:
                 self.music_on_hold.detach_from_media_server()

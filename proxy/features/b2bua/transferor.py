@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from proxy.dialog.bridge import (
-    STEP_AWAITING_TARGET_OFFER,
-    STEP_CALLING_TARGET,
-    CallPartyReference,
-    TransferState,
-)
+from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, STEP_CALLING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
@@ -46,12 +41,7 @@ class TransferorDialog(PersistentTransfer):
                 or on_done is not None
                 or transfer_state.last_notify_status in (b"", status)
             )
-            if (
-                leg is None
-                or transfer_state.suppress_notify
-                or transfer_state.has_transferor_left
-                or not is_needed
-            ):
+            if leg is None or transfer_state.suppress_notify or transfer_state.has_transferor_left or not is_needed:
                 return False
             if transfer_state.last_notify_status != status:
                 transfer_state.last_notify_status, transfer_state.notify_cseq = (
@@ -67,14 +57,9 @@ class TransferorDialog(PersistentTransfer):
             return
         headers, body = build_refer_notify_headers_and_body(cseqs[1], status, on_done is not None)
         if on_done is not None:
-            self.worker.transaction_layer.timers.start(
-                self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, callback, 0
-            )
+            self.worker.transaction_layer.timers.start(self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, callback, 0)
         self._send_to_transferor(
-            "NOTIFY",
-            cseqs[0],
-            callback.on_final_status,
-            HeadersAndBody(headers, body, _SIPFRAG_CONTENT_TYPE),
+            "NOTIFY", cseqs[0], callback.on_final_status, HeadersAndBody(headers, body, _SIPFRAG_CONTENT_TYPE)
         )
 
     def send_bye_before_transfer_completes(self) -> None:
@@ -98,21 +83,13 @@ class TransferorDialog(PersistentTransfer):
 
         def assign_cseq(record: DialogRecord, transfer_state: TransferState) -> bool:
             leg = record.find_callee(transfer_state.callee_tag)
-            bit = (
-                FLAG_BYE_TO_CALLER_PENDING
-                if transfer_state.transferor_is_caller
-                else FLAG_BYE_TO_CALLEE_PENDING
-            )
+            bit = FLAG_BYE_TO_CALLER_PENDING if transfer_state.transferor_is_caller else FLAG_BYE_TO_CALLEE_PENDING
             if leg is None:
                 return False
             if not leg.flags & bit:
                 allocate_cseq(leg, bool(transfer_state.transferor_is_caller))
             leg.flags |= bit
-            cseqs[:] = [
-                leg.proxy_cseq_to_caller
-                if transfer_state.transferor_is_caller
-                else leg.proxy_cseq_to_callee
-            ]
+            cseqs[:] = [leg.proxy_cseq_to_caller if transfer_state.transferor_is_caller else leg.proxy_cseq_to_callee]
             return True
 
         return self.update_stored_state(assign_cseq) and self._send_to_transferor(
@@ -147,10 +124,7 @@ class TransferorDialog(PersistentTransfer):
             return
         # the transferor's session timer ends
         store_session_timers(self.worker, dialog, {bool(transfer_state.transferor_is_caller): None})
-        if (
-            transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_TARGET_OFFER)
-            and not transfer_state.moh_uri
-        ):
+        if transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_TARGET_OFFER) and not transfer_state.moh_uri:
             self.control_music_on_hold(find_transferee(dialog, transfer_state), start_music)
 
     def control_music_on_hold(
@@ -167,9 +141,7 @@ class TransferorDialog(PersistentTransfer):
             action(
                 media,
                 transferee_call,
-                dialog_caller_tag(transferee_call)
-                if transferee.is_caller
-                else transferee.callee_tag,
+                dialog_caller_tag(transferee_call) if transferee.is_caller else transferee.callee_tag,
             )
 
 

@@ -13,10 +13,7 @@ from proxy.shm.named_values import decode_pairs
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
 
-_SUBSCRIPTION_ENDING_STATUSES = (
-    408,
-    481,
-)  # these end the subscription; any other response keeps it
+_SUBSCRIPTION_ENDING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
 MAX_CSEQ_WITH_SHORT_TIMEOUT = 30  # highest CSeq within a subscription's first three seconds
 # initial NOTIFYs are retransmitted only this long, because the subscriber may not exist
 _INITIAL_NOTIFY_TIMEOUT_S = 10.0
@@ -77,9 +74,7 @@ class NotifySender:
         self.in_flight_notifies[subscription_id] = request
         request.send_to(dialog_routing.next_hop, dialog_routing.socket)
         if notification.cseq <= MAX_CSEQ_WITH_SHORT_TIMEOUT:
-            self.worker.transaction_layer.timers.start(
-                self.worker.now, _INITIAL_NOTIFY_TIMEOUT_S, request, 0
-            )
+            self.worker.transaction_layer.timers.start(self.worker.now, _INITIAL_NOTIFY_TIMEOUT_S, request, 0)
 
     def _on_notify_result(self, completed_notify: Notification, status: int) -> None:
         """Handle a NOTIFY's result: end the subscription on 408 or 481, else send the next one."""
@@ -92,13 +87,9 @@ class NotifySender:
             return
         if status == STATUS_TIMEOUT and completed_notify.expires_s:
             contact = completed_notify.watcher.contact
-            self.worker.log.info(
-                "NOTIFY to subscriber timed out", watched=completed_notify.aor, contact=contact
-            )
+            self.worker.log.info("NOTIFY to subscriber timed out", watched=completed_notify.aor, contact=contact)
         try:
-            self.subscriptions.terminate_silently(
-                completed_notify.aor, subscription_id, self.worker.wall_ms
-            )
+            self.subscriptions.terminate_silently(completed_notify.aor, subscription_id, self.worker.wall_ms)
         except ShmError:  # the next failed NOTIFY retries the removal
             self.worker.counters.add(LOCK_TIMEOUTS, 1)
 

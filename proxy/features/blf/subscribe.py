@@ -47,20 +47,14 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
     domains, wall = request.worker.registrar.rules.domains, request.worker.wall
     watched_uri = parse_uri(message.to_uri)
     # A refresh is addressed to our Contact, so only To has the domain.
-    domain = (
-        domains.local_domain_for_host(watched_uri.host)
-        or domains.local_domain_for_host(request.uri.host)
-        or b""
-    )
+    domain = domains.local_domain_for_host(watched_uri.host) or domains.local_domain_for_host(request.uri.host) or b""
     aor, instance = aor_key(request.uri, domain), subscription_id(message.call_id, message.from_tag)
     existing = subscriptions.find_subscription(aor, instance)
     if existing is None:
         aor = await _resolve_watched_aor(request, aor) or b""
         existing = subscriptions.find_subscription(aor, instance) if aor else None
     if message.to_tag:
-        status = (
-            0 if existing is not None and _matches_subscription(message, existing, wall) else 481
-        )
+        status = 0 if existing is not None and _matches_subscription(message, existing, wall) else 481
     elif not allow_anyone and not is_same_tenant(
         request.worker, parse_uri(message.from_uri), aor.rpartition(b"@")[2] or domain
     ):
@@ -94,9 +88,7 @@ def _store_subscription(
         and watcher.optional_fields[subscription_fields.WATCHER_AOR_FIELD]
         in subscriptions.watchers_at_subscription_limit
     ):
-        raise TableFull(
-            f"the subscriber has reached the limit of {MAX_WATCHED_USERS} subscriptions"
-        )
+        raise TableFull(f"the subscriber has reached the limit of {MAX_WATCHED_USERS} subscriptions")
     for old in subscriptions.find_by_contact(aor, watcher.contact) if is_new else ():
         if _is_duplicate_subscription(old, watcher):
             subscriptions.terminate_silently(aor, old.instance, now_ms)
@@ -108,9 +100,7 @@ def _reject_subscription(request: ProxyRequest, aor: bytes, error: Exception) ->
     """Reject a SUBSCRIBE with 503 because it cannot be stored."""
     request.worker.counters.add(SUBSCRIPTIONS_REFUSED, 1)
     watcher, source = request.message.from_uri, request.source.host
-    request.worker.log.warning(
-        "subscription rejected", watched=aor, watcher=watcher, source=source, reason=error
-    )
+    request.worker.log.warning("subscription rejected", watched=aor, watcher=watcher, source=source, reason=error)
     request.reply(503, headers=b"Retry-After: 60\r\n")
 
 
@@ -132,9 +122,7 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
         return aor
     realm = auth.realm_for_uri(request, uri)
     domain = auth.subscriber_domain_for_uri(request, uri, realm)
-    cached_result = await users.lookup(
-        auth.build_subscriber_query(unescape_user(uri.user), realm, domain)
-    )
+    cached_result = await users.lookup(auth.build_subscriber_query(unescape_user(uri.user), realm, domain))
     return aor if cached_result is None or cached_result.lookup_status == RESULT_FOUND else None
 
 
@@ -165,8 +153,7 @@ def _is_blf_subscribe(request: ProxyRequest) -> bool:
     """Return True for a dialog or presence SUBSCRIBE that is addressed to a local user."""
     return (
         request.method == "SUBSCRIBE"
-        and event_package(request.message)
-        in (subscription_fields.DIALOG_PACKAGE, subscription_fields.PRESENCE_PACKAGE)
+        and event_package(request.message) in (subscription_fields.DIALOG_PACKAGE, subscription_fields.PRESENCE_PACKAGE)
         and not (request.came_by_our_route or request.has_route)
         and request.is_for_us
         and len(request.uri.user) > 0
@@ -209,13 +196,10 @@ def _build_subscription(request: ProxyRequest, existing: Binding | None, expires
             watcher.contact, watcher.received = existing.contact, existing.received
     watcher.socket = listener.hostport_with_uri_params
     watcher.expires_at = expires
-    watcher.allowed_methods_mask = (
-        worker.wall if existing is None else existing.allowed_methods_mask
-    )
+    watcher.allowed_methods_mask = worker.wall if existing is None else existing.allowed_methods_mask
     watcher.optional_fields = {
         subscription_fields.EVENT_FIELD: message.header(EVENT) or b"dialog",
-        subscription_fields.LOCAL_TAG_FIELD: message.to_tag
-        or worker.branch_and_route_signer.local_to_tag(message),
+        subscription_fields.LOCAL_TAG_FIELD: message.to_tag or worker.branch_and_route_signer.local_to_tag(message),
         subscription_fields.WATCHED_URI_FIELD: message.to_uri,
         subscription_fields.WATCHER_URI_FIELD: message.from_uri,
         subscription_fields.WATCHER_AOR_FIELD: worker.registrar.rules.domains.aor_key_for_uri(

@@ -44,24 +44,13 @@ from proxy.dialog.layout import (
     STATE_OFFSET,
 )
 from proxy.dialog.nat import caller_nat_address, sender_nat_address
-from proxy.dialog.record import (
-    dialog_key,
-    format_dialog_id,
-    replace_dialog_field,
-)
+from proxy.dialog.record import dialog_key, format_dialog_id, replace_dialog_field
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
-from proxy.dialog.validation import (
-    Validity,
-    remote_target_and_route_set,
-    validate_in_dialog_request,
-)
-from proxy.features.dialog_tracking.callee_fields import (
-    is_gateway_or_rewritten_request_uri,
-    set_callee_cdr_fields,
-)
+from proxy.dialog.validation import Validity, remote_target_and_route_set, validate_in_dialog_request
+from proxy.features.dialog_tracking.callee_fields import is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import (
     add_safety_margin_to_bye_cseq,
     restore_refer_event_id,
@@ -75,10 +64,7 @@ from proxy.features.dialog_tracking.early_legs import (
     is_ringing_via_another_node,
     mark_legs_lost_in_worker_crash,
 )
-from proxy.features.dialog_tracking.identity import (
-    store_callee_privacy,
-    store_caller_id_headers,
-)
+from proxy.features.dialog_tracking.identity import store_callee_privacy, store_caller_id_headers
 from proxy.features.dialog_tracking.ring_timeout import on_487_without_caller_cancel
 from proxy.features.dialog_tracking.setup_state import (
     end_dialog_with_final_response,
@@ -99,14 +85,7 @@ from proxy.shm.little_endian import put_u32
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
-from proxy.sip.header_ids import (
-    DIVERSION,
-    FROM,
-    HISTORY_INFO,
-    P_ASSERTED_IDENTITY,
-    REMOTE_PARTY_ID,
-    TO,
-)
+from proxy.sip.header_ids import DIVERSION, FROM, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID, TO
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
@@ -185,20 +164,16 @@ class CallTracker(DialogObserver):
         if self.create_dialog(forwarding_state, 0, 0, EMPTY_BYTES):
             if forwarding_state.pending_header_changes is not None:
                 self._store_rewritten_headers(forwarding_state)
-            if asks_for_identity_privacy(
-                forwarding_state.message, forwarding_state.pending_header_changes
-            ) or (self.stores_sdp and _has_identity_headers(forwarding_state.message)):
+            if asks_for_identity_privacy(forwarding_state.message, forwarding_state.pending_header_changes) or (
+                self.stores_sdp and _has_identity_headers(forwarding_state.message)
+            ):
                 store_caller_id_headers(forwarding_state)
             return 0
         return 503 if rules.refuse_when_full else 0
 
-    def create_dialog(
-        self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes
-    ) -> bool:
+    def create_dialog(self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes) -> bool:
         """Create the dialog record for an initial INVITE; return False if the table is full."""
-        if (
-            forwarding_state.dialog is not None
-        ):  # created earlier for a profile, media relay or transfer
+        if forwarding_state.dialog is not None:  # created earlier for a profile, media relay or transfer
             if flags or lifetime_s or sharing_tag:
                 forwarding_state.dialog.edit_encoded_record(
                     partial(_with_dialog_options, flags, lifetime_s, sharing_tag)
@@ -209,9 +184,7 @@ class CallTracker(DialogObserver):
             # a spiral: the dialog created on the first pass covers this pass too
             first_branch = original_via_branch_of_spiral(forwarding_state)
             outer_dialog = (
-                self.dialog_tracker.find_dialog_created_by_invite(message, first_branch)
-                if first_branch
-                else None
+                self.dialog_tracker.find_dialog_created_by_invite(message, first_branch) if first_branch else None
             )
             if outer_dialog is not None and outer_dialog.is_live:
                 forwarding_state.dialog_id = outer_dialog.did
@@ -223,11 +196,7 @@ class CallTracker(DialogObserver):
         account = forwarding_state.authenticated_caller
         if account:
             flags |= _caller_identity_dialog_flags(forwarding_state)
-            account = (
-                EMPTY_BYTES
-                if flags & FLAG_CALLER_AUTHENTICATED
-                else encode_pairs([(b"account", account)])
-            )
+            account = EMPTY_BYTES if flags & FLAG_CALLER_AUTHENTICATED else encode_pairs([(b"account", account)])
         if self.stores_sdp:
             flags |= FLAG_STORE_CALLER_SDP
         dialog = self.dialog_tracker.create(
@@ -269,9 +238,7 @@ class CallTracker(DialogObserver):
         matches.
         """
         if forwarding_state.dialog is None:
-            dialog = self.dialog_tracker.match_dialog(
-                forwarding_state.message, forwarding_state.dialog_id
-            )
+            dialog = self.dialog_tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
             if dialog is None and forwarding_state.dialog_id:
                 dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding_state)
             elif dialog is not None and dialog.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
@@ -287,18 +254,12 @@ class CallTracker(DialogObserver):
         subscription can outlive the call (RFC 5057 §4). The usual case is the subscription that a
         REFER creates.
         """
-        if (
-            forwarding_state.topology_hiding_state is not None
-            and forwarding_state.topology_hiding_state.is_b2bua
-        ):
+        if forwarding_state.topology_hiding_state is not None and forwarding_state.topology_hiding_state.is_b2bua:
             reject_conflicting_in_dialog_request(forwarding_state, dialog)
         method = forwarding_state.message.method
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
             restore_refer_event_id(forwarding_state, dialog)
-        if (
-            get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
-            and dialog.callee_leg_offset >= 0
-        ):
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE and dialog.callee_leg_offset >= 0:
             status: int = self.bridged_calls.on_in_dialog_request(forwarding_state, dialog)
             if status != _BRIDGE_RESULT_FORWARD_NORMALLY:
                 return status
@@ -307,21 +268,13 @@ class CallTracker(DialogObserver):
             dialog.bye_received_ms = dialog.store.wall_ms
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & KEEPALIVE_FLAGS:
                 self._remember_pending_bye(dialog)
-        elif (
-            method in _SUBSCRIPTION_METHODS
-            or dialog.is_live
-            or not dialog.store.rules.rejects_requests_after_end
-        ):
+        elif method in _SUBSCRIPTION_METHODS or dialog.is_live or not dialog.store.rules.rejects_requests_after_end:
             dialog.on_in_dialog_request(forwarding_state.message)
         else:
             return 481
         if dialog.callee_leg_offset >= 0:
             translate_in_dialog_request_cseq(forwarding_state, dialog)
-        if (
-            method == "BYE"
-            and self.dialog_tracker.store.rules.replicated
-            and self.peers_may_have_unreplicated_calls()
-        ):
+        if method == "BYE" and self.dialog_tracker.store.rules.replicated and self.peers_may_have_unreplicated_calls():
             add_safety_margin_to_bye_cseq(forwarding_state, dialog)
         return 0
 
@@ -342,41 +295,26 @@ class CallTracker(DialogObserver):
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
             store_pending_invite_state(dialog, fork, self.pid)
-            if (
-                self.dialog_tracker.store.rules.replicated
-                and self.peers_may_have_unreplicated_calls()
-            ):
+            if self.dialog_tracker.store.rules.replicated and self.peers_may_have_unreplicated_calls():
                 _send_100_trying_now(fork)
 
     def is_call_owned_by_other_worker_or_node(self, fork: BranchEventHandler) -> bool:
         """Return True if another worker or node has taken over the unanswered INVITE that `fork`
         forwards.
         """
-        return (
-            self.call_setup_takeover is not None
-            and self.call_setup_takeover.must_stop_handling_invite(fork)
-        )
+        return self.call_setup_takeover is not None and self.call_setup_takeover.must_stop_handling_invite(fork)
 
     def has_peer_node_sent_final_response(self, fork: Any) -> bool:
         """Return True if the INVITE that `fork` forwards has already been answered, rejected or
         cancelled through another cluster node.
         """
         dialog, store = fork.forwarding.dialog, self.dialog_tracker.store
-        if (
-            not store.rules.replicated
-            or store.rules.is_anycast_cluster
-            or fork.is_in_dialog
-            or dialog is None
-        ):
+        if not store.rules.replicated or store.rules.is_anycast_cluster or fork.is_in_dialog or dialog is None:
             return False
         if fork.server_transaction.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             return False  # a resumed transfer needs the 2xx again
         record = store.read_record(dialog.key)[0]
-        if (
-            record is None
-            or format_dialog_id(record) != dialog.did
-            or get_u64(record, ANSWERED_MS_OFFSET)
-        ):
+        if record is None or format_dialog_id(record) != dialog.did or get_u64(record, ANSWERED_MS_OFFSET):
             return True
         return record[STATE_OFFSET] == STATE_DELETED and get_u16(record, END_REASON_OFFSET) in (
             END_REASON_FAILED,
@@ -387,10 +325,7 @@ class CallTracker(DialogObserver):
         """Return True if a fork's ring timeout must not take effect now, because another cluster
         node may have seen the call answered or cancelled.
         """
-        return (
-            self.call_setup_takeover is not None
-            and self.call_setup_takeover.postpone_ring_timeout_until_487(fork)
-        )
+        return self.call_setup_takeover is not None and self.call_setup_takeover.postpone_ring_timeout_until_487(fork)
 
     def on_487_response(self, fork: Any, branch: Branch) -> bool:
         """Handle a 487 for a branch that has no final status yet. Return True if the 487 results
@@ -400,9 +335,7 @@ class CallTracker(DialogObserver):
             return False
         return on_487_without_caller_cancel(fork, branch, self.peers_may_have_unreplicated_calls())
 
-    def guess_cancel_targets_after_node_failure(
-        self, forwarding_state: ForwardingState
-    ) -> list[tuple[Any, int]]:
+    def guess_cancel_targets_after_node_failure(self, forwarding_state: ForwardingState) -> list[tuple[Any, int]]:
         """Return the gateway branches to which to send a CANCEL whose INVITE is unknown here. An
         unreachable cluster peer may have forwarded that INVITE. The list is empty while all peers
         are in sync.
@@ -417,24 +350,16 @@ class CallTracker(DialogObserver):
         """Return True while a peer node may have calls that have not been replicated here."""
         return self.dialog_tracker.store.peer_replication_state() != PEERS_IN_SYNC
 
-    def take_over_orphaned_call_setup(
-        self, message: Message, data: bytes, source: Address, listener: int
-    ) -> bool:
+    def take_over_orphaned_call_setup(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
         """Take over the unanswered call that a message belongs to from another worker or node.
         Return False if there is no such call.
         """
-        return (
-            self.call_setup_takeover is not None
-            and self.call_setup_takeover.take_over_on_response_or_cancel(
-                message, data, source, listener
-            )
+        return self.call_setup_takeover is not None and self.call_setup_takeover.take_over_on_response_or_cancel(
+            message, data, source, listener
         )
 
     def are_responses_routed_to_anycast_peer(
-        self,
-        forwarding_state: ForwardingState,
-        has_response: bool,
-        unresponsive_branches: list[Branch],
+        self, forwarding_state: ForwardingState, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
 
@@ -455,14 +380,9 @@ class CallTracker(DialogObserver):
             return True
         if has_response or payload[STATE_OFFSET] == STATE_UNCONFIRMED:
             return False
-        if (
-            payload[STATE_OFFSET] == STATE_DELETED
-            or get_u16(payload, OWNER_NODE_OFFSET) != store.rules.node_id
-        ):
+        if payload[STATE_OFFSET] == STATE_DELETED or get_u16(payload, OWNER_NODE_OFFSET) != store.rules.node_id:
             return True
-        return is_ringing_via_another_node(
-            decode_dialog_record(dialog.key, payload), unresponsive_branches
-        )
+        return is_ringing_via_another_node(decode_dialog_record(dialog.key, payload), unresponsive_branches)
 
     def take_over_orphaned_invite(self, invite: Message) -> None:
         """Flag the callee legs of an INVITE that this worker takes over from a crashed worker or
@@ -475,9 +395,7 @@ class CallTracker(DialogObserver):
         if dialog is not None:
             dialog.modify_record(mark_legs_lost_in_worker_crash)
 
-    def on_response(
-        self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch
-    ) -> None:
+    def on_response(self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch) -> None:
         """Update the dialog from a response that is forwarded upstream.
 
         `message` is None for a 2xx to a non-INVITE request, where the status is enough.
@@ -493,19 +411,13 @@ class CallTracker(DialogObserver):
         if dialog.callee_leg_offset >= 0 and message.cseq_method == "BYE":
             self.on_bye_response(dialog, message.cseq, message.status)
             return
-        contact = (
-            EMPTY_BYTES
-            if fork.response_rewriter is None
-            else fork.response_rewriter.contact_set_by_policy
-        )
+        contact = EMPTY_BYTES if fork.response_rewriter is None else fork.response_rewriter.contact_set_by_policy
         if dialog.callee_leg_offset < 0:
             self._on_initial_response(dialog, fork, branch, message, contact)
         if message.status < 200 or forwarding is None:
             return
         if dialog.callee_leg_offset >= 0:
-            self._apply_target_refresh(
-                forwarding, contact or remote_target(message), branch.responder_address
-            )
+            self._apply_target_refresh(forwarding, contact or remote_target(message), branch.responder_address)
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
                 self.bridged_calls.store_exchanged_sdp(dialog, forwarding.message, message)
         if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP:
@@ -516,12 +428,7 @@ class CallTracker(DialogObserver):
             _store_dialog_sdp(dialog, message.from_tag, message, forwarding.message)
 
     def _on_initial_response(
-        self,
-        dialog: Dialog,
-        fork: BranchEventHandler,
-        branch: Branch,
-        message: Message,
-        contact: bytes,
+        self, dialog: Dialog, fork: BranchEventHandler, branch: Branch, message: Message, contact: bytes
     ) -> None:
         """Update the dialog record from a 1xx or 2xx to the initial INVITE. `contact` is the
         callee's Contact if it was rewritten, and otherwise empty.
@@ -531,48 +438,27 @@ class CallTracker(DialogObserver):
         destination = client.address
         listener: Address = self.worker.server_identity.listeners[client.listener]
         socket = listener.hostport_with_uri_params
-        flags = (
-            LEG_FLAG_CALLEE_IS_EXTERNAL
-            if is_gateway_or_rewritten_request_uri(forwarding, branch.target)
-            else 0
-        )
+        flags = LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_rewritten_request_uri(forwarding, branch.target) else 0
         if message.status < 200:
             dialog.on_provisional(
-                message,
-                socket,
-                destination.hostport_with_uri_params,
-                contact,
-                branch.responder_address,
-                flags,
+                message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
             )
         else:
             if forwarding is not None:
                 set_callee_cdr_fields(
-                    dialog,
-                    self.toll_fraud_protected_addresses,
-                    forwarding,
-                    branch.target,
-                    destination,
-                    flags,
+                    dialog, self.toll_fraud_protected_addresses, forwarding, branch.target, destination, flags
                 )
             if self.stores_sdp:
                 flags |= LEG_FLAG_STORE_SDP
             remove_pending_invite_on_next_write(dialog)
             dialog.on_answer(
-                message,
-                socket,
-                destination.hostport_with_uri_params,
-                contact,
-                branch.responder_address,
-                flags,
+                message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
             )
             if has_privacy_header(message):
                 store_callee_privacy(dialog, message)
         # resent with credentials and a higher CSeq
         if branch.outgoing_cseq > fork.original_cseq:
-            store_cseq_offset_of_initial_invite(
-                dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq
-            )
+            store_cseq_offset_of_initial_invite(dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq)
 
     def _remember_pending_bye(self, dialog: Dialog) -> None:
         if len(self._pending_byes) >= _MAX_PENDING_BYES:
@@ -599,9 +485,7 @@ class CallTracker(DialogObserver):
         ):
             self.bridged_calls.end_other_leg(dialog)
 
-    def _apply_target_refresh(
-        self, forwarding_state: ForwardingState, contact: bytes, nat_address: bytes
-    ) -> None:
+    def _apply_target_refresh(self, forwarding_state: ForwardingState, contact: bytes, nat_address: bytes) -> None:
         """Store both parties' new Contacts in the dialog record after a 2xx to a re-INVITE or
         UPDATE (a target refresh). `contact` and `nat_address` are those of the responder.
         """
@@ -609,13 +493,9 @@ class CallTracker(DialogObserver):
         if dialog is None:
             return
         sender_contact = remote_target(forwarding_state.message)
-        sender_address = sender_nat_address(
-            sender_contact, forwarding_state.message, forwarding_state.source
-        )
+        sender_address = sender_nat_address(sender_contact, forwarding_state.message, forwarding_state.source)
         sender_contact = (
-            contact_uri_set_by_policy(
-                forwarding_state.pending_header_changes, self.worker.server_identity
-            )
+            contact_uri_set_by_policy(forwarding_state.pending_header_changes, self.worker.server_identity)
             or sender_contact
         )
         dialog.on_target_refresh(sender_contact, sender_address, contact, nat_address)
@@ -651,11 +531,7 @@ class CallTracker(DialogObserver):
         if dialog is None:
             return
         if dialog.callee_leg_offset < 0:
-            if (
-                dialog.staged_optional_fields is None
-                and best_branch is not None
-                and not fork.cancelled
-            ):
+            if dialog.staged_optional_fields is None and best_branch is not None and not fork.cancelled:
                 dialog.staged_optional_fields = record_branch_failure(forwarding, best_branch)
             # If this worker crashes before it forwards the failure, the callee retransmits it with
             # the shifted CSeq, which only the setup state can translate.
@@ -666,9 +542,7 @@ class CallTracker(DialogObserver):
             status = 408 if best_branch.response is None else best_branch.status
             self.on_bye_response(dialog, forwarding.message.cseq, status)
 
-    def on_branch_ended(
-        self, fork: BranchEventHandler, branch: Branch, message: Message | None
-    ) -> None:
+    def on_branch_ended(self, fork: BranchEventHandler, branch: Branch, message: Message | None) -> None:
         """End the early dialog of a rejected or cancelled branch while the fork continues.
 
         BLF and call pickup depend on this.
@@ -680,25 +554,14 @@ class CallTracker(DialogObserver):
         if not dialog.encoded_record[LEG_COUNT_OFFSET]:
             return
         store = dialog.store
-        if (
-            store.rules.is_anycast_cluster
-            and message is None
-            and not branch.has_provisional_response
-        ):
+        if store.rules.is_anycast_cluster and message is None and not branch.has_provisional_response:
             payload = store.read_record(dialog.key)[0]
-            if payload is not None and is_ringing_via_another_node(
-                decode_dialog_record(dialog.key, payload), [branch]
-            ):
+            if payload is not None and is_ringing_via_another_node(decode_dialog_record(dialog.key, payload), [branch]):
                 return
         tag = EMPTY_BYTES if message is None else message.to_tag
         phone, now_ms = branch_contact_and_destination(branch), store.wall_ms
         dialog.modify_record(
-            partial(
-                end_early_dialogs_of_callee,
-                to_tag=tag,
-                contact_and_destination=phone,
-                now_ms=now_ms,
-            )
+            partial(end_early_dialogs_of_callee, to_tag=tag, contact_and_destination=phone, now_ms=now_ms)
         )
 
     # -- stateless forwarding ---------------------------------------------------------------------
@@ -729,18 +592,11 @@ class CallTracker(DialogObserver):
             return
         dialog.on_ack(len(forwarding_state.dialog_id) > 0)
         # SDP answer
-        if (
-            get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP
-            and forwarding_state.message.body
-        ):
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP and forwarding_state.message.body:
             if dialog.from_caller:
-                _store_dialog_sdp(
-                    dialog, forwarding_state.message.to_tag, forwarding_state.message, None
-                )
+                _store_dialog_sdp(dialog, forwarding_state.message.to_tag, forwarding_state.message, None)
             else:
-                _store_dialog_sdp(
-                    dialog, forwarding_state.message.from_tag, None, forwarding_state.message
-                )
+                _store_dialog_sdp(dialog, forwarding_state.message.from_tag, None, forwarding_state.message)
 
     def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
         """Restore the original CSeq, Call-ID and tags in a response that is forwarded without a
@@ -748,8 +604,7 @@ class CallTracker(DialogObserver):
         """
         if (
             self.bridged_calls is not None
-            and (translated := self.bridged_calls.rewrite_response_for_other_leg(response))
-            is not None
+            and (translated := self.bridged_calls.rewrite_response_for_other_leg(response)) is not None
         ):
             message: Message = translated
             return message
@@ -757,9 +612,7 @@ class CallTracker(DialogObserver):
         if restored is response and response.cseq_method == "INVITE":
             dialog = self.dialog_tracker.get_dialog(dialog_key(response.call_id, response.from_tag))
             if dialog is not None and find_stored_branch(dialog, response.branch) is not None:
-                return copy_response_with_cseq(
-                    response, get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET)
-                )
+                return copy_response_with_cseq(response, get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET))
         return restored
 
     def on_unmatched_response(self, response: Message) -> bool:
@@ -783,10 +636,7 @@ class CallTracker(DialogObserver):
         if dialog is None or not forwarding_state.message.to_tag:
             return Validity.NO_DIALOG
         return validate_in_dialog_request(
-            dialog,
-            forwarding_state.message,
-            forwarding_state.request_uri,
-            forwarding_state.get_remaining_routes(),
+            dialog, forwarding_state.message, forwarding_state.request_uri, forwarding_state.get_remaining_routes()
         )
 
     def restore_route_from_dialog(self, forwarding_state: ForwardingState) -> bool:
@@ -812,15 +662,11 @@ def _send_100_trying_now(fork: Any) -> None:
         fork.owner.send_response(100, b"Trying", b"", b"")
 
 
-def _with_dialog_options(
-    flags: int, lifetime_s: int, sharing_tag: bytes, record: bytes
-) -> bytearray | None:
+def _with_dialog_options(flags: int, lifetime_s: int, sharing_tag: bytes, record: bytes) -> bytearray | None:
     """Return a copy of a dialog record with `flags` added and its lifetime and sharing tag set.
     Return None if that changes nothing.
     """
-    draft = bytearray(
-        replace_dialog_field(record, SHARING_TAG_INDEX, sharing_tag) if sharing_tag else record
-    )
+    draft = bytearray(replace_dialog_field(record, SHARING_TAG_INDEX, sharing_tag) if sharing_tag else record)
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | flags)
     put_u32(draft, LIFETIME_S_OFFSET, lifetime_s or get_u32(record, LIFETIME_S_OFFSET))
     return None if draft == record else draft
@@ -847,9 +693,7 @@ def _has_identity_headers(invite: Message) -> bool:
     return invite.has(DIVERSION) or invite.has(HISTORY_INFO)
 
 
-def _store_dialog_sdp(
-    dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None
-) -> None:
+def _store_dialog_sdp(dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None) -> None:
     """Store the caller's and callee's SDP in the dialog, for server-generated re-INVITEs."""
     caller_sdp = b"" if caller is None else extract_sdp_to_store(caller)
     callee_sdp = b"" if callee is None else extract_sdp_to_store(callee)

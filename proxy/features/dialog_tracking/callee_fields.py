@@ -33,8 +33,7 @@ def set_callee_cdr_fields(
         return
     # Billing needs the number also if the caller named the gateway in the Request-URI.
     if flags or (
-        not target.methods
-        and trusted_addresses.contains(forwarding_state.worker.server_identity, callee_address)
+        not target.methods and trusted_addresses.contains(forwarding_state.worker.server_identity, callee_address)
     ):
         dialog.staged_optional_fields = gateway_cdr_fields(forwarding_state, target)
         if target.methods:  # an earlier branch may have stored a number
@@ -59,9 +58,7 @@ def _to_uri_matches_aor(forwarding_state: ForwardingState, aor: bytes) -> bool:
         return False
 
 
-def _is_gateway_already_stored(
-    dialog: Dialog, forwarding_state: ForwardingState, target: Target
-) -> bool:
+def _is_gateway_already_stored(dialog: Dialog, forwarding_state: ForwardingState, target: Target) -> bool:
     """Return True if the dialog record already has the two CDR fields for the gateway `target`: its
     name, and the number that was sent to it.
 
@@ -73,9 +70,7 @@ def _is_gateway_already_stored(
     return len(dialog.get_optional_field(b"number")) > 0
 
 
-def is_gateway_or_rewritten_request_uri(
-    forwarding_state: ForwardingState | None, target: Target
-) -> bool:
+def is_gateway_or_rewritten_request_uri(forwarding_state: ForwardingState | None, target: Target) -> bool:
     """Return True if a branch's `target` is a gateway, or a URI that the policy has put in place of
     the Request-URI.
 

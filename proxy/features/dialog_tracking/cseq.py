@@ -53,15 +53,10 @@ def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: 
         return
     forwarding_state.original_cseq = message.cseq
     changes = forwarding_state.header_changes()
-    changes.set_line_value(
-        message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode())
-    )
+    changes.set_line_value(message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode()))
     if message.method in METHODS_REFERRING_TO_OWN_REQUEST:
         map_cseq = partial(
-            translate_cseq_for_forwarding,
-            dialog.encoded_record,
-            dialog.callee_leg_offset,
-            not dialog.from_caller,
+            translate_cseq_for_forwarding, dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
         )
         for index, value in renumber_cseq_in_rack_and_event(message, map_cseq).items():
             changes.set_line_value(index, value)
@@ -75,14 +70,9 @@ def _store_cseq_offset_from_route(forwarding_state: ForwardingState, dialog: Dia
     """
     record = dialog.encoded_record
     if not get_u32(record, dialog.callee_leg_offset + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
-        received, shift = (
-            get_u32(record, INVITE_CSEQ_OFFSET),
-            read_cseq_offset(forwarding_state.flow_tokens),
-        )
+        received, shift = (get_u32(record, INVITE_CSEQ_OFFSET), read_cseq_offset(forwarding_state.flow_tokens))
         if shift and received + shift <= MAX_CSEQ:
-            store_cseq_offset_of_initial_invite(
-                dialog, forwarding_state.message.to_tag, received, received + shift
-            )
+            store_cseq_offset_of_initial_invite(dialog, forwarding_state.message.to_tag, received, received + shift)
 
 
 def add_safety_margin_to_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
@@ -92,33 +82,20 @@ def add_safety_margin_to_bye_cseq(forwarding_state: ForwardingState, dialog: Dia
     that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
     """
     if dialog.cas_token == NOT_YET_REPLICATED_SENTINEL or dialog.store.is_split_brain():
-        cseq = (
-            outgoing_cseq(forwarding_state)
-            if forwarding_state.original_cseq
-            else forwarding_state.message.cseq
-        )
-        increase_cseq(
-            forwarding_state,
-            min(cseq + _BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - forwarding_state.message.cseq,
-        )
+        cseq = outgoing_cseq(forwarding_state) if forwarding_state.original_cseq else forwarding_state.message.cseq
+        increase_cseq(forwarding_state, min(cseq + _BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - forwarding_state.message.cseq)
 
 
-def store_cseq_offset_of_initial_invite(
-    dialog: Dialog, tag: bytes, received_cseq: int, sent_cseq: int
-) -> None:
+def store_cseq_offset_of_initial_invite(dialog: Dialog, tag: bytes, received_cseq: int, sent_cseq: int) -> None:
     """Record in the dialog that the callee with the To tag `tag` received the INVITE with a higher
     CSeq than the caller sent.
 
     Resending the INVITE with trunk credentials raises its CSeq. Later requests get the same offset.
     """
-    dialog.edit_encoded_record(
-        partial(_dialog_record_with_cseq_offset, tag, received_cseq, sent_cseq)
-    )
+    dialog.edit_encoded_record(partial(_dialog_record_with_cseq_offset, tag, received_cseq, sent_cseq))
 
 
-def _dialog_record_with_cseq_offset(
-    tag: bytes, received_cseq: int, sent_cseq: int, record: bytes
-) -> bytearray | None:
+def _dialog_record_with_cseq_offset(tag: bytes, received_cseq: int, sent_cseq: int, record: bytes) -> bytearray | None:
     """Return a copy of a dialog record that stores the CSeq offset towards the callee `tag`.
 
     `received_cseq` is the CSeq of the caller's INVITE, and `sent_cseq` is the CSeq with which the
@@ -140,9 +117,7 @@ def restore_refer_event_id(forwarding_state: ForwardingState, dialog: Dialog) ->
     This is needed if the REFER was forwarded with another CSeq. `dialog` is the dialog as matched
     for the NOTIFY's sender.
     """
-    map_cseq = partial(
-        cseq_before_forwarding, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller
-    )
+    map_cseq = partial(cseq_before_forwarding, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller)
     for index, value in renumber_cseq_in_rack_and_event(forwarding_state.message, map_cseq).items():
         forwarding_state.header_changes().set_line_value(index, value)
 

@@ -6,10 +6,7 @@ from __future__ import annotations
 
 from proxy.core.branch import Branch
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import (
-    LEG_FLAG_BYE_SEEN,
-    LEG_FLAG_LOST_IN_CRASH,
-)
+from proxy.dialog.layout import LEG_FLAG_BYE_SEEN, LEG_FLAG_LOST_IN_CRASH
 from proxy.dialog.states import DialogState, EndReason
 from proxy.subscriptions.user_calls import normalize_contact
 
@@ -21,9 +18,7 @@ def branch_contact_and_destination(branch: Branch) -> tuple[bytes, bytes]:
     branch can be matched to its leg. The address is empty if the branch has no client transaction.
     """
     client = branch.client_transaction
-    return normalize_contact(
-        branch.target.uri
-    ), b"" if client is None else client.address.hostport_with_uri_params
+    return normalize_contact(branch.target.uri), b"" if client is None else client.address.hostport_with_uri_params
 
 
 def is_ringing_via_another_node(record: DialogRecord, unresponsive_branches: list[Branch]) -> bool:
@@ -62,8 +57,7 @@ def end_early_dialogs_of_callee(
     ended_legs = [
         leg
         for leg in early_legs
-        if leg.tag == to_tag
-        or (normalize_contact(leg.contact), leg.destination) == contact_and_destination
+        if leg.tag == to_tag or (normalize_contact(leg.contact), leg.destination) == contact_and_destination
     ]
     for leg in ended_legs:
         leg.state = DialogState.DELETED

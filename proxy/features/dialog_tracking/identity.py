@@ -49,22 +49,14 @@ def store_callee_privacy(dialog: Dialog, response: Message) -> None:
     callee's number is not shown to the other party.
     """
     _store_caller_id_lines(
-        dialog,
-        response.to_tag[:_MAX_STORED_CALLEE_TAG_BYTES],
-        _privacy_header_if_requested(HeaderChanges(response)),
+        dialog, response.to_tag[:_MAX_STORED_CALLEE_TAG_BYTES], _privacy_header_if_requested(HeaderChanges(response))
     )
 
 
 def stored_caller_id_headers(dialog: Dialog, party: CallPartyReference) -> bytes:
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
-    stored = dict(
-        decode_pairs(
-            read_optional_field(dialog.encoded_record, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS)
-        )
-    )
-    return stored.get(
-        b"" if party.is_caller else party.callee_tag[:_MAX_STORED_CALLEE_TAG_BYTES], b""
-    )
+    stored = dict(decode_pairs(read_optional_field(dialog.encoded_record, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS)))
+    return stored.get(b"" if party.is_caller else party.callee_tag[:_MAX_STORED_CALLEE_TAG_BYTES], b"")
 
 
 def has_privacy_header(lines: bytes) -> bool:
@@ -83,22 +75,16 @@ def _privacy_header_if_requested(changes: HeaderChanges) -> bytes:
     """
     if not asks_for_identity_privacy(changes.message, changes):
         return b""
-    values = [
-        value for value in changes.values_after_changes(b"Privacy") if value.lower() != b"none"
-    ]
+    values = [value for value in changes.values_after_changes(b"Privacy") if value.lower() != b"none"]
     line = header_line(b"Privacy", b";".join(values))
     return line if values and len(line) <= _MAX_CALLER_ID_HEADERS_BYTES else _PRIVACY_ID
 
 
 def _store_caller_id_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
     def update(payload: bytes) -> dict[bytes, bytes]:
-        stored = dict(
-            decode_pairs(read_optional_field(payload, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS))
-        )
+        stored = dict(decode_pairs(read_optional_field(payload, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS)))
         if stored.get(name, b"") == lines:
             return {}
-        return {
-            _DIALOG_FIELD_FOR_CALLER_ID_HEADERS: encode_pairs([*(stored | {name: lines}).items()])
-        }
+        return {_DIALOG_FIELD_FOR_CALLER_ID_HEADERS: encode_pairs([*(stored | {name: lines}).items()])}
 
     dialog.update_optional_fields(update)

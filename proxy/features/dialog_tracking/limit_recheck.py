@@ -38,9 +38,7 @@ class SplitBrainCallProber:
         self.delayed_invites = RecentlySeenMessages()
         self.next_check_at = 0.0
 
-    def on_limit_reached(
-        self, request: ProxyRequest, profile_name: bytes, profile_value: bytes
-    ) -> None:
+    def on_limit_reached(self, request: ProxyRequest, profile_name: bytes, profile_value: bytes) -> None:
         """Recheck a concurrent call limit that the INVITE `request` has reached during a split
         brain.
 
@@ -87,6 +85,4 @@ def _will_caller_retransmit(invite: ProxyRequest) -> bool:
     if invite.source.transport or invite.fork is not None or invite.is_resumed_after_takeover:
         return False
     server = invite.server_transaction
-    return server is None or not (
-        server.datagram or server.listener == LISTENER_ID_FOR_OWN_REQUESTS
-    )
+    return server is None or not (server.datagram or server.listener == LISTENER_ID_FOR_OWN_REQUESTS)

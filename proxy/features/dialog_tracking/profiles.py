@@ -22,9 +22,7 @@ def require_call_tracker(worker: WorkerContext) -> CallTracker:
     return calls
 
 
-def track_call(
-    request: ProxyRequest, flags: str = "", timeout: int = 0, sharing_tag: StrOrBytes = ""
-) -> bool:
+def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, sharing_tag: StrOrBytes = "") -> bool:
     """Start dialog tracking for an initial INVITE; return False if the dialog table is full. See
     `Request.create_dialog` for the options.
     """
@@ -50,9 +48,7 @@ def track_call(
     return True
 
 
-def add_to_profile(
-    request: ProxyRequest, name: StrOrBytes, value: StrOrBytes, limit: int | None
-) -> bool:
+def add_to_profile(request: ProxyRequest, name: StrOrBytes, value: StrOrBytes, limit: int | None) -> bool:
     """Count a request's call in the dialog profile `name` (a named group of calls) under `value`.
     Return False if `limit` calls are already counted there, or if the dialog table is full.
     """

@@ -28,15 +28,8 @@ from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import DialogState
-from proxy.features.dialog_tracking.ring_timeout import (
-    must_wait_for_487_at_ring_timeout,
-    ringing_branches,
-)
-from proxy.features.dialog_tracking.setup_state import (
-    CallSetupState,
-    StoredBranch,
-    restore_target_uri_and_path,
-)
+from proxy.features.dialog_tracking.ring_timeout import must_wait_for_487_at_ring_timeout, ringing_branches
+from proxy.features.dialog_tracking.setup_state import CallSetupState, StoredBranch, restore_target_uri_and_path
 from proxy.registrar.lookup import Target
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_response
@@ -58,26 +51,18 @@ class InviteRecoveryAfterTakeover(TimerOwner):
     """
 
     def __init__(
-        self,
-        request: ServerRequest,
-        dialog: Dialog,
-        state: CallSetupState,
-        on_finished: Callable[[], object],
+        self, request: ServerRequest, dialog: Dialog, state: CallSetupState, on_finished: Callable[[], object]
     ) -> None:
         self.request = request
         self.dialog = dialog
         self.on_finished = on_finished
-        by_relay = groupby(
-            state.branches, lambda stored_branch: stored_branch.forwarding_attempt_number
-        )
+        by_relay = groupby(state.branches, lambda stored_branch: stored_branch.forwarding_attempt_number)
         # the groups that are not yet restored
         self.branch_groups_to_restore = [list(branches) for _, branches in by_relay]
         self.cancel_reason = state.cancel_reason if state.cancelled else None
         self.may_send_invite = not state.cancelled
         legs = dialog.record().callees
-        self.ringing_destinations = {
-            leg.destination for leg in legs if leg.state == DialogState.EARLY
-        }
+        self.ringing_destinations = {leg.destination for leg in legs if leg.state == DialogState.EARLY}
         self.deferred_messages: list[Callable[[], None]] = []
         worker = request.worker
         self.policy_rerun_deadline = worker.now + _POLICY_REPLAY_TIMEOUT_S
@@ -99,9 +84,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         request = self.request
         if request.stored_invite_replay is self and now >= self.policy_rerun_deadline:
             self.restore_remaining_branches()
-        if request.stored_invite_replay is self or (
-            self._waits_for_media() and now < self.policy_rerun_deadline
-        ):
+        if request.stored_invite_replay is self or (self._waits_for_media() and now < self.policy_rerun_deadline):
             request.worker.transaction_layer.timers.start(now, _REPLAY_POLL_INTERVAL_S, self, 0)
             return
         if self.cancel_reason is not None and not request.cancelled:
@@ -115,9 +98,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         the media relay to rewrite its SDP.
         """
         fork = self.request.fork
-        return fork is not None and any(
-            branch.callback_instead_of_resending is not None for branch in fork.branches
-        )
+        return fork is not None and any(branch.callback_instead_of_resending is not None for branch in fork.branches)
 
     # -- the core's `InviteCrashRecovery` interface
     # -------------------------------------------------
@@ -167,9 +148,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         if request.fork is None:
             forwarding.adds_record_route = True
             topology = get_topology_hiding_hooks(request.worker)
-            forwarding.topology_hiding_state = (
-                forwarding.topology_hiding_state
-                or topology.find_hiding_state_of_invite(request.message)
+            forwarding.topology_hiding_state = forwarding.topology_hiding_state or topology.find_hiding_state_of_invite(
+                request.message
             )
             if not request.ensure_transaction() or not request.create_fork():
                 return
@@ -203,9 +183,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
                 remaining_s = _REPLAY_POLL_INTERVAL_S
             outcome.set_timeout(fork, remaining_s, worker.now)
         fork.final_response_deadline_ms = deadline_ms
-        if not (
-            request.stored_invite_replay or self.cancel_reason is None or self._waits_for_media()
-        ):
+        if not (request.stored_invite_replay or self.cancel_reason is None or self._waits_for_media()):
             request.cancel(self.cancel_reason, worker.now)
         elif not fork.open_branch_count:
             fork.on_no_open_branches(worker.now)
@@ -228,9 +206,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         repeat an old 487, which would be mistaken for the confirmation of a ring timeout.
         """
         store = self.dialog.store
-        is_outdated = DialogReplicationTimestamps(store.table).is_long_replication_outage(
-            store.wall_ms
-        )
+        is_outdated = DialogReplicationTimestamps(store.table).is_long_replication_outage(store.wall_ms)
         return self._needs_487_to_confirm_timeout(branch.final_response_deadline_ms) or (
             is_outdated and must_wait_for_487_at_ring_timeout(self.dialog)
         )
@@ -268,12 +244,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
             increase_cseq(forwarding, branch.outgoing_cseq - forwarding.message.cseq)
             fork.original_cseq = forwarding.original_cseq
         forwarding.top_via_with_received()
-        invite = forwarding.build_branch_request(
-            branch.target, via_branch, listener, branch.max_breadth
-        )
-        call = (
-            fork.server_transaction.call_id_hash if forwarding.topology_hiding_state is None else 0
-        )
+        invite = forwarding.build_branch_request(branch.target, via_branch, listener, branch.max_breadth)
+        call = fork.server_transaction.call_id_hash if forwarding.topology_hiding_state is None else 0
         is_ringing = address.hostport_with_uri_params in self.ringing_destinations
         # Timer B would have ended an older branch without a response. If the record is out of date,
         # its callee has forgotten the transaction and would take the INVITE for a new call.
@@ -282,15 +254,11 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         may_send = may_send and not (is_ringing and self._may_have_stopped_ringing(branch))
         if may_send and not is_ringing:
             branch.state = CALLING
-            client = layer.send_request(
-                via_branch, "INVITE", invite, address, listener, branch, now, call
-            )
+            client = layer.send_request(via_branch, "INVITE", invite, address, listener, branch, now, call)
         else:
             branch.state = PROCEEDING
             branch.has_provisional_response, branch.ringing_since = True, now if is_ringing else 0.0
-            client = layer.restore_invite_transaction(
-                parse(invite), address, listener, branch, call
-            )
+            client = layer.restore_invite_transaction(parse(invite), address, listener, branch, call)
             if may_send:
                 layer.outbox.append((invite, address, listener, client))
         branch.client_transaction = client
@@ -318,11 +286,7 @@ def _find_target(targets: list[Target], stored_branch: StoredBranch) -> Target |
         return targets[0]
     for target in targets:
         for flow in _outbound_flow_targets(target):
-            if (flow.uri, flow.received, flow.path) == (
-                stored_target.uri,
-                stored_target.received,
-                stored_target.path,
-            ):
+            if (flow.uri, flow.received, flow.path) == (stored_target.uri, stored_target.received, stored_target.path):
                 return flow
     return None
 
@@ -343,9 +307,7 @@ def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target])
     Those that were still waiting for DNS or a push notification start now. Those with a lower
     q-value are queued.
     """
-    untried = [
-        item for item in targets if not any(flow in tried for flow in _outbound_flow_targets(item))
-    ]
+    untried = [item for item in targets if not any(flow in tried for flow in _outbound_flow_targets(item))]
     current_q = min(item.q for item in tried)
     parallel = [item for item in untried if item.q >= current_q and fork.open_branch_count]
     fork.untried_q_value_groups = group_by_q([item for item in untried if item not in parallel])

@@ -39,16 +39,12 @@ def must_wait_for_487_at_ring_timeout(dialog: Dialog) -> bool:
     store = dialog.store
     if store.peer_replication_state() == PEERS_IN_SYNC or store.rules.is_anycast_cluster:
         return False
-    return (
-        bool(read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)) or store.is_split_brain()
-    )
+    return bool(read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)) or store.is_split_brain()
 
 
 def ringing_branches(fork: Fork) -> list[Branch]:
     """Return a fork's branches that have had a provisional response but no final one."""
-    return [
-        branch for branch in fork.branches if branch.state == PROCEEDING and not branch.is_timed_out
-    ]
+    return [branch for branch in fork.branches if branch.state == PROCEEDING and not branch.is_timed_out]
 
 
 class RingTimeoutVerifier(TimerOwner):
@@ -83,9 +79,7 @@ class RingTimeoutVerifier(TimerOwner):
         a ring timeout, and the policy continues.
         """
         fork = self.fork
-        unconfirmed = [
-            branch for branch in self.branches if branch.state != FINAL_RESPONSE_RECEIVED
-        ]
+        unconfirmed = [branch for branch in self.branches if branch.state != FINAL_RESPONSE_RECEIVED]
         if fork.final_status or fork.cancelled or not unconfirmed:
             return
         if self.should_leave_call_to_peer(any(map(self._has_responded_to_cancel, unconfirmed))):
@@ -94,9 +88,7 @@ class RingTimeoutVerifier(TimerOwner):
             fork.time_out_pending_branches(now, False)
 
     def _has_responded_to_cancel(self, branch: Branch) -> bool:
-        cancel = self.fork.worker.transaction_layer.find_client_transaction(
-            branch.via_branch, "CANCEL"
-        )
+        cancel = self.fork.worker.transaction_layer.find_client_transaction(branch.via_branch, "CANCEL")
         return cancel is None or cancel.state >= TransactionState.COMPLETED
 
 

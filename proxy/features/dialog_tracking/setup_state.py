@@ -77,9 +77,7 @@ class CallSetupState:
 
     def __init__(self, encoded: bytes) -> None:
         call, *branches = _split_blocks(encoded)
-        source, self.invite, self.cancel_reason = _read_strings(
-            call, _ENCODED_CALL_FIXED_PART_BYTES, 3
-        )
+        source, self.invite, self.cancel_reason = _read_strings(call, _ENCODED_CALL_FIXED_PART_BYTES, 3)
         # node and PID
         self.owner_node_and_pid: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))
         self.listener: int = get_u16(call, 8)
@@ -225,11 +223,7 @@ def restore_forwarding_state(worker: WorkerContext, dialog: Dialog) -> Forwardin
 
 def restore_target_uri_and_path(target: Target, stored_target: Target) -> None:
     """Copy the Request-URI, received address and Path of a stored branch's target to `target`."""
-    target.uri, target.received, target.path = (
-        stored_target.uri,
-        stored_target.received,
-        stored_target.path,
-    )
+    target.uri, target.received, target.path = (stored_target.uri, stored_target.received, stored_target.path)
 
 
 # -- encoding -------------------------------------------------------------------------------------
@@ -247,14 +241,10 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
     p[10], p[11] = fork.cancelled, 0
     offset = _put_string(p, _ENCODED_CALL_FIXED_PART_BYTES, request.source.sockaddr)
     offset = _put_string(p, offset, request.datagram)
-    offset = call_party = _put_string(
-        p, offset, fork.cancel_reason_headers if fork.cancelled else EMPTY_BYTES
-    )
+    offset = call_party = _put_string(p, offset, fork.cancel_reason_headers if fork.cancelled else EMPTY_BYTES)
     put_u16(p, 0, offset)
     for branch in fork.branches:
-        if offset < _MAX_SETUP_STATE_BYTES and (
-            branch.failure_status or len(branch.via_branch) > 0
-        ):
+        if offset < _MAX_SETUP_STATE_BYTES and (branch.failure_status or len(branch.via_branch) > 0):
             offset = _put_branch(p, offset, branch, _gateway_name(fork.forwarding, branch.target))
     if offset >= _MAX_SETUP_STATE_BYTES or offset == call_party:
         return EMPTY_BYTES
@@ -276,9 +266,7 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     put_u64(buffer, start + 18, branch.sent_at_ms)
     put_u64(buffer, start + 26, branch.final_response_deadline_ms)
     offset = _put_string(buffer, start + _ENCODED_BRANCH_FIXED_PART_BYTES, branch.via_branch)
-    offset = _put_string(
-        buffer, offset, EMPTY_BYTES if destination is None else destination.sockaddr
-    )
+    offset = _put_string(buffer, offset, EMPTY_BYTES if destination is None else destination.sockaddr)
     offset = _put_string(buffer, offset, target.uri)
     offset = _put_string(buffer, offset, target.received)
     offset = _put_string(buffer, offset, target.path)

@@ -7,35 +7,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
-from proxy.dialog.deferred_messages import (
-    CalleeRoutingInfo,
-    MessageAwaitingDialog,
-    update_dialog_or_defer_message,
-)
+from proxy.dialog.deferred_messages import CalleeRoutingInfo, MessageAwaitingDialog, update_dialog_or_defer_message
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import (
-    CALLER_NAT_ADDRESS_INDEX,
-    LEG_FLAG_CALLEE_IS_EXTERNAL,
-    LEG_NAT_ADDRESS_INDEX,
-)
+from proxy.dialog.layout import CALLER_NAT_ADDRESS_INDEX, LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_NAT_ADDRESS_INDEX
 from proxy.dialog.nat import nat_address_for_contact
-from proxy.dialog.record import (
-    read_dialog_string,
-    read_leg_field,
-)
+from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.states import DialogEvent
 from proxy.dialog.store import DialogStore
-from proxy.dialog.validation import (
-    contact_of_request_recipient,
-)
-from proxy.features.dialog_tracking.callee_fields import (
-    is_gateway_or_rewritten_request_uri,
-    set_callee_cdr_fields,
-)
-from proxy.features.dialog_tracking.cseq import (
-    store_cseq_offset_of_initial_invite,
-)
+from proxy.dialog.validation import contact_of_request_recipient
+from proxy.features.dialog_tracking.callee_fields import is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
+from proxy.features.dialog_tracking.cseq import store_cseq_offset_of_initial_invite
 from proxy.features.dialog_tracking.setup_state import (
     StoredBranch,
     find_stored_branch,
@@ -43,16 +25,11 @@ from proxy.features.dialog_tracking.setup_state import (
     remove_pending_invite_on_next_write,
     restore_forwarding_state,
 )
-from proxy.features.dialog_tracking.unreplicated import (
-    cseq_offset_from_record_route,
-)
+from proxy.features.dialog_tracking.unreplicated import cseq_offset_from_record_route
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.sip.address import Address
-from proxy.sip.header_ids import (
-    RECORD_ROUTE,
-    VIA,
-)
+from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.headers import parse_name_addr, parse_via
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
@@ -64,9 +41,7 @@ EMPTY_BYTES = b""
 _MAX_DIALOG_IDS_PER_RESPONSE = 4  # limited, because the callee could add any number of them
 
 
-def track_stateless_response(
-    call_tracker: CallTracker, response: Message, source: Address, listener: int
-) -> None:
+def track_stateless_response(call_tracker: CallTracker, response: Message, source: Address, listener: int) -> None:
     """Update the dialog record from a response to INVITE, UPDATE or BYE that is forwarded
     statelessly. Do not call this for 100 Trying.
     """
@@ -77,11 +52,7 @@ def track_stateless_response(
             call_tracker.dialog_tracker.on_invite_failure_without_dialog(
                 response, parse_via(response.values(VIA)[1]).branch
             )
-        elif (
-            method == "INVITE"
-            and status >= 200
-            and call_tracker.peers_may_have_unreplicated_calls()
-        ):
+        elif method == "INVITE" and status >= 200 and call_tracker.peers_may_have_unreplicated_calls():
             _store_2xx_of_unknown_call(call_tracker.dialog_tracker.store, response, source)
         _track_in_dialog_response(call_tracker, response, source)
         return
@@ -110,36 +81,23 @@ def track_stateless_response(
         store_cseq_offset_of_initial_invite(dialog, response.to_tag, cseq, sent_cseq)
 
 
-def _store_branch_cdr_fields(
-    call_tracker: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address
-) -> int:
+def _store_branch_cdr_fields(call_tracker: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address) -> int:
     """Store the CDR fields that say where a call was routed, such as the gateway. They come from
     the stored `branch`, because another worker forwarded the INVITE. Return the flags for the
     callee leg in the dialog record.
     """
     forwarding = restore_forwarding_state(call_tracker.worker, dialog)
-    flags = (
-        LEG_FLAG_CALLEE_IS_EXTERNAL
-        if is_gateway_or_rewritten_request_uri(forwarding, branch.target)
-        else 0
-    )
+    flags = LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_rewritten_request_uri(forwarding, branch.target) else 0
     for target, _ in forwarding.gateways_tried or ():
         if target.uri == branch.target.uri and target.received == branch.target.received:
             branch.target = target
     set_callee_cdr_fields(
-        dialog,
-        call_tracker.worker.features[GatewayAndTrustedAddresses],
-        forwarding,
-        branch.target,
-        source,
-        flags,
+        dialog, call_tracker.worker.features[GatewayAndTrustedAddresses], forwarding, branch.target, source, flags
     )
     return flags
 
 
-def _store_inferred_cdr_fields(
-    call_tracker: CallTracker, dialog: Dialog, response: Message, source: Address
-) -> int:
+def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, response: Message, source: Address) -> int:
     """Set the CDR's gateway and called number for a call whose INVITE another cluster node has
     forwarded.
 
@@ -151,9 +109,7 @@ def _store_inferred_cdr_fields(
     gateway.
     """
     protected = call_tracker.worker.features[GatewayAndTrustedAddresses]
-    gateway = protected.gateways and protected.gateways.index_by_source_address.find_gateway(
-        source, EMPTY_BYTES
-    )
+    gateway = protected.gateways and protected.gateways.index_by_source_address.find_gateway(source, EMPTY_BYTES)
     if not gateway:
         return 0
     forwarding = restore_forwarding_state(call_tracker.worker, dialog)
@@ -167,9 +123,7 @@ def _store_inferred_cdr_fields(
     return LEG_FLAG_CALLEE_IS_EXTERNAL
 
 
-def _track_in_dialog_response(
-    call_tracker: CallTracker, response: Message, source: Address
-) -> None:
+def _track_in_dialog_response(call_tracker: CallTracker, response: Message, source: Address) -> None:
     """Update the dialog after forwarding a response to an in-dialog request statelessly."""
     dialog = call_tracker.dialog_tracker.match_dialog(response)
     if dialog is None or response.status < 200:
@@ -178,9 +132,7 @@ def _track_in_dialog_response(
         call_tracker.on_bye_response(dialog, response.cseq, response.status)
     elif response.status < 300:
         contact = remote_target(response)
-        nat_address = nat_address_for_contact(
-            contact, _stored_contact_if_behind_nat(dialog), source
-        )
+        nat_address = nat_address_for_contact(contact, _stored_contact_if_behind_nat(dialog), source)
         dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, nat_address)
 
 
@@ -189,9 +141,7 @@ def _find_initial_dialog(call_tracker: CallTracker, response: Message) -> Dialog
     next_via = parse_via(response.values(VIA)[1])
     dialog = call_tracker.dialog_tracker.find_dialog_created_by_invite(response, next_via.branch)
     for did in _dialog_ids(response) if dialog is None else ():
-        dialog = dialog or call_tracker.dialog_tracker.find_dialog_created_by_invite(
-            response, EMPTY_BYTES, did
-        )
+        dialog = dialog or call_tracker.dialog_tracker.find_dialog_created_by_invite(response, EMPTY_BYTES, did)
     return dialog
 
 
@@ -212,14 +162,9 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
     """
     contact = remote_target(response)
     nat_address = nat_address_for_contact(contact, EMPTY_BYTES, source)
-    for did in dict.fromkeys(
-        _dialog_ids(response)[:_MAX_DIALOG_IDS_PER_RESPONSE] if contact else ()
-    ):
+    for did in dict.fromkeys(_dialog_ids(response)[:_MAX_DIALOG_IDS_PER_RESPONSE] if contact else ()):
         callee = CalleeRoutingInfo(
-            source.hostport_with_uri_params,
-            nat_address,
-            contact,
-            extract_route_set_to_callee(response, did),
+            source.hostport_with_uri_params, nat_address, contact, extract_route_set_to_callee(response, did)
         )
         unmatched = MessageAwaitingDialog(
             DialogEvent.INVITE_2XX,
@@ -239,9 +184,7 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
 def _stored_contact_if_behind_nat(dialog: Dialog) -> bytes:
     """Return the stored Contact of an in-dialog request's recipient; empty unless behind NAT."""
     if dialog.from_caller:
-        nat_address = read_leg_field(
-            dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX
-        )
+        nat_address = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX)
     else:
         nat_address = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
     return contact_of_request_recipient(dialog) if nat_address else EMPTY_BYTES

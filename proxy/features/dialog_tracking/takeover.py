@@ -53,10 +53,7 @@ from proxy.dialog.record import dialog_key, read_dialog_string
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallProber
-from proxy.features.dialog_tracking.replay import (
-    MIN_RESPONSE_TIMEOUT_S,
-    InviteRecoveryAfterTakeover,
-)
+from proxy.features.dialog_tracking.replay import MIN_RESPONSE_TIMEOUT_S, InviteRecoveryAfterTakeover
 from proxy.features.dialog_tracking.ring_timeout import (
     RingTimeoutVerifier,
     must_wait_for_487_at_ring_timeout,
@@ -72,11 +69,7 @@ from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, discard_invite_silently
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.little_endian import get_u16, get_u32, get_u64
-from proxy.shm.shared_cluster_state import (
-    PEERS_HEARTBEAT_LATE,
-    PEERS_IN_SYNC,
-    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
-)
+from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
@@ -114,10 +107,7 @@ def resume_stored_request(
         dialog = calls.dialog_tracker.find_dialog_created_by_invite(message, message.branch)
         if dialog is not None and dialog.state > STATE_EARLY:
             return  # finished through a worker that did not remove the stored request
-        if (
-            dialog is not None
-            and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
-        ):
+        if dialog is not None and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
             return  # this server's own INVITE to a transfer target, which the transfer resumes
         calls.take_over_orphaned_invite(message)
     request = make_proxy_request(worker, message, source, listener)
@@ -136,10 +126,7 @@ class CallSetupFailover:
     """
 
     def __init__(
-        self,
-        proxy_core: ProxyCore,
-        pid: int,
-        is_call_id_hash_of_this_worker: Callable[[int], bool] = lambda _: True,
+        self, proxy_core: ProxyCore, pid: int, is_call_id_hash_of_this_worker: Callable[[int], bool] = lambda _: True
     ) -> None:
         self.proxy_core = proxy_core
         self.worker = proxy_core.worker
@@ -148,16 +135,12 @@ class CallSetupFailover:
         self.own_node_and_pid = (self.dialog_store.rules.node_id, pid)
         self.is_call_id_hash_of_this_worker = is_call_id_hash_of_this_worker
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
-        self.invite_replays_by_dialog_key: dict[
-            bytes, InviteRecoveryAfterTakeover
-        ] = {}  # replays in progress
+        self.invite_replays_by_dialog_key: dict[bytes, InviteRecoveryAfterTakeover] = {}  # replays in progress
         # calls that this node may have to resume again
         self.dialog_keys_to_resume: set[bytes] = set()
         # calls that were resumed again as a probe
         self.keys_of_calls_resumed_as_probe: set[bytes] = set()
-        self.filter_for_unknown_call_messages = UnreplicatedDialogFilter(
-            self.worker, self.dialog_store
-        )
+        self.filter_for_unknown_call_messages = UnreplicatedDialogFilter(self.worker, self.dialog_store)
         self.worker.features[UnreplicatedDialogFilter] = self.filter_for_unknown_call_messages
         self.worker.features[SplitBrainCallProber] = SplitBrainCallProber(self.call_tracker)
         self.peer_replication_state = PEERS_IN_SYNC
@@ -187,9 +170,7 @@ class CallSetupFailover:
             is_ringing = fork.server_transaction.datagram.startswith(b"SIP/2.0 18")
             must_wait = not (is_ringing and dialog.key in self.keys_of_calls_resumed_as_probe)
         if not must_wait and self._is_awaiting_peer_resync():
-            must_wait = (
-                get_u64(dialog.encoded_record, CREATED_MS_OFFSET) < self.outage_ended_at_unix_ms
-            )
+            must_wait = get_u64(dialog.encoded_record, CREATED_MS_OFFSET) < self.outage_ended_at_unix_ms
         if not (must_wait and self._stored_invite_if_resumable_here(dialog)):
             return False
         self.dialog_keys_to_resume.add(dialog.key)
@@ -203,11 +184,7 @@ class CallSetupFailover:
         Return False if no confirmation is needed or possible.
         """
         dialog = self._dialog_subject_to_takeover(fork)
-        if (
-            dialog is None
-            or not must_wait_for_487_at_ring_timeout(dialog)
-            or not ringing_branches(fork)
-        ):
+        if dialog is None or not must_wait_for_487_at_ring_timeout(dialog) or not ringing_branches(fork):
             return False
         if self._is_handled_by_other_worker(fork, dialog):
             fork.discard_without_sending()
@@ -236,11 +213,7 @@ class CallSetupFailover:
         Only an initial INVITE can be taken over. In an anycast cluster the result is always None,
         because a call has no single owner: whichever node receives a response handles it.
         """
-        return (
-            None
-            if fork.is_in_dialog or self.dialog_store.rules.is_anycast_cluster
-            else fork.forwarding.dialog
-        )
+        return None if fork.is_in_dialog or self.dialog_store.rules.is_anycast_cluster else fork.forwarding.dialog
 
     def _is_handled_by_other_worker(self, fork: Fork, dialog: Dialog) -> bool:
         """Return True if the call of `fork` is no longer this worker's to handle: another worker or
@@ -251,9 +224,7 @@ class CallSetupFailover:
         self._poll_peer_state()
         if fork.final_status or self.call_tracker.has_peer_node_sent_final_response(fork):
             return True
-        state = load_pending_invite_state(
-            self.dialog_store.read_record(dialog.key)[0] or dialog.encoded_record
-        )
+        state = load_pending_invite_state(self.dialog_store.read_record(dialog.key)[0] or dialog.encoded_record)
         if state is None or state.owner_node_and_pid == self.own_node_and_pid:
             return False
         if state.owner_node_and_pid[0] != self.own_node_and_pid[0]:
@@ -334,14 +305,9 @@ class CallSetupFailover:
         """
         batches = iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH)
         stored = [
-            decode_deferred_message(*row)
-            for rows in batches
-            for row in rows
-            if is_deferred_message_record(row[1])
+            decode_deferred_message(*row) for rows in batches for row in rows if is_deferred_message_record(row[1])
         ]
-        for event in sorted(
-            filter(None, stored), key=lambda event: event.dialog_event == DialogEvent.BYE
-        ):
+        for event in sorted(filter(None, stored), key=lambda event: event.dialog_event == DialogEvent.BYE):
             if self.is_call_id_hash_of_this_worker(hash_call_id(event.call_id)):
                 apply_deferred_message_to_dialog(self.dialog_store, event)
 
@@ -360,9 +326,7 @@ class CallSetupFailover:
         layer, identity = self.worker.transaction_layer, self.worker.server_identity
         for rows in iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH):
             for key, record in rows:
-                if self._is_own_recent_failure(key, record) and (
-                    stored := read_stored_failure_response(record)
-                ):
+                if self._is_own_recent_failure(key, record) and (stored := read_stored_failure_response(record)):
                     socket = read_dialog_string(record, CALLER_SOCKET_INDEX)
                     if socket in identity.listener_by_socket:
                         layer.send_stateless(*stored, identity.listener_by_socket[socket])
@@ -393,9 +357,7 @@ class CallSetupFailover:
 
     def _keys_of_unanswered_calls(self) -> list[bytes]:
         batches = iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH)
-        return [
-            key for rows in batches for key, record in rows if record[STATE_OFFSET] <= STATE_EARLY
-        ]
+        return [key for rows in batches for key, record in rows if record[STATE_OFFSET] <= STATE_EARLY]
 
     def _resume_calls(self, keys: Iterable[bytes]) -> None:
         for key in keys:
@@ -404,10 +366,7 @@ class CallSetupFailover:
                 state = self._stored_invite_if_resumable_here(dialog)
                 if dialog is None or state is None or not self._is_node_responsible(dialog, state):
                     continue
-                if (
-                    state.owner_node_and_pid == self.own_node_and_pid
-                    and self._is_awaiting_peer_resync()
-                ):
+                if state.owner_node_and_pid == self.own_node_and_pid and self._is_awaiting_peer_resync():
                     self.dialog_keys_to_resume.add(key)
                     self.keys_of_calls_resumed_as_probe.discard(key)
                 else:
@@ -428,18 +387,11 @@ class CallSetupFailover:
         The call is taken over even if this node is not yet marked as active for the call's virtual
         IP (its sharing tag). That mark is set only some time after the address has moved.
         """
-        dialog = self.call_tracker.dialog_tracker.get_dialog(
-            dialog_key(message.call_id, message.from_tag)
-        )
+        dialog = self.call_tracker.dialog_tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
         state = None if dialog is None else self._stored_invite_if_still_valid(dialog)
         if dialog is None or state is None or not _belongs_to_stored_invite(message, state):
             is_unknown = dialog is None or state is not None
-            return (
-                is_unknown
-                and self.filter_for_unknown_call_messages.should_drop_unmatched_message(
-                    message, source
-                )
-            )
+            return is_unknown and self.filter_for_unknown_call_messages.should_drop_unmatched_message(message, source)
         if (
             self.dialog_store.rules.is_anycast_cluster
             and not message.is_request
@@ -447,21 +399,13 @@ class CallSetupFailover:
         ):
             return False  # the owner may receive the next response
         is_transfer_resumed = False
-        if (
-            dialog.key not in self.invite_replays_by_dialog_key
-            and state.listener == LISTENER_ID_FOR_OWN_REQUESTS
-        ):
+        if dialog.key not in self.invite_replays_by_dialog_key and state.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             is_transfer_resumed = self._resume_transfer(dialog)
-        elif (
-            dialog.key not in self.invite_replays_by_dialog_key
-            and self._stored_invite_if_resumable_here(dialog)
-        ):
+        elif dialog.key not in self.invite_replays_by_dialog_key and self._stored_invite_if_resumable_here(dialog):
             self._take_over_call(dialog, state)
         replay = self.invite_replays_by_dialog_key.get(dialog.key)
         if replay is not None:
-            replay.defer_until_branches_restored(
-                partial(self.proxy_core.receive, raw_message, source, listener)
-            )
+            replay.defer_until_branches_restored(partial(self.proxy_core.receive, raw_message, source, listener))
         return replay is not None or is_transfer_resumed
 
     def _may_owner_be_alive(self, owner: tuple[int, int]) -> bool:
@@ -493,14 +437,10 @@ class CallSetupFailover:
         transfer_state = read_transfer_state(dialog.encoded_record)
         if transfer_state is None or transfer_state.target_call_key != target_call.key:
             return False
-        if dialog.key in bridged_calls.transfers or not bridged_calls.needs_invite_to_target(
-            transfer_state
-        ):
+        if dialog.key in bridged_calls.transfers or not bridged_calls.needs_invite_to_target(transfer_state):
             return False
         if self.is_call_id_hash_of_this_worker(hash_call_id(dialog.call_id)):
-            bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-                dialog.key, is_triggered_by_message=True
-            )
+            bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key, is_triggered_by_message=True)
         return True
 
     def attach_recovery_state_to_invite(self, request: ServerRequest, dialog: Dialog) -> None:
@@ -509,21 +449,12 @@ class CallSetupFailover:
 
         The policy's `relay()` calls then restore the stored branches instead of creating new ones.
         """
-        state = (
-            self._stored_invite_if_still_valid(dialog)
-            if request.stored_invite_replay is None
-            else None
-        )
+        state = self._stored_invite_if_still_valid(dialog) if request.stored_invite_replay is None else None
         if state is None:
             return
         # The replay skips the nonce checks, so a received INVITE must be an exact retransmission.
-        is_same = (state.invite, state.source.hostport) == (
-            request.datagram,
-            request.source.hostport,
-        )
-        is_own = (
-            state.listener == LISTENER_ID_FOR_OWN_REQUESTS and request.forwarding.dialog is dialog
-        )
+        is_same = (state.invite, state.source.hostport) == (request.datagram, request.source.hostport)
+        is_own = state.listener == LISTENER_ID_FOR_OWN_REQUESTS and request.forwarding.dialog is dialog
         if not (is_same or is_own):
             return
         replay = InviteRecoveryAfterTakeover(
@@ -542,17 +473,14 @@ class CallSetupFailover:
         server = self.worker.transaction_layer.get_server_transaction(invite)
         if server is not None:
             is_stale = (
-                state.owner_node_and_pid != self.own_node_and_pid
-                and not self.dialog_store.rules.is_anycast_cluster
+                state.owner_node_and_pid != self.own_node_and_pid and not self.dialog_store.rules.is_anycast_cluster
             )
             if not is_stale or not isinstance(server.transaction_user, ServerRequest):
                 return
             discard_invite_silently(server.transaction_user)
         self.call_tracker.take_over_orphaned_invite(invite)
         request = make_proxy_request(self.worker, invite, state.source, state.listener)
-        self.attach_recovery_state_to_invite(
-            request, self.call_tracker.dialog_tracker.get_dialog(dialog.key) or dialog
-        )
+        self.attach_recovery_state_to_invite(request, self.call_tracker.dialog_tracker.get_dialog(dialog.key) or dialog)
         if request.stored_invite_replay is not None:
             request.run(self.proxy_core.policy)
 
@@ -563,20 +491,14 @@ class CallSetupFailover:
         takeover.
         """
         record, worker = dialog.encoded_record, self.worker
-        state = (
-            load_pending_invite_state(record)
-            if record[STATE_OFFSET] < DialogState.CONFIRMED
-            else None
-        )
+        state = load_pending_invite_state(record) if record[STATE_OFFSET] < DialogState.CONFIRMED else None
         if state is None or not state.branches:
             return None
         if record[STATE_OFFSET] > STATE_EARLY:  # a transfer may have missed the 2xx
             return state if state.listener == LISTENER_ID_FOR_OWN_REQUESTS else None
         if get_u32(record, NEXT_TIMER_CHECK_AT_S_OFFSET) <= worker.wall:
             return None
-        is_overdue = (
-            0 < state.branches[-1].ring_deadline_ms < worker.wall_ms - _MAX_RING_TIMEOUT_OVERRUN_MS
-        )
+        is_overdue = 0 < state.branches[-1].ring_deadline_ms < worker.wall_ms - _MAX_RING_TIMEOUT_OVERRUN_MS
         if is_overdue or state.owner_changes_since_last_update >= MAX_TAKEOVERS_PER_CALL:
             return None
         listener_count = len(worker.server_identity.listeners)
@@ -594,10 +516,7 @@ class CallSetupFailover:
         if dialog is None or state is None or state.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             return None
         socket = read_dialog_string(dialog.encoded_record, CALLER_SOCKET_INDEX)
-        if (
-            state.listener >= len(listeners)
-            or listeners[state.listener].hostport_with_uri_params != socket
-        ):
+        if state.listener >= len(listeners) or listeners[state.listener].hostport_with_uri_params != socket:
             return None
         return state if self.is_call_id_hash_of_this_worker(hash_call_id(dialog.call_id)) else None
 

@@ -21,10 +21,7 @@ from proxy.dialog.record import dialog_key
 from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
 from proxy.dialog.states import DialogState
 from proxy.dialog.transitions import mark_leg_answered_without_2xx
-from proxy.features.dialog_tracking.cseq import (
-    store_cseq_offset_of_initial_invite,
-    translate_in_dialog_request_cseq,
-)
+from proxy.features.dialog_tracking.cseq import store_cseq_offset_of_initial_invite, translate_in_dialog_request_cseq
 from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
 from proxy.limits.counters import REQUESTS_DROPPED, RESPONSES_DROPPED
@@ -97,9 +94,7 @@ class UnreplicatedDialogFilter(Feature):
             may_wait = not (source.transport or self.dialog_store.rules.is_anycast_cluster)
             is_handled = message.status >= 300 and not self.cancelled_calls.contains(call, now)
             is_dropped = (
-                may_wait
-                and is_handled
-                and self.messages_awaiting_replication.must_wait_for_record(message, now)
+                may_wait and is_handled and self.messages_awaiting_replication.must_wait_for_record(message, now)
             )
         else:
             is_dropped = message.cseq_method == "CANCEL" and message.status == 481
@@ -123,10 +118,7 @@ def guess_branches_to_cancel(
     The guess fails if the policy has changed the called number.
     """
     message = cancel.message
-    if (
-        gateways is None
-        or tracker.find_dialog_created_by_invite(message, message.branch) is not None
-    ):
+    if gateways is None or tracker.find_dialog_created_by_invite(message, message.branch) is not None:
         return []
     members = {member.name: member for group in gateways.sets.values() for member in group.members}
     if len(members) > _MAX_GATEWAYS_FOR_CANCEL_OF_UNKNOWN_CALL:
@@ -139,9 +131,7 @@ def guess_branches_to_cancel(
     ]
 
 
-def recover_unreplicated_dialog(
-    tracker: DialogTracker, forwarding_state: ForwardingState
-) -> Dialog | None:
+def recover_unreplicated_dialog(tracker: DialogTracker, forwarding_state: ForwardingState) -> Dialog | None:
     """Return the dialog of an ACK or BYE whose call was answered through another cluster node.
 
     The dialog record is found by the dialog ID in the Route header. Its callee leg has not been
@@ -162,11 +152,7 @@ def recover_unreplicated_dialog(
                 call.modify_record(partial(_add_callee_leg, new_leg=leg))
                 _restore_cseq_shift(call, callee, read_cseq_offset(forwarding_state.flow_tokens))
                 return tracker.match_dialog(message, did)
-    return (
-        _placeholder_dialog_for_request(tracker, forwarding_state)
-        if tracker.store.rules.replicated
-        else None
-    )
+    return _placeholder_dialog_for_request(tracker, forwarding_state) if tracker.store.rules.replicated else None
 
 
 def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None:
@@ -190,17 +176,13 @@ def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None
     dialog.edit_encoded_record(mark_answered)
 
 
-def apply_cseq_offset_stored_in_route(
-    tracker: DialogTracker, forwarding_state: ForwardingState
-) -> None:
+def apply_cseq_offset_stored_in_route(tracker: DialogTracker, forwarding_state: ForwardingState) -> None:
     """Renumber the CSeq of an in-dialog request whose dialog record is missing. If this server has
     raised the dialog's CSeq numbers, it noted the amount in its Record-Route. The request's Route
     header brings that amount back.
     """
     if read_cseq_offset(forwarding_state.flow_tokens):
-        translate_in_dialog_request_cseq(
-            forwarding_state, _placeholder_dialog_for_request(tracker, forwarding_state)
-        )
+        translate_in_dialog_request_cseq(forwarding_state, _placeholder_dialog_for_request(tracker, forwarding_state))
 
 
 def cseq_offset_from_record_route(response: Message) -> int:
@@ -219,9 +201,7 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
     INVITE has exactly one pending branch, the offset is derived from that branch's CSeq.
     """
     state = load_pending_invite_state(dialog.encoded_record)
-    sent_cseqs = (
-        [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
-    )
+    sent_cseqs = [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
     received = dialog.record().invite_cseq
     if shift:
         store_cseq_offset_of_initial_invite(dialog, tag, received, received + shift)
@@ -229,9 +209,7 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
         store_cseq_offset_of_initial_invite(dialog, tag, received, sent_cseqs[0])
 
 
-def _placeholder_dialog_for_request(
-    tracker: DialogTracker, forwarding_state: ForwardingState
-) -> Dialog:
+def _placeholder_dialog_for_request(tracker: DialogTracker, forwarding_state: ForwardingState) -> Dialog:
     """Return a stand-in `Dialog` for an in-dialog request whose dialog record has not yet arrived
     from another cluster node.
 
@@ -240,11 +218,7 @@ def _placeholder_dialog_for_request(
     message = forwarding_state.message
     tags = message.from_tag, message.to_tag
     caller, callee = tags if forwarding_state.is_sent_by_caller else tags[::-1]
-    shift = (
-        read_cseq_offset(forwarding_state.flow_tokens)
-        if message.cseq < MAX_CSEQ - MAX_CSEQ_OFFSET
-        else 0
-    )
+    shift = read_cseq_offset(forwarding_state.flow_tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_OFFSET else 0
     return make_placeholder_for_unreplicated_dialog(
         tracker.store,
         message.call_id,
@@ -256,9 +230,7 @@ def _placeholder_dialog_for_request(
     )
 
 
-def _callee_leg_from_request(
-    forwarding_state: ForwardingState, tag: bytes, from_caller: bool
-) -> Leg:
+def _callee_leg_from_request(forwarding_state: ForwardingState, tag: bytes, from_caller: bool) -> Leg:
     """Use an in-dialog request to build the callee leg that is missing from a dialog record.
 
     `tag` is the callee's tag, and `from_caller` is True if the caller sent the request. In that
@@ -266,14 +238,9 @@ def _callee_leg_from_request(
     """
     leg = Leg(tag, state=DialogState.EARLY)
     if from_caller:
-        leg.contact, leg.route_set = (
-            forwarding_state.request_uri,
-            b",".join(forwarding_state.get_remaining_routes()),
-        )
+        leg.contact, leg.route_set = (forwarding_state.request_uri, b",".join(forwarding_state.get_remaining_routes()))
         leg.nat_address = (
-            forwarding_state.nat_address_from_flow_token(leg.contact)
-            if forwarding_state.flow_tokens
-            else b""
+            forwarding_state.nat_address_from_flow_token(leg.contact) if forwarding_state.flow_tokens else b""
         )
     return leg
 

@@ -9,9 +9,7 @@ from typing import Any
 
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.request import ServerRequest
-from proxy.dialog.layout import (
-    SHARING_TAG_INDEX,
-)
+from proxy.dialog.layout import SHARING_TAG_INDEX
 from proxy.dialog.record import read_dialog_string
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -57,11 +55,7 @@ class VirtualIpWatcher:
         old_epochs = self.active_sharing_tag_epochs
         self.active_sharing_tag_epochs = self._read_sharing_tag_epochs()
         # A new epoch of an active tag means that another node had the virtual IP meanwhile.
-        changed_tags = {
-            tag
-            for tag, epoch in old_epochs.items()
-            if self.active_sharing_tag_epochs.get(tag) != epoch
-        }
+        changed_tags = {tag for tag, epoch in old_epochs.items() if self.active_sharing_tag_epochs.get(tag) != epoch}
         if changed_tags:
             self._drop_invites({self.virtual_ips_by_sharing_tag[tag] for tag in changed_tags})
             self._stop_transfers(changed_tags)
@@ -82,14 +76,9 @@ class VirtualIpWatcher:
 
     def _stop_transfers(self, sharing_tags: set[bytes]) -> None:
         calls = self.worker.features.get(CallTracker)
-        for key, transfer in (
-            [*calls.bridged_calls.transfers.items()] if calls and calls.bridged_calls else ()
-        ):
+        for key, transfer in [*calls.bridged_calls.transfers.items()] if calls and calls.bridged_calls else ():
             dialog = transfer.bridged_calls.load_dialog(key)
-            if (
-                dialog is None
-                or read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX) in sharing_tags
-            ):
+            if dialog is None or read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX) in sharing_tags:
                 self._stop_transfer(transfer)
 
     def _stop_transfer(self, transfer: Any) -> None:
@@ -114,9 +103,7 @@ class VirtualIpWatcher:
             if client := layer.find_client_transaction(branch, "INVITE"):
                 layer.abandon_transaction(client)
         if transfer.target_invite is not None:
-            transfer.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(
-                transfer.target_invite.branch, None
-            )
+            transfer.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(transfer.target_invite.branch, None)
         transfer.target_invite = None
         transfer.remove_from_running_transfers()
 

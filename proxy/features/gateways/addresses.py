@@ -50,9 +50,7 @@ class GatewayAddresses:
     def _load_gateways(self, gateways: Gateways) -> None:
         """Switch to a new gateway table; host names keep their old addresses until resolved."""
         old_addresses = (
-            {}
-            if self._gateways is None
-            else self._gateways.index_by_source_address.addresses_by_gateway_name()
+            {} if self._gateways is None else self._gateways.index_by_source_address.addresses_by_gateway_name()
         )
         self._gateways = gateways
         self._lookup_queue.clear()

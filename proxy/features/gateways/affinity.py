@@ -31,8 +31,7 @@ def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
     if gateway_set.selection_strategy == ORDER_AS_LISTED or not gateway_set.members:
         return False
     return method == "REGISTER" or (
-        gateway_set.selection_strategy == ORDER_BY_WEIGHT
-        and gateway_set.members[0].keeps_request_uri
+        gateway_set.selection_strategy == ORDER_BY_WEIGHT and gateway_set.members[0].keeps_request_uri
     )
 
 

@@ -34,14 +34,10 @@ def active_call_count(worker: WorkerContext, gateway: Gateway, load_balancer_res
     if worker.dialog_tracker is None:
         return 0
     value = _gateway_profile_value(gateway, load_balancer_resource)
-    return worker.dialog_tracker.store.profiles.count_dialogs(
-        GATEWAY_CALLS_PROFILE, value, worker.wall
-    )
+    return worker.dialog_tracker.store.profiles.count_dialogs(GATEWAY_CALLS_PROFILE, value, worker.wall)
 
 
-def _call_limit_row_index(
-    table: GatewayTable, gateway: Gateway, load_balancer_resource: str
-) -> int:
+def _call_limit_row_index(table: GatewayTable, gateway: Gateway, load_balancer_resource: str) -> int:
     """Return the index of the shared gateway table's row that holds a gateway's call limit.
 
     With `load_balancer_resource`, it is the row for that resource of the gateway, or -1 if there is
@@ -61,9 +57,7 @@ def _call_limit(table: GatewayTable, gateway: Gateway, load_balancer_resource: s
     return override - 1 if override else gateway.max_concurrent_calls or _UNLIMITED_CALLS
 
 
-def is_channel_free(
-    request: ProxyRequest, table: GatewayTable, gateway: Gateway, load_balancer_resource: str
-) -> bool:
+def is_channel_free(request: ProxyRequest, table: GatewayTable, gateway: Gateway, load_balancer_resource: str) -> bool:
     """Return True if a gateway can take another call: it is not disabled, not considered down, and
     below its concurrent call limit. No channel is reserved, so another call may still take the last
     one.
@@ -124,18 +118,11 @@ def acquire_channel(
     if not request.forwarding.is_invite:
         return True
     if worker.dialog_tracker is not None:
-        limit = (
-            _call_limit(gateway_table, gateway, load_balancer_resource)
-            if enforces_limits
-            else _UNLIMITED_CALLS
-        )
+        limit = _call_limit(gateway_table, gateway, load_balancer_resource) if enforces_limits else _UNLIMITED_CALLS
         value = _gateway_profile_value(gateway, load_balancer_resource)
         if limit == _UNLIMITED_CALLS:
             add_to_profile(request, GATEWAY_CALLS_PROFILE, value, None)
-        elif (
-            not add_to_profile(request, GATEWAY_CALLS_PROFILE, value, limit)
-            and not request.is_emergency
-        ):
+        elif not add_to_profile(request, GATEWAY_CALLS_PROFILE, value, limit) and not request.is_emergency:
             for row in {
                 gateway.state_table_row,
                 _call_limit_row_index(gateway_table, gateway, load_balancer_resource),
@@ -147,9 +134,7 @@ def acquire_channel(
     if enforces_limits and gateway.max_calls_per_second and not request.is_emergency:
         rates = worker.features.get(Ratelimit)
         pipe = "gateway:" + gateway.name
-        if rates and not rates.admit_request(
-            pipe, gateway.max_calls_per_second, "SECOND", worker.now
-        ):
+        if rates and not rates.admit_request(pipe, gateway.max_calls_per_second, "SECOND", worker.now):
             release_channel(request, gateway, load_balancer_resource)
             gateway_table.increment_counter(gateway.state_table_row, OVER_CPS_LIMIT_COUNTER)
             return False
@@ -161,8 +146,4 @@ def release_channel(request: ProxyRequest, gateway: Gateway, load_balancer_resou
     if request.forwarding.is_invite and request.worker.dialog_tracker is not None:
         remove_from_profile(request, GATEWAY_CALLS_PROFILE, gateway.name_bytes)
         if load_balancer_resource:
-            remove_from_profile(
-                request,
-                GATEWAY_CALLS_PROFILE,
-                _gateway_profile_value(gateway, load_balancer_resource),
-            )
+            remove_from_profile(request, GATEWAY_CALLS_PROFILE, _gateway_profile_value(gateway, load_balancer_resource))

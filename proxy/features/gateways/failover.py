@@ -22,19 +22,10 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.rejection_sources import REJECTED_NO_GATEWAY
 from proxy.features.gateways.affinity import has_user_affinity, sender_username
-from proxy.features.gateways.channels import (
-    acquire_channel,
-    is_channel_free,
-    is_node_quota_exhausted,
-    release_channel,
-)
+from proxy.features.gateways.channels import acquire_channel, is_channel_free, is_node_quota_exhausted, release_channel
 from proxy.features.gateways.gateway_sets import Gateways, find_routes, find_source_gateway
 from proxy.features.gateways.results import record_gateway_result
-from proxy.features.gateways.trunk_auth import (
-    TrunkAuthentication,
-    can_retry_with_credentials,
-    on_credentials_rejected,
-)
+from proxy.features.gateways.trunk_auth import TrunkAuthentication, can_retry_with_credentials, on_credentials_rejected
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.health import postpone_next_probe_call
@@ -78,24 +69,15 @@ class PostDialDelayTimer(TimerOwner):
     def _start_timer(self, now: float, elapsed_s: int = 0) -> None:
         """Start the ringing timeout for the gateway's current address."""
         self.branch = _branches_to(self.fork, self.target)[-1]
-        self.fork.worker.transaction_layer.timers.start(
-            now, rounded_timeout_s(self.timeout_s - elapsed_s), self, 0
-        )
+        self.fork.worker.transaction_layer.timers.start(now, rounded_timeout_s(self.timeout_s - elapsed_s), self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Time out the current branch, so that the next gateway is tried. Leave the branch alone if
         it is ringing or has a final response, or if no other gateway is available.
         """
         branch = _branches_to(self.fork, self.target)[-1]
-        is_waiting = not (
-            branch.state == FINAL_RESPONSE_RECEIVED or branch.is_timed_out or branch.ringing_since
-        )
-        if (
-            branch is self.branch
-            and is_waiting
-            and self.has_other_gateway
-            and self.has_other_gateway()
-        ):
+        is_waiting = not (branch.state == FINAL_RESPONSE_RECEIVED or branch.is_timed_out or branch.ringing_since)
+        if branch is self.branch and is_waiting and self.has_other_gateway and self.has_other_gateway():
             self.has_expired = True
             self.fork.on_response_timeout(branch, now)  # resumes the policy if no branch is left
         # the branch has moved on to the next address
@@ -139,9 +121,7 @@ def relay_to(
     the request and this result, and its return value is given instead.
     """
     failover = GatewayFailover.__new__(GatewayFailover)
-    failover.init_failover(
-        request, max_attempts, failover_statuses, timeout, load_balancer_resource
-    )
+    failover.init_failover(request, max_attempts, failover_statuses, timeout, load_balancer_resource)
     failover.gateway_set, failover.hash_key = gateway_set, key
     failover.response_timeout, failover.result_converter = response_timeout, convert_result
     return failover
@@ -176,10 +156,7 @@ class GatewayFailover:
         return self.result_converter(self.request, self.result)
 
     def __del__(self) -> None:
-        if (
-            not self.was_awaited_by_policy
-            and len(RECORDED_MISSING_AWAITS) < MAX_RECORDED_MISSING_AWAITS
-        ):
+        if not self.was_awaited_by_policy and len(RECORDED_MISSING_AWAITS) < MAX_RECORDED_MISSING_AWAITS:
             RECORDED_MISSING_AWAITS.append("relay_to")
 
     def init_failover(
@@ -221,11 +198,7 @@ class GatewayFailover:
         gateways = self.request.worker.features.get(Gateways)
         if gateways is None:
             raise RuntimeError("this node has no gateways")
-        self.gateways, gateway_set, resource = (
-            gateways,
-            self.gateway_set,
-            self.load_balancer_resource,
-        )
+        self.gateways, gateway_set, resource = (gateways, self.gateway_set, self.load_balancer_resource)
         if isinstance(gateway_set, str):
             name, members = gateway_set, gateways.get_gateway_set(gateway_set)
             if resource:
@@ -261,14 +234,10 @@ class GatewayFailover:
             if gateway is None or 0 < self.max_attempts <= len(tried):
                 break
             if self._acquire_channel(gateway, True):
-                postpone_next_probe_call(
-                    self.gateways.state_table, gateway.state_table_row, request.worker.wall_ms
-                )
+                postpone_next_probe_call(self.gateways.state_table, gateway.state_table_row, request.worker.wall_ms)
                 return self._start_attempt(gateway)
         if not tried:
-            request.fallback_response_status = (
-                STATUS_UNAVAILABLE if self.members.members else STATUS_NOT_FOUND
-            )
+            request.fallback_response_status = STATUS_UNAVAILABLE if self.members.members else STATUS_NOT_FOUND
             request.rejected_by = REJECTED_NO_GATEWAY
         return None
 
@@ -293,10 +262,7 @@ class GatewayFailover:
 
     def _should_wait_for_channel_quota(self) -> bool:
         return self.may_wait_for_channel_quota and is_node_quota_exhausted(
-            self.request.worker,
-            self.gateways.state_table,
-            self.members,
-            self.load_balancer_resource,
+            self.request.worker, self.gateways.state_table, self.members, self.load_balancer_resource
         )
 
     def _acquire_channel(self, gateway: Gateway, enforces_limits: bool) -> bool:
@@ -305,17 +271,11 @@ class GatewayFailover:
         """
         gateways = self.gateways
         if not acquire_channel(
-            self.request,
-            gateways.state_table,
-            gateway,
-            self.load_balancer_resource,
-            enforces_limits,
+            self.request, gateways.state_table, gateway, self.load_balancer_resource, enforces_limits
         ):
             return False
         estimate = (
-            gateways.active_call_estimates.get(
-                (gateway.state_table_row, self.load_balancer_resource)
-            )
+            gateways.active_call_estimates.get((gateway.state_table_row, self.load_balancer_resource))
             if gateways.active_call_estimates
             else None
         )
@@ -375,9 +335,7 @@ class GatewayFailover:
         request = self.request
         forwarding, target = request.forwarding, _build_target_for_gateway(request, gateway)
         entry = [(target, gateway.name_bytes)]
-        forwarding.gateways_tried = (
-            entry if forwarding.gateways_tried is None else forwarding.gateways_tried + entry
-        )
+        forwarding.gateways_tried = entry if forwarding.gateways_tried is None else forwarding.gateways_tried + entry
         self.result.tried.append(gateway)
         self.tried_targets.append(target)
         self.gateway, self.started_at = gateway, request.worker.now
@@ -390,9 +348,7 @@ class GatewayFailover:
         self.has_failed_on_previous_worker = (
             replay is not None and replay.peek_next_branch_to_restore().failure_status > 0
         )
-        outcome = self.pending_relay_future = request.relay(
-            [target], self.ring_timeout, self.response_timeout
-        )
+        outcome = self.pending_relay_future = request.relay([target], self.ring_timeout, self.response_timeout)
         fork = self.fork = request.fork
         if fork is None or request.final_status or request.dropped:  # ended before it could be sent
             self.result.status = outcome.status
@@ -417,12 +373,7 @@ class GatewayFailover:
 
         Return the next operation to await, or None when the failover is finished.
         """
-        outcome, fork, gateway, result = (
-            self.pending_relay_future,
-            self.fork,
-            self.gateway,
-            self.result,
-        )
+        outcome, fork, gateway, result = (self.pending_relay_future, self.fork, self.gateway, self.result)
         if outcome is None:
             self._create_gateway_selector()
             return self.try_next_gateway()
@@ -460,9 +411,7 @@ class GatewayFailover:
         gateway has already rejected them.
         """
         if self.trunk_auth is None:
-            self.trunk_auth = TrunkAuthentication(
-                self.gateways, self.request.forwarding, gateway, target
-            )
+            self.trunk_auth = TrunkAuthentication(self.gateways, self.request.forwarding, gateway, target)
         return self.trunk_auth.prepare_retry(branch)
 
     def _on_accepted(self, fork: Fork, current_gateway: Gateway) -> None:
@@ -485,9 +434,7 @@ def has_free_channel(request: ProxyRequest, gateway: Gateway, load_balancer_reso
     """Return True if a gateway is enabled, available and below its concurrent call limit. No
     channel is reserved, so another call may still take the last one.
     """
-    return is_channel_free(
-        request, request.worker.features[Gateways].state_table, gateway, load_balancer_resource
-    )
+    return is_channel_free(request, request.worker.features[Gateways].state_table, gateway, load_balancer_resource)
 
 
 def _default_hash_key(request: ProxyRequest, gateway_set: GatewaySet) -> bytes | None:
@@ -526,9 +473,7 @@ def _build_target_for_gateway(request: ProxyRequest, gateway: Gateway) -> Target
     uri = request._parsed_uri()
     number = uri.user if uri.is_sip else matcher.dialled_number(uri)
     is_rewritten = gateway.strip > 0 or len(gateway.prefix) > 0
-    return gateway.build_target(
-        request_uri, number, is_rewritten and matcher.is_emergency_number(number)
-    )
+    return gateway.build_target(request_uri, number, is_rewritten and matcher.is_emergency_number(number))
 
 
 def _branches_to(fork: Fork, target: Target) -> list[Branch]:
@@ -561,14 +506,9 @@ def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
     of that URI.
     """
     server = request.server_transaction
-    if (
-        server is None
-        or server.listener != LISTENER_ID_FOR_OWN_REQUESTS
-        or request.forwarded_by is not None
-    ):
+    if server is None or server.listener != LISTENER_ID_FOR_OWN_REQUESTS or request.forwarded_by is not None:
         return False
     is_gateway_uri = (
-        canonical_uri_host(request.forwarding.request_uri)
-        in request.worker.features[Gateways].configured_host_names
+        canonical_uri_host(request.forwarding.request_uri) in request.worker.features[Gateways].configured_host_names
     )
     return is_gateway_uri and find_source_gateway(request) is not None

@@ -45,10 +45,7 @@ class FailoverTimeouts:
     """The timeouts after which a gateway set fails over to the next gateway."""
 
     def __init__(
-        self,
-        response_timeout: float = 4.0,
-        max_post_dial_delay: float = 0.0,
-        is_183_ignored_as_ringing: bool = False,
+        self, response_timeout: float = 4.0, max_post_dial_delay: float = 0.0, is_183_ignored_as_ringing: bool = False
     ) -> None:
         self.response_timeout = response_timeout  # seconds until the first response
         self.max_post_dial_delay = max_post_dial_delay  # seconds until ringing; 0: no limit
@@ -134,9 +131,7 @@ class Gateways(Feature):
             timeouts = self.timeouts_by_set_name.get(name.partition(":")[0])
         return FailoverTimeouts() if timeouts is None else timeouts
 
-    def filter_by_load_balancer_resource(
-        self, members: GatewaySet, load_balancer_resource: str
-    ) -> GatewaySet:
+    def filter_by_load_balancer_resource(self, members: GatewaySet, load_balancer_resource: str) -> GatewaySet:
         """Return the gateways of a set that offer a load_balancer resource, such as transcoding.
 
         In the result, each gateway's call limit is replaced by its limit for that resource.
@@ -149,23 +144,15 @@ class Gateways(Feature):
                     item.state_table_row,
                     item.keeps_request_uri,
                 )
-                for item, calls in (
-                    (item, item.definition.call_limits_by_resource) for item in members.members
-                )
+                for item, calls in ((item, item.definition.call_limits_by_resource) for item in members.members)
                 if load_balancer_resource in calls
             ]
-            filtered = GatewaySet(
-                gateways, members.selection_strategy, members.balances_across_priorities
-            )
+            filtered = GatewaySet(gateways, members.selection_strategy, members.balances_across_priorities)
             self._subsets_by_lb_resource[id(members), load_balancer_resource] = filtered
         return filtered
 
     def create_gateway_selector(
-        self,
-        gateway_set: GatewaySet,
-        worker: WorkerContext,
-        hash_key: str | bytes | None,
-        load_balancer_resource: str,
+        self, gateway_set: GatewaySet, worker: WorkerContext, hash_key: str | bytes | None, load_balancer_resource: str
     ) -> GatewaySelector:
         """Return the selector that yields the gateways of a set in the order in which one request
         tries them. Requests with the same `hash_key` get the same order.
@@ -177,17 +164,10 @@ class Gateways(Feature):
         )
         hash_key = hash_key.encode() if isinstance(hash_key, str) else hash_key
         return GatewaySelector(
-            gateway_set,
-            self.state_table,
-            self.random_float_function,
-            calls,
-            worker.wall_ms,
-            hash_key,
+            gateway_set, self.state_table, self.random_float_function, calls, worker.wall_ms, hash_key
         )
 
-    def approximate_active_calls(
-        self, worker: WorkerContext, load_balancer_resource: str, gateway: Gateway
-    ) -> int:
+    def approximate_active_calls(self, worker: WorkerContext, load_balancer_resource: str, gateway: Gateway) -> int:
         """Return a gateway's approximate number of active calls, which is recounted only
         periodically.
 
@@ -196,13 +176,8 @@ class Gateways(Feature):
         counted.
         """
         estimate = self.active_call_estimates.get((gateway.state_table_row, load_balancer_resource))
-        if (
-            estimate is None
-            or not 0 <= worker.wall_ms - estimate.counted_at_ms < _ACTIVE_CALLS_RECOUNT_INTERVAL_MS
-        ):
-            estimate = ApproximateCallCount(
-                active_call_count(worker, gateway, load_balancer_resource), worker.wall_ms
-            )
+        if estimate is None or not 0 <= worker.wall_ms - estimate.counted_at_ms < _ACTIVE_CALLS_RECOUNT_INTERVAL_MS:
+            estimate = ApproximateCallCount(active_call_count(worker, gateway, load_balancer_resource), worker.wall_ms)
             self.active_call_estimates[gateway.state_table_row, load_balancer_resource] = estimate
         return estimate.estimated_calls
 
@@ -228,9 +203,7 @@ def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | No
     """
     gateways: Gateways | None = worker.features.get(Gateways)
     if gateways is None or gateways.dynamic_router is None:
-        raise RuntimeError(
-            'no [gateways] set has table = "dr_gateways", or the table is not loaded yet'
-        )
+        raise RuntimeError('no [gateways] set has table = "dr_gateways", or the table is not loaded yet')
     router = gateways.dynamic_router
     if group is None:
         user, host = caller.user.decode("utf-8", "replace"), caller.host.decode("utf-8", "replace")

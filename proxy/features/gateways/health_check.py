@@ -54,18 +54,14 @@ class _GatewayProbe(TimerOwner):
         self.is_done = False
         self.request: UacRequest | None = None
 
-    def send_options_ping(
-        self, gateway: Gateway, addresses: tuple[Address, ...] = (), address_index: int = 0
-    ) -> None:
+    def send_options_ping(self, gateway: Gateway, addresses: tuple[Address, ...] = (), address_index: int = 0) -> None:
         """Send an OPTIONS to one of the gateway's addresses and start the timeout."""
         build = partial(build_options_ping, gateway.uri, self.call_id)
         branch_seed = b"%b %d" % (self.call_id, address_index)
         report = partial(self._on_result, address_index)
         self.request = UacRequest(self.worker, "OPTIONS", branch_seed, build, report)
         self.request.addresses, self.request.address_index = addresses, address_index
-        self.worker.transaction_layer.timers.start(
-            self.worker.now, _PROBE_TIMEOUT_S, self, address_index
-        )
+        self.worker.transaction_layer.timers.start(self.worker.now, _PROBE_TIMEOUT_S, self, address_index)
         self.request.send_to(gateway.uri, gateway.socket, gateway.advertised_hostport)
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -117,9 +113,7 @@ class _GatewayProbe(TimerOwner):
             log_gateway_state(self.worker, gateway)
 
 
-def build_options_ping(
-    uri: bytes, call_id: bytes, method: str, via: bytes, local_hostport: bytes
-) -> bytes:
+def build_options_ping(uri: bytes, call_id: bytes, method: str, via: bytes, local_hostport: bytes) -> bytes:
     """Build the OPTIONS request of a health check."""
     return (
         b"%b %b SIP/2.0\r\n%bMax-Forwards: 70\r\nFrom: <sip:probe@%b>;tag=%b\r\nTo: <%b>\r\n"

@@ -15,11 +15,7 @@ from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.trunk_auth import new_cnonce
 from proxy.gateways import health
 from proxy.gateways.gateway import REGISTRATION_FIELDS, GatewayEntry
-from proxy.shm.gateway_table import (
-    REGISTER_CSEQ_FIELD,
-    REGISTERED_UNTIL_FIELD,
-    REGISTRATION_STATE_FIELD,
-)
+from proxy.shm.gateway_table import REGISTER_CSEQ_FIELD, REGISTERED_UNTIL_FIELD, REGISTRATION_STATE_FIELD
 from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.header_ids import CONTACT, EXPIRES
@@ -29,13 +25,13 @@ from proxy.sip.uri import parse_uri
 from proxy.transaction.layer import Transaction
 
 # OpenSIPS' states of a registrant, by number.
-(
-    STATE_NOT_REGISTERED,
-    STATE_REGISTERING,
-    STATE_AUTHENTICATING,
-    STATE_REGISTERED,
-    STATE_REGISTER_TIMEOUT,
-) = 0, 1, 2, 3, 4
+(STATE_NOT_REGISTERED, STATE_REGISTERING, STATE_AUTHENTICATING, STATE_REGISTERED, STATE_REGISTER_TIMEOUT) = (
+    0,
+    1,
+    2,
+    3,
+    4,
+)
 STATE_INTERNAL_ERROR, STATE_WRONG_CREDENTIALS, STATE_REGISTRAR_ERROR = 5, 6, 7
 STATE_UNREGISTERING, STATE_AUTHENTICATING_UNREGISTER = 8, 9
 REGISTRATION_STATE_NAMES = (
@@ -125,24 +121,15 @@ class TrunkRegistration:
         the nonce.
         """
         if self.gateway.register:
-            self._store_state(
-                STATE_AUTHENTICATING if self.digest_client.challenge_count else STATE_REGISTERING
-            )
+            self._store_state(STATE_AUTHENTICATING if self.digest_client.challenge_count else STATE_REGISTERING)
         else:
             self._store_state(
-                STATE_AUTHENTICATING_UNREGISTER
-                if self.digest_client.challenge_count
-                else STATE_UNREGISTERING
+                STATE_AUTHENTICATING_UNREGISTER if self.digest_client.challenge_count else STATE_UNREGISTERING
             )
         branch_seed = f"{self.timekeeper_request.call_id} {self.current_cseq}".encode()
-        request = _RegisterRequest(
-            self.worker, "REGISTER", branch_seed, self.build_register, noop_status_callback
-        )
+        request = _RegisterRequest(self.worker, "REGISTER", branch_seed, self.build_register, noop_status_callback)
         request.registration = self
-        request.addresses, request.address_index = (
-            addresses,
-            self.timekeeper_request.attempt_number - 1,
-        )
+        request.addresses, request.address_index = (addresses, self.timekeeper_request.attempt_number - 1)
         request.send_to(self.gateway.uri.encode(), self.gateway.socket.encode())
 
     @property
@@ -168,29 +155,20 @@ class TrunkRegistration:
         )
         return "".join(lines).encode()
 
-    def on_final_status(
-        self, status: int, response: Message | None, addresses: tuple[Address, ...]
-    ) -> None:
+    def on_final_status(self, status: int, response: Message | None, addresses: tuple[Address, ...]) -> None:
         """Handle the final status of the trunk's REGISTER. `response` is None if none was received,
         as after a timeout.
         """
         if response is None:
-            self.on_failure(
-                STATE_REGISTER_TIMEOUT if status == STATUS_TIMEOUT else STATE_INTERNAL_ERROR, status
-            )
+            self.on_failure(STATE_REGISTER_TIMEOUT if status == STATUS_TIMEOUT else STATE_INTERNAL_ERROR, status)
         elif 200 <= status < 300:
             self._on_success(response)
-        elif self.retry_count + 1 < CSEQS_RESERVED_PER_REGISTRATION and self._prepare_retry(
-            response
-        ):
+        elif self.retry_count + 1 < CSEQS_RESERVED_PER_REGISTRATION and self._prepare_retry(response):
             self.retry_count += 1
             self.send_register(addresses)
         else:
             self.on_failure(
-                STATE_WRONG_CREDENTIALS
-                if status in _AUTH_FAILURE_STATUSES
-                else STATE_REGISTRAR_ERROR,
-                status,
+                STATE_WRONG_CREDENTIALS if status in _AUTH_FAILURE_STATUSES else STATE_REGISTRAR_ERROR, status
             )
 
     def _prepare_retry(self, response: Message) -> bool:
@@ -251,13 +229,9 @@ class TrunkRegistration:
             return
         gateways.state_table.write_u32(gateway.state_table_row, REGISTRATION_STATE_FIELD, state)
         if expires_at:
-            gateways.state_table.write_u64(
-                gateway.state_table_row, REGISTERED_UNTIL_FIELD, expires_at
-            )
+            gateways.state_table.write_u64(gateway.state_table_row, REGISTERED_UNTIL_FIELD, expires_at)
             now_ms = int(self.worker.now * 1_000)
-            health.record_gateway_success(
-                gateways.state_table, gateway.state_table_row, now_ms, self.worker.wall_ms
-            )
+            health.record_gateway_success(gateways.state_table, gateway.state_table_row, now_ms, self.worker.wall_ms)
 
 
 class _RegisterRequest(UacRequest):
@@ -292,9 +266,9 @@ def granted_expires(response: Message, our_contact: bytes, requested_s: int) -> 
         contacts = parse_contacts(response.headers(CONTACT))
     except BadMessage:  # the registration succeeded anyway
         contacts = []
-    contact_values = [
-        contact for contact in contacts if _is_same_contact(contact.uri, our_contact)
-    ] or contacts * (len(contacts) == 1)
+    contact_values = [contact for contact in contacts if _is_same_contact(contact.uri, our_contact)] or contacts * (
+        len(contacts) == 1
+    )
     value = contact_values[0].param(b"expires") if contact_values else None
     if value is None or not value.isdigit():
         value = response.header(EXPIRES) or b""
@@ -307,11 +281,7 @@ def _is_same_contact(first_uri: bytes, second_uri: bytes) -> bool:
         first, second = parse_uri(first_uri), parse_uri(second_uri)
     except BadMessage:
         return False
-    return (first.user, first.host, first.port or SIP_PORT) == (
-        second.user,
-        second.host,
-        second.port or SIP_PORT,
-    )
+    return (first.user, first.host, first.port or SIP_PORT) == (second.user, second.host, second.port or SIP_PORT)
 
 
 def _parse_delta_seconds(value: bytes) -> int:

@@ -10,12 +10,7 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.reject_reasons import CHALLENGE_STATUSES, is_challenge_meant_for_caller
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
-from proxy.gateways.health import (
-    parse_retry_after,
-    record_gateway_failure,
-    record_gateway_success,
-    suspend_gateway,
-)
+from proxy.gateways.health import parse_retry_after, record_gateway_failure, record_gateway_success, suspend_gateway
 from proxy.shm.gateway_table import (
     CALLS_ANSWERED_COUNTER,
     CALLS_ATTEMPTED_COUNTER,
@@ -55,9 +50,7 @@ def record_gateway_result(
     ):
         has_changed = record_gateway_success(table, row, now_ms, wall_ms)
     elif response is not None:
-        has_changed = record_gateway_failure(
-            table, row, REASON_PREFIX_OF_503 + response.reason, wall_ms
-        )
+        has_changed = record_gateway_failure(table, row, REASON_PREFIX_OF_503 + response.reason, wall_ms)
     elif request.cancelled:
         return  # the caller cancelled before the timeout
     else:
@@ -70,9 +63,7 @@ def record_gateway_result(
         log_gateway_state(worker, gateway)
 
 
-def _count_gateway_call(
-    table: GatewayTable, row: int, branch: Branch, started_at: float, now: float
-) -> None:
+def _count_gateway_call(table: GatewayTable, row: int, branch: Branch, started_at: float, now: float) -> None:
     """Update a gateway's call counters from the result of an INVITE branch."""
     is_answered = 200 <= branch.status < 300
     table.increment_counter(row, CALLS_ATTEMPTED_COUNTER)
@@ -82,9 +73,7 @@ def _count_gateway_call(
         table.count_failure(row, branch.status)
     if branch.ringing_since or is_answered:
         table.increment_counter(row, CALLS_RINGING_OR_ANSWERED_COUNTER)
-        delay_ms = cython.cast(
-            cython.longlong, ((branch.ringing_since or now) - started_at) * 1_000
-        )
+        delay_ms = cython.cast(cython.longlong, ((branch.ringing_since or now) - started_at) * 1_000)
         table.increment_counter(row, POST_DIAL_DELAY_MS_COUNTER, delay_ms)
 
 

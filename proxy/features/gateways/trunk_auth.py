@@ -24,11 +24,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.record import read_leg_field
-from proxy.dialog.validation import (
-    Validity,
-    contact_of_request_recipient,
-    validate_in_dialog_request,
-)
+from proxy.dialog.validation import Validity, contact_of_request_recipient, validate_in_dialog_request
 from proxy.gateways.gateway import Gateway
 from proxy.registrar.lookup import Target
 from proxy.shm.named_values import NameValuePairs
@@ -39,20 +35,14 @@ from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 def can_retry_with_credentials(gateway: Gateway, branch: Branch) -> bool:
     """Return True if a branch ended with a challenge and its gateway has credentials."""
     has_credentials = len(gateway.username) > 0
-    return (
-        has_credentials and branch.response is not None and branch.status in AUTH_HEADERS_BY_STATUS
-    )
+    return has_credentials and branch.response is not None and branch.status in AUTH_HEADERS_BY_STATUS
 
 
 class TrunkAuthentication:
     """The digest authentication state of one request towards one gateway."""
 
     def __init__(
-        self,
-        worker_gateways: Any,
-        forwarding_state: ForwardingState,
-        gateway: Gateway,
-        target: Target,
+        self, worker_gateways: Any, forwarding_state: ForwardingState, gateway: Gateway, target: Target
     ) -> None:
         self.worker_gateways = worker_gateways
         self.forwarding = forwarding_state
@@ -102,9 +92,7 @@ class TrunkAuthentication:
         is_last = message.to_tag and message.method == "BYE"
         is_standalone = not message.to_tag and message.method not in DIALOG_FORMING_METHODS
         has_dialog = dialog is not None
-        return message.cseq + self.digest_client.challenge_count * bool(
-            is_last or is_standalone or has_dialog
-        )
+        return message.cseq + self.digest_client.challenge_count * bool(is_last or is_standalone or has_dialog)
 
 
 class _InDialogAuthRetry(ForkResultHandler):
@@ -132,12 +120,8 @@ class _InDialogAuthRetry(ForkResultHandler):
                 return
             else:
                 worker, status = fork.worker, branch.status
-                credentials.worker_gateways.state_table.count_failure(
-                    credentials.gateway.state_table_row, status
-                )
-                on_credentials_rejected(
-                    worker, credentials.worker_gateways, credentials.gateway, branch
-                )
+                credentials.worker_gateways.state_table.count_failure(credentials.gateway.state_table_row, status)
+                on_credentials_rejected(worker, credentials.worker_gateways, credentials.gateway, branch)
         fork.owner = self.fork_owner
         self.fork_owner.on_all_branches_failed(fork, now)
 
@@ -146,9 +130,7 @@ class _InDialogAuthRetry(ForkResultHandler):
         self.fork_owner.on_fork_succeeded(fork, now)
 
 
-def retry_with_trunk_auth(
-    gateways: Any, fork_owner: ForkResultHandler, fork: Fork, now: float
-) -> bool:
+def retry_with_trunk_auth(gateways: Any, fork_owner: ForkResultHandler, fork: Fork, now: float) -> bool:
     """Resend an in-dialog request with trunk credentials after a gateway has challenged it. Return
     False if the failure is not such a challenge.
     """
@@ -161,18 +143,12 @@ def retry_with_trunk_auth(
     dialog = fork.forwarding.dialog
     listener: Address = worker.server_identity.listeners[client.listener]
     profiles: NameValuePairs = []
-    if (
-        dialog is not None
-        and dialog.from_caller
-        and _follows_dialog_route(fork.forwarding, branch.target)
-    ):
+    if dialog is not None and dialog.from_caller and _follows_dialog_route(fork.forwarding, branch.target):
         profiles = dialog.profiles()
     gateway = find_gateway_of_call_leg(gateways, profiles, client.address, listener.hostport)
     if gateway is None or not gateway.username:
         return False
-    fork.owner = _InDialogAuthRetry(
-        fork_owner, TrunkAuthentication(gateways, fork.forwarding, gateway, branch.target)
-    )
+    fork.owner = _InDialogAuthRetry(fork_owner, TrunkAuthentication(gateways, fork.forwarding, gateway, branch.target))
     fork.owner.on_all_branches_failed(fork, now)
     return True
 
@@ -201,9 +177,9 @@ def find_gateway_of_call_leg(
     found by `address`. `gateways` is the worker's `Gateways` object.
     """
     gateway_name = dict(profiles).get(GATEWAY_CALLS_PROFILE, b"").decode()
-    gateway: Gateway | None = gateways.gateway(
-        gateway_name
-    ) or gateways.index_by_source_address.find_gateway(address, socket)
+    gateway: Gateway | None = gateways.gateway(gateway_name) or gateways.index_by_source_address.find_gateway(
+        address, socket
+    )
     return gateway
 
 
@@ -225,15 +201,11 @@ def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:
     return cseq if dialog.modify_record(allocate) else 0
 
 
-def on_credentials_rejected(
-    worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branch
-) -> None:
+def on_credentials_rejected(worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branch) -> None:
     """Log that a gateway rejected the trunk credentials, and fail its branch with 503."""
     count = gateways.state_table.failures_by_code(gateway.state_table_row).get(branch.status, 1)
     if should_log_nth_error(count):
-        worker.log.warning(
-            "gateway refuses our login", gateway=gateway.name, status=branch.status, times=count
-        )
+        worker.log.warning("gateway refuses our login", gateway=gateway.name, status=branch.status, times=count)
     replace_response_with_503(branch)
 
 

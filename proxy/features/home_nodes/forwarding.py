@@ -38,9 +38,7 @@ class RegistrarNodeRouter(Feature):
     node's address, and `peer_addresses` has the other nodes' addresses by node ID.
     """
 
-    def __init__(
-        self, signer: BranchAndRouteSigner, own_address: bytes, peer_addresses: dict[int, bytes]
-    ) -> None:
+    def __init__(self, signer: BranchAndRouteSigner, own_address: bytes, peer_addresses: dict[int, bytes]) -> None:
         self.signer = signer
         self.own_address = own_address
         self.peer_addresses = peer_addresses
@@ -58,9 +56,7 @@ class RegistrarNodeRouter(Feature):
         """Bypass the routing policy for a request that another cluster node has already routed."""
         return _relay_peer_request_to_bindings if request.is_from_peer_node else policy
 
-    def select_contacts(
-        self, request: Any, called_uri: bytes, contacts: list[Target]
-    ) -> list[Target]:
+    def select_contacts(self, request: Any, called_uri: bytes, contacts: list[Target]) -> list[Target]:
         """Return the targets for registered contacts, routing remote ones via their home node.
 
         All contacts that only one other node can reach are replaced by a single target for that
@@ -81,9 +77,7 @@ class RegistrarNodeRouter(Feature):
         targets.sort(key=_target_sort_key)
         return targets
 
-    def build_target_after_push_wakeup(
-        self, message: Message, called_uri: bytes, phone: Target
-    ) -> Target | None:
+    def build_target_after_push_wakeup(self, message: Message, called_uri: bytes, phone: Target) -> Target | None:
         """Return a target that reaches a phone through the cluster node at which it registered.
 
         This is used when a push notification has woken `phone` and it has re-registered at another
@@ -100,9 +94,7 @@ class RegistrarNodeRouter(Feature):
             called_uri + _PUSH_TOKEN_HASH_URI_PARAM + phone.push_notification_data.token_hash,
         )
 
-    def _target_via_home_node(
-        self, home_address: bytes, q: int, message: Any, called_uri: bytes
-    ) -> Target:
+    def _target_via_home_node(self, home_address: bytes, q: int, message: Any, called_uri: bytes) -> Target:
         target = target_for(called_uri)
         target.path = (
             b"<sip:"
@@ -118,9 +110,7 @@ class RegistrarNodeRouter(Feature):
 
     def is_from_peer(self, message: Message) -> bool:
         """Return True if a request has a valid signed Route from another node of the cluster."""
-        route_suffix = (
-            _HOME_NODE_ROUTE_PARAM + self._route_signature(message, self.own_address) + b">"
-        )
+        route_suffix = _HOME_NODE_ROUTE_PARAM + self._route_signature(message, self.own_address) + b">"
         return route_suffix in b",".join(message.values(ROUTE))
 
     def _route_signature(self, message: Any, home_address: bytes) -> bytes:
@@ -130,9 +120,7 @@ class RegistrarNodeRouter(Feature):
         same Via branch (rule R4 in ARCHITECTURE.md). `message` is any object with a Call-ID and a
         From tag, such as a request that the policy is about to send.
         """
-        return self.signer.sign_record_route(
-            message.call_id, message.from_tag, b"home:" + home_address
-        )
+        return self.signer.sign_record_route(message.call_id, message.from_tag, b"home:" + home_address)
 
 
 def filter_reachable_bindings(worker: WorkerContext, bindings: list[Target]) -> list[Target]:
@@ -142,9 +130,7 @@ def filter_reachable_bindings(worker: WorkerContext, bindings: list[Target]) -> 
     return [
         phone
         for phone in bindings
-        if phone.push_notification_data
-        or phone.origin in peer_addresses
-        or is_reachable(worker, phone)
+        if phone.push_notification_data or phone.origin in peer_addresses or is_reachable(worker, phone)
     ]
 
 
@@ -163,8 +149,7 @@ async def _relay_peer_request_to_bindings(request: ProxyRequest) -> None:
         targets = [
             target
             for target in targets
-            if target.push_notification_data
-            and target.push_notification_data.token_hash == token_hash
+            if target.push_notification_data and target.push_notification_data.token_hash == token_hash
         ]
     if targets:
         request.relay(targets)

@@ -115,9 +115,7 @@ def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = 
 class HttpLookup(AsyncOperation):
     """A pending HTTP lookup that a policy awaits."""
 
-    def __init__(
-        self, client: HttpLookupClient | None = None, lookup_id: int = 0, url: str = ""
-    ) -> None:
+    def __init__(self, client: HttpLookupClient | None = None, lookup_id: int = 0, url: str = "") -> None:
         self.init_fields()
         self.client = client
         self.lookup_id = lookup_id
@@ -165,9 +163,7 @@ class HttpLookupClient:
         self.log = log
         self.lookups_by_id: dict[int, HttpLookup] = {}
 
-    def start_lookup(
-        self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
-    ) -> HttpLookup:
+    def start_lookup(self, url: str, body: bytes | None, content_type: str, seconds: float, now: float) -> HttpLookup:
         """Start an HTTP request, and return an awaitable for its `HttpResult`.
 
         The request is a GET if `body` is None, and otherwise a POST. `seconds` is the timeout. If
@@ -176,12 +172,7 @@ class HttpLookupClient:
         self.last_lookup_id += 1
         lookup = HttpLookup(self, self.last_lookup_id, url)
         request = HttpLookupRequest(
-            self.last_lookup_id,
-            self.worker_index,
-            max(1, round(seconds * 1_000)),
-            url,
-            content_type,
-            body,
+            self.last_lookup_id, self.worker_index, max(1, round(seconds * 1_000)), url, content_type, body
         )
         self.counters.add(POLICY_HTTP_REQUESTS, 1)
         if not self.pending_policy_operations.try_add_with_timeout(
@@ -202,10 +193,7 @@ class HttpLookupClient:
         lookup = self.lookups_by_id.pop(lookup_id, None)
         if lookup is not None:
             self._complete_lookup(
-                lookup,
-                HttpResult(
-                    status, data[_RESULT_HEADER_STRUCT.size :], FAILURE_TEXT_BY_CODE[failure]
-                ),
+                lookup, HttpResult(status, data[_RESULT_HEADER_STRUCT.size :], FAILURE_TEXT_BY_CODE[failure])
             )
 
     def _complete_lookup(self, lookup: HttpLookup, result: HttpResult) -> None:
@@ -250,12 +238,8 @@ def failed_http_result(failure: int) -> HttpResult:
 def validate_http_request(url: str, body: bytes | None, content_type: str) -> None:
     """Raise ValueError if the URL, body or content type of a lookup is invalid."""
     if not _URL_PATTERN.fullmatch(url) or len(url) > MAX_SIP_URI_BYTES:
-        raise ValueError(
-            f"{url!r} is not an http or https URL of at most {MAX_SIP_URI_BYTES} characters"
-        )
+        raise ValueError(f"{url!r} is not an http or https URL of at most {MAX_SIP_URI_BYTES} characters")
     if body is not None and len(body) > MAX_HTTP_REQUEST_BODY_BYTES:
-        raise ValueError(
-            f"an HTTP request body must not exceed {MAX_HTTP_REQUEST_BODY_BYTES} bytes"
-        )
+        raise ValueError(f"an HTTP request body must not exceed {MAX_HTTP_REQUEST_BODY_BYTES} bytes")
     if body is not None and not _CONTENT_TYPE_PATTERN.fullmatch(content_type):
         raise ValueError(f"{content_type!r} is not a valid content type")

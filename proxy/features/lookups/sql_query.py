@@ -14,12 +14,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation
-from proxy.limits.bounds import (
-    MAX_SQL_PARAM_BYTES,
-    MAX_SQL_PARAMS,
-    MAX_SQL_STATEMENT_BYTES,
-    SQL_TIMEOUT_SECONDS,
-)
+from proxy.limits.bounds import MAX_SQL_PARAM_BYTES, MAX_SQL_PARAMS, MAX_SQL_STATEMENT_BYTES, SQL_TIMEOUT_SECONDS
 from proxy.limits.counters import POLICY_SQL_FAILURES, POLICY_SQL_QUERIES
 from proxy.shm.process_table import Counters
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
@@ -42,13 +37,9 @@ FAILURE_TEXT_BY_QUERY_STATUS: Final = {
     QueryStatus.TIMED_OUT: "no answer in time",
 }
 _READ_VERBS: Final = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)
-_FORBIDDEN_IN_QUERY_PATTERN: Final = re.compile(
-    r"['\"\\;#]|--|/\*|\bINTO\b|\bFOR\s+UPDATE\b", re.IGNORECASE
-)
+_FORBIDDEN_IN_QUERY_PATTERN: Final = re.compile(r"['\"\\;#]|--|/\*|\bINTO\b|\bFOR\s+UPDATE\b", re.IGNORECASE)
 _WRITE_VERBS: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
-_FORBIDDEN_IN_WRITE_PATTERN: Final = re.compile(
-    r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE
-)
+_FORBIDDEN_IN_WRITE_PATTERN: Final = re.compile(r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE)
 PLACEHOLDER_PATTERN: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
 _TYPE_CAST_PATTERN: Final = re.compile(r"::(\w+)")
 
@@ -126,9 +117,7 @@ class PendingSqlQuery(AsyncOperation):
 class PolicySqlClient:
     """The client with which one worker sends its policy's SQL statements to the storage process."""
 
-    def __init__(
-        self, storage_request_sender: StorageRequestSender, counters: Counters, log: EventLog
-    ) -> None:
+    def __init__(self, storage_request_sender: StorageRequestSender, counters: Counters, log: EventLog) -> None:
         self.storage_request_sender = storage_request_sender
         self.counters = counters
         self.log = log
@@ -155,18 +144,14 @@ class PolicySqlClient:
         self.counters.add(POLICY_SQL_QUERIES, 1)
         pending = PendingSqlQuery(self)
         self.storage_request_sender(
-            _QUERY_KIND_WITH_TYPED_VALUES
-            if preserve_column_types
-            else _QUERY_KIND_WITH_BYTES_VALUES,
+            _QUERY_KIND_WITH_TYPED_VALUES if preserve_column_types else _QUERY_KIND_WITH_BYTES_VALUES,
             fields,
             pending,
             timeout_s,
         )
         return pending
 
-    def start_write(
-        self, statement: str, values: dict[str, SqlParameterValue], seconds: float
-    ) -> PendingSqlWrite:
+    def start_write(self, statement: str, values: dict[str, SqlParameterValue], seconds: float) -> PendingSqlWrite:
         """Start an SQL write; the returned object completes within `seconds`."""
         fields = encode_sql_write(statement, values, seconds)
         self.counters.add(POLICY_SQL_QUERIES, 1)
@@ -182,24 +167,17 @@ def to_sql_result(result: Any) -> SqlResult:
     if result.status != _QUERY_STATUS_OK or not result.rows:
         return SqlResult(failure=FAILURE_TEXT_BY_QUERY_STATUS[result.status])
     columns = [(name or b"").decode() for name in result.rows[0]]
-    rows = [
-        {columns[index]: row[index] for index in range(len(columns))} for row in result.rows[1:]
-    ]
+    rows = [{columns[index]: row[index] for index in range(len(columns))} for row in result.rows[1:]]
     return SqlResult(rows, "")
 
 
-def encode_sql_write(
-    statement: str, values: dict[str, SqlParameterValue], timeout_s: float
-) -> FieldValues:
+def encode_sql_write(statement: str, values: dict[str, SqlParameterValue], timeout_s: float) -> FieldValues:
     """Validate and encode an INSERT, UPDATE, DELETE or REPLACE statement and its values."""
     return encode_sql_query(statement, values, timeout_s, False)
 
 
 def encode_sql_query(
-    statement: str,
-    values: dict[str, SqlParameterValue],
-    timeout_s: float,
-    is_read_only: bool = True,
+    statement: str, values: dict[str, SqlParameterValue], timeout_s: float, is_read_only: bool = True
 ) -> FieldValues:
     """Validate a policy's SQL statement and encode it for the storage process, which runs it.
 
@@ -207,23 +185,16 @@ def encode_sql_query(
     `is_read_only` is True, and otherwise a write. Raise ValueError if any of these is invalid.
     """
     if not 0 < timeout_s <= SQL_TIMEOUT_SECONDS:
-        raise ValueError(
-            f"the query timeout must be positive and at most {SQL_TIMEOUT_SECONDS} seconds"
-        )
+        raise ValueError(f"the query timeout must be positive and at most {SQL_TIMEOUT_SECONDS} seconds")
     if len(statement) > MAX_SQL_STATEMENT_BYTES or len(values) > MAX_SQL_PARAMS:
-        raise ValueError(
-            f"a query is limited to {MAX_SQL_STATEMENT_BYTES} "
-            f"characters and {MAX_SQL_PARAMS} values"
-        )
+        raise ValueError(f"a query is limited to {MAX_SQL_STATEMENT_BYTES} characters and {MAX_SQL_PARAMS} values")
     placeholders = _validate_statement(statement, is_read_only)
     if values.keys() != placeholders:
         # Released policies had to pass a dummy value for the type name of each cast.
         parameter_names = placeholders | (values.keys() & _TYPE_CAST_PATTERN.findall(statement))
         if parameter_names != set(values):
             mismatched = ", ".join(sorted(parameter_names ^ set(values)))
-            raise ValueError(
-                f"the query's placeholders and the given values do not match: {mismatched}"
-            )
+            raise ValueError(f"the query's placeholders and the given values do not match: {mismatched}")
     fields: FieldValues = [b"%d" % round(timeout_s * 1_000), statement.encode()]
     for name, value in values.items():
         fields.append(name.encode())
@@ -238,13 +209,9 @@ def _validate_statement(statement: str, is_query: bool) -> frozenset[str]:
         raise ValueError("a query must begin with SELECT or WITH")
     if not is_query and not _WRITE_VERBS.match(statement):
         raise ValueError("a write statement must begin with INSERT, UPDATE, DELETE or REPLACE")
-    forbidden = (_FORBIDDEN_IN_QUERY_PATTERN if is_query else _FORBIDDEN_IN_WRITE_PATTERN).search(
-        statement
-    )
+    forbidden = (_FORBIDDEN_IN_QUERY_PATTERN if is_query else _FORBIDDEN_IN_WRITE_PATTERN).search(statement)
     if forbidden:
-        raise ValueError(
-            f"a query must not contain {forbidden[0]}: write :name and pass name=value"
-        )
+        raise ValueError(f"a query must not contain {forbidden[0]}: write :name and pass name=value")
     return frozenset(PLACEHOLDER_PATTERN.findall(statement))
 
 

@@ -11,12 +11,7 @@ from typing import Final
 from proxy.limits.bounds import MAX_SQL_RESULT_BYTES, MAX_SQL_ROWS
 from proxy.storage.queries import FieldValues, encode_column_value, encoded_fields_size
 
-_TYPE_LETTER_BY_PYTHON_TYPE: Final[dict[type, bytes]] = {
-    bool: b"t",
-    int: b"i",
-    float: b"f",
-    Decimal: b"d",
-}
+_TYPE_LETTER_BY_PYTHON_TYPE: Final[dict[type, bytes]] = {bool: b"t", int: b"i", float: b"f", Decimal: b"d"}
 _VALUE_DECODER_BY_TYPE_LETTER: Final[dict[bytes, Callable[[str], object]]] = {
     b"t": lambda text: text == "True",
     b"i": int,
@@ -35,9 +30,7 @@ def encode_sql_value_with_type(value: object) -> bytes | None:
         return None
     if isinstance(value, (bytes, memoryview)):
         return b"b" + bytes(value)
-    return _TYPE_LETTER_BY_PYTHON_TYPE.get(type(value), b"s") + str(value).encode(
-        "utf-8", "replace"
-    )
+    return _TYPE_LETTER_BY_PYTHON_TYPE.get(type(value), b"s") + str(value).encode("utf-8", "replace")
 
 
 def decode_sql_value_with_type(field: bytes | None) -> object:
@@ -60,10 +53,7 @@ def encode_result_rows(
     encoded: list[FieldValues] = [[encode_column_value(name) for name in names]]
     size = encoded_fields_size(encoded[0])
     for row in rows:
-        fields = [
-            encode_sql_value_with_type(value) if is_typed else encode_column_value(value)
-            for value in row
-        ]
+        fields = [encode_sql_value_with_type(value) if is_typed else encode_column_value(value) for value in row]
         encoded.append(fields)
         size += encoded_fields_size(fields)
         if len(encoded) > MAX_SQL_ROWS + 1 or size > MAX_SQL_RESULT_BYTES:

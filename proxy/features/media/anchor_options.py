@@ -34,9 +34,7 @@ def anchor_request_media(
     """
     for profile in (caller_profile, callee_profile):
         if profile and profile not in MEDIA_PROFILES:
-            raise ValueError(
-                f"a media profile must be one of {', '.join(MEDIA_PROFILES)}, not {profile!r}"
-            )
+            raise ValueError(f"a media profile must be one of {', '.join(MEDIA_PROFILES)}, not {profile!r}")
     names = " ".join(networks) if networks else ""
     if networks is not None and len(names.split()) != 2:
         raise ValueError("networks must be two interface names: the caller's and the callee's")
@@ -45,11 +43,7 @@ def anchor_request_media(
     if request.fork is not None:
         raise RuntimeError("anchor_media() must be called before the first relay()")
     media = request.worker.features.get(MediaAnchor)
-    if (
-        media is None
-        or relay_set not in media.relay_client.relay_sets_by_number
-        or request.method != "INVITE"
-    ):
+    if media is None or relay_set not in media.relay_client.relay_sets_by_number or request.method != "INVITE":
         return False
     if request.in_dialog or not track_call(request):
         return False

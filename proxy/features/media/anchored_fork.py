@@ -55,9 +55,7 @@ class SdpRewritingFork(Fork):
         # the branches that wait for each of those requests
         self.branches_awaiting_offer: dict[bytes, list[Branch]] = {}
         self.anchored_dialog = dialog
-        self.branches_can_share_offer = not message.to_tag and _is_plain_rtp_session(
-            load_media_session(dialog)
-        )
+        self.branches_can_share_offer = not message.to_tag and _is_plain_rtp_session(load_media_session(dialog))
         # queued responses, in order of arrival
         self.queued_responses: list[tuple[Branch, Message]] = []
 
@@ -69,10 +67,7 @@ class SdpRewritingFork(Fork):
         if message is not self.original_request and message not in self.rewritten_offers.values():
             self.original_request = message  # the policy has replaced the body
             self.rewritten_offers.clear()
-        address = (
-            branch.address_without_dns_lookup
-            or branch.resolved_addresses[branch.resolved_address_index]
-        )
+        address = branch.address_without_dns_lookup or branch.resolved_addresses[branch.resolved_address_index]
         offer_key = self._offer_key(branch, address)
         offer = self.rewritten_offers.get(offer_key)
         if offer is not None:
@@ -97,14 +92,9 @@ class SdpRewritingFork(Fork):
         """
         source = self.forwarding.source
         has_no_websocket = not (is_websocket(address.transport) or is_websocket(source.transport))
-        if self.is_in_dialog or (
-            self.branches_can_share_offer and has_no_websocket and address.is_v6 == source.is_v6
-        ):
+        if self.is_in_dialog or (self.branches_can_share_offer and has_no_websocket and address.is_v6 == source.is_v6):
             return b""
-        attempt = (
-            branch.resolved_address_index
-            + MAX_RESOLVED_TARGETS * self.count_earlier_branches_to_target(branch)
-        )
+        attempt = branch.resolved_address_index + MAX_RESOLVED_TARGETS * self.count_earlier_branches_to_target(branch)
         return self.forwarding.make_via_branch(branch.target, attempt)
 
     def _on_offer_rewritten(self, offer_key: bytes, offer: Message | None) -> None:
@@ -149,10 +139,7 @@ class SdpRewritingFork(Fork):
         while self.queued_responses:
             branch, message = self.queued_responses[0]
             if 100 < message.status < 300 and self.media_anchor.rewrite_sdp(
-                self.anchored_dialog,
-                message,
-                self._on_response_rewritten,
-                self.server_transaction.address,
+                self.anchored_dialog, message, self._on_response_rewritten, self.server_transaction.address
             ):
                 return
             self.queued_responses.pop(0)
@@ -181,7 +168,4 @@ def _is_plain_rtp_session(session: MediaSession) -> bool:
     """
     if session.relay_interface_names or session.codecs:
         return False
-    return session.caller_media_profile in ("", "rtp") and session.callee_media_profile in (
-        "",
-        "rtp",
-    )
+    return session.caller_media_profile in ("", "rtp") and session.callee_media_profile in ("", "rtp")

@@ -16,12 +16,7 @@ from proxy.constants import UDP
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
-from proxy.dialog.layout import (
-    ANSWERED_MS_OFFSET,
-    FLAG_CDR_WRITE_STARTED,
-    FLAG_USES_MEDIA_RELAY,
-    FLAGS_OFFSET,
-)
+from proxy.dialog.layout import ANSWERED_MS_OFFSET, FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.profiles import (
@@ -115,15 +110,11 @@ class MediaAnchor:
         if cached:
             callback(copy_message_with_sdp(message, cached))
         else:
-            rewrite = PendingSdpRewrite(
-                self, current_dialog, message, text, callback, destination, branch, is_exact
-            )
+            rewrite = PendingSdpRewrite(self, current_dialog, message, text, callback, destination, branch, is_exact)
             rewrite.send_sdp_to_relay(session)
         return True
 
-    def _on_message_without_sdp(
-        self, dialog: Dialog, session: MediaSession, message: Message
-    ) -> bool:
+    def _on_message_without_sdp(self, dialog: Dialog, session: MediaSession, message: Message) -> bool:
         """Update the SDP offer/answer state for a message without SDP.
 
         An INVITE without SDP asks for an offer. A 2xx without SDP confirms the SDP answer that its
@@ -139,11 +130,7 @@ class MediaAnchor:
                 _store_media_session(dialog, session)
         elif message.method == "INVITE" and 200 <= message.status < 300:
             party_sdp = session.sdp_by_tag.get(sender_tag)
-            if (
-                party_sdp is not None
-                and session.offerer_tag == receiver_tag
-                and session.answerer_tag != sender_tag
-            ):
+            if party_sdp is not None and session.offerer_tag == receiver_tag and session.answerer_tag != sender_tag:
                 session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
                 self.relay_client.send_command(
                     session.relay_name,
@@ -194,17 +181,13 @@ class MediaAnchor:
     ) -> None:
         self.relay_client.send_command(relay_name, command, ignore_response)
 
-    def delete_session_on_previous_relay(
-        self, dialog: Dialog, relay_name: str, session_id: bytes
-    ) -> None:
+    def delete_session_on_previous_relay(self, dialog: Dialog, relay_name: str, session_id: bytes) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
         on_deleted = partial(self._on_old_session_deleted, dialog, relay_name, session_id)
         if self.relay_client.is_relay_down(relay_name):
             on_deleted(None)
         else:
-            self.relay_client.delete_session(
-                relay_name, session_id, on_deleted, dialog_caller_tag(dialog)
-            )
+            self.relay_client.delete_session(relay_name, session_id, on_deleted, dialog_caller_tag(dialog))
 
     def _on_old_session_deleted(
         self, dialog: Dialog, relay_name: str, session_id: bytes, ng_response: NgResponse | None
@@ -226,23 +209,14 @@ class MediaAnchor:
         session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         if not session.relay_name:
             self.on_session_deleted(dialog, session_id, session.recording_files, {})
-        elif not (
-            session_id in self.session_ids_being_deleted
-            or self.relay_client.is_relay_down(session.relay_name)
-        ):
+        elif not (session_id in self.session_ids_being_deleted or self.relay_client.is_relay_down(session.relay_name)):
             self.session_ids_being_deleted.add(session_id)
-            on_deleted = partial(
-                self.on_session_deleted, dialog, session_id, session.recording_files
-            )
-            self.relay_client.delete_session(
-                session.relay_name, session_id, on_deleted, dialog_caller_tag(dialog)
-            )
+            on_deleted = partial(self.on_session_deleted, dialog, session_id, session.recording_files)
+            self.relay_client.delete_session(session.relay_name, session_id, on_deleted, dialog_caller_tag(dialog))
             if session.previous_relay:
                 session.revert_to_previous_relay()
                 self.delete_session_on_previous_relay(
-                    dialog,
-                    session.relay_name,
-                    call_id_at_media_relay(dialog, session.relay_call_id_suffix),
+                    dialog, session.relay_name, call_id_at_media_relay(dialog, session.relay_call_id_suffix)
                 )
 
     def on_session_deleted(
@@ -305,9 +279,7 @@ class PendingSdpRewrite:
         self.relay_name = session.relay_name
         sender_tag, receiver_tag = sender_receiver_tags(self.message)
         is_offer = not session.carries_sdp_answer(self.message)
-        self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(
-            sender_tag, receiver_tag
-        )
+        self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(sender_tag, receiver_tag)
         if self.is_subsequent_offer or not session.relay_name:
             session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
             self.relay_selector = relay_client.select_relays(session_id, session.relay_set)
@@ -367,16 +339,12 @@ class PendingSdpRewrite:
         sender_tag, receiver_tag = sender_receiver_tags(self.message)
         caller = dialog_caller_tag(self.dialog)
         session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
-        profile = (
-            session.caller_media_profile if receiver_tag == caller else session.callee_media_profile
-        )
+        profile = session.caller_media_profile if receiver_tag == caller else session.callee_media_profile
         transport = self.message_destination.transport if self.message_destination else UDP
         # A party that uses SRTP must keep it, even if the other party is a browser.
         receiver = session.sdp_by_tag.get(receiver_tag)
         keeps_srtp = receiver is not None and uses_sdes(receiver.received_sdp)
-        command = dict(
-            rtpengine_options_for_media_profile(profile, transport, b"" if keeps_srtp else self.sdp)
-        )
+        command = dict(rtpengine_options_for_media_profile(profile, transport, b"" if keeps_srtp else self.sdp))
         if self.disables_endpoint_learning:
             command.update(ENDPOINT_LEARNING_OFF_OPTION)
         if session.carries_sdp_answer(self.message):
@@ -396,9 +364,7 @@ class PendingSdpRewrite:
         if session.codecs and receiver_tag != caller:
             command |= callee_codec_options(session.codecs)
         elif session.codecs and receiver_tag in session.sdp_by_tag:
-            command |= caller_codec_options(
-                session.codecs, session.sdp_by_tag[receiver_tag].received_sdp
-            )
+            command |= caller_codec_options(session.codecs, session.sdp_by_tag[receiver_tag].received_sdp)
         if session.is_recorded:
             command["record-call"] = session.is_recorded
         return command
@@ -407,19 +373,13 @@ class PendingSdpRewrite:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
         current_dialog = self.media_anchor.reload_dialog(self.dialog)
         rewritten_sdp = None if ng_response is None else ng_response.get(b"sdp")
-        if (
-            current_dialog is not None
-            and current_dialog.is_live
-            and not is_media_anchored(current_dialog)
-        ):
+        if current_dialog is not None and current_dialog.is_live and not is_media_anchored(current_dialog):
             self.callback(self.message)  # a parallel branch has made the call bypass the relays
             return
         if current_dialog is not None:
             self.dialog = current_dialog
             session = self.session
-            stored = read_optional_field_value(
-                current_dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION
-            )
+            stored = read_optional_field_value(current_dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION)
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and rewritten_sdp:
@@ -438,10 +398,7 @@ class PendingSdpRewrite:
         (`ng_response` is None). Return False if no further attempt is made.
         """
         relay_client = self.media_anchor.relay_client
-        failed_session = (
-            self.relay_name,
-            call_id_at_media_relay(self.dialog, session.relay_call_id_suffix),
-        )
+        failed_session = (self.relay_name, call_id_at_media_relay(self.dialog, session.relay_call_id_suffix))
         # that relay keeps the session either way
         is_established_relay = self.is_subsequent_offer and not session.previous_relay
         if self._select_next_relay(session):
@@ -456,9 +413,7 @@ class PendingSdpRewrite:
         self.send_command(session)
         return True
 
-    def _store_result(
-        self, session: MediaSession, ng_response: NgResponse, rewritten_sdp: bytes
-    ) -> None:
+    def _store_result(self, session: MediaSession, ng_response: NgResponse, rewritten_sdp: bytes) -> None:
         """Store the media relay's rewritten SDP in the media session. If the call has moved to
         another relay, delete its old session there.
         """
@@ -491,9 +446,7 @@ class PendingSdpRewrite:
             return
         if session.relay_name:  # it may have received the offer, and only its response was lost
             session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
-            self.media_anchor.relay_client.deletes_for_down_relays.append(
-                (session.relay_name, session_id)
-            )
+            self.media_anchor.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
         self.dialog.edit_encoded_record(partial(_copy_without_media_session, {}))
         self.callback(self.message)
 
@@ -511,9 +464,7 @@ def call_id_at_media_relay(dialog: Dialog, session_number: str) -> bytes:
     return session_id + b"/" + session_number.encode() if session_number else session_id
 
 
-def _offer_command(
-    session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes
-) -> dict[str, BencodeValue]:
+def _offer_command(session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes) -> dict[str, BencodeValue]:
     """Build the rtpengine `offer` command for `sdp` in the session `session_id`.
 
     `offerer_tag` is the offerer's tag, and `answerer_tag` the receiver's tag, which may still be
@@ -522,9 +473,7 @@ def _offer_command(
     return _sdp_command("offer", session_id, offerer_tag, answerer_tag, sdp)
 
 
-def _answer_command(
-    session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes
-) -> dict[str, BencodeValue]:
+def _answer_command(session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes) -> dict[str, BencodeValue]:
     """Build the rtpengine `answer` command for `sdp` in the session `session_id`.
 
     `answerer_tag` is the answering party's tag, and `offerer_tag` the tag of the party that made
@@ -559,9 +508,7 @@ def dialog_caller_tag(dialog: Dialog) -> bytes:
 
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
-    return decode_media_session(
-        read_optional_field_value(dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION)
-    )
+    return decode_media_session(read_optional_field_value(dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION))
 
 
 def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
@@ -594,9 +541,7 @@ def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) 
     """Return a dialog record without its media session, and with the final call quality
     `new_stats`.
     """
-    merged = merge_quality_stats(
-        read_optional_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY), new_stats
-    )
+    merged = merge_quality_stats(read_optional_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY), new_stats)
     record = copy_with_optional_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, b"")
     draft = mutable_copy(copy_with_optional_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged))
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~FLAG_USES_MEDIA_RELAY)

@@ -39,22 +39,15 @@ class MediaHooks(Feature):
         if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY:
             return create_sdp_rewriting_fork(forwarding_state, dialog)
         message = forwarding_state.message
-        if dialog.callee_leg_offset >= 0 and (
-            forwarding_state.is_invite or message.body_end > message.body_start
-        ):
+        if dialog.callee_leg_offset >= 0 and (forwarding_state.is_invite or message.body_end > message.body_start):
             return create_sdp_rewriting_fork(forwarding_state, dialog)
         return None
 
     def delay_stateless_forwarding(
-        self,
-        message: Message,
-        resume_callback: Callable[[Message], None],
-        destination: Address | None,
+        self, message: Message, resume_callback: Callable[[Message], None], destination: Address | None
     ) -> bool:
         """Hold an ACK or response back until the media relay has rewritten its SDP."""
-        return rewrite_sdp_for_stateless_forwarding(
-            self.worker, message, resume_callback, destination
-        )
+        return rewrite_sdp_for_stateless_forwarding(self.worker, message, resume_callback, destination)
 
 
 def install_media_anchoring(worker: WorkerContext, media_anchor: MediaAnchor | None) -> None:

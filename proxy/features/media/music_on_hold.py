@@ -48,6 +48,4 @@ def on_play_response(media: MediaAnchor, relay_name: str, ng_response: NgRespons
     ):
         media.relays_with_playback_error.add(relay_name)
         reason = ng_response.get(b"error-reason")
-        media.worker.log.warning(
-            "no music: the engine cannot play it", engine=relay_name, reason=reason
-        )
+        media.worker.log.warning("no music: the engine cannot play it", engine=relay_name, reason=reason)

@@ -51,11 +51,7 @@ def uses_sdes(sdp: bytes) -> bool:
 
 def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:
     """Return relay options that offer the callee only `codecs`, plus unchanged DTMF events."""
-    codec_options: BencodeValue = {
-        "mask": ["all"],
-        "except": [_DTMF_CODEC],
-        "transcode": codecs.split(),
-    }
+    codec_options: BencodeValue = {"mask": ["all"], "except": [_DTMF_CODEC], "transcode": codecs.split()}
     return {"codec": codec_options}
 
 
@@ -71,9 +67,7 @@ def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeVal
     return {} if is_supported else {"codec": {"transcode": offered[:1]}}
 
 
-def rtpengine_options_for_media_profile(
-    profile: str, sip_transport: int, sdp: bytes
-) -> dict[str, BencodeValue]:
+def rtpengine_options_for_media_profile(profile: str, sip_transport: int, sdp: bytes) -> dict[str, BencodeValue]:
     """Return the rtpengine options that adapt an SDP to its receiver: RTP, SRTP or WebRTC.
 
     The receiver's media `profile` decides, or else its SIP transport. Only browsers use SIP over

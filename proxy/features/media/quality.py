@@ -21,9 +21,7 @@ def parse_media_relay_quality_stats(ng_response: NgResponse, caller: bytes) -> C
     result is empty if the response is malformed.
     """
     try:
-        return _stats_by_party(
-            ng_response.get(b"tags") or {}, ng_response.get(b"SSRC") or {}, caller
-        )
+        return _stats_by_party(ng_response.get(b"tags") or {}, ng_response.get(b"SSRC") or {}, caller)
     except (AttributeError, KeyError, TypeError, ValueError):
         return {}
 

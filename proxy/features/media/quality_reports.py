@@ -25,9 +25,7 @@ from proxy.sip.message import Message
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-_DIALOG_ID_PATTERN: Final = re.compile(
-    rb"^DialogID *[:=] *([^;\s]+);to-tag=([^;\s]+);from-tag=([^;\s]+)", re.M
-)
+_DIALOG_ID_PATTERN: Final = re.compile(rb"^DialogID *[:=] *([^;\s]+);to-tag=([^;\s]+);from-tag=([^;\s]+)", re.M)
 _RTCP_XR_PARAM_PATTERN: Final = re.compile(rb"\b(NLR|IAJ|MOSLQ)=(\d{1,5}(?:\.\d{1,3})?)\b")
 _STAT_NAME_BY_RTCP_XR_PARAM: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
 
@@ -46,9 +44,7 @@ def accept_quality_report(request: ProxyRequest) -> bool:
     return True
 
 
-def _store_quality_report(
-    tracker: DialogTracker, signer: BranchAndRouteSigner, message: Message
-) -> None:
+def _store_quality_report(tracker: DialogTracker, signer: BranchAndRouteSigner, message: Message) -> None:
     """Add a quality report to its call's dialog record, unless the CDR is already written."""
     match, metrics = _DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
     if match is None or not metrics:
@@ -56,18 +52,11 @@ def _store_quality_report(
     call_id = internal_call_id(signer, match[1])
     first_tag, second_tag = (decrypt_tag(signer, tag) for tag in match.groups()[1:])
     # some phones swap the tags
-    for caller, callee in (
-        (second_tag, first_tag),
-        (first_tag, second_tag),
-    ):
+    for caller, callee in ((second_tag, first_tag), (first_tag, second_tag)):
         dialog = tracker.get_dialog(dialog_key(call_id, caller))
         if dialog is not None and find_leg_offset(dialog.encoded_record, callee) >= 0:
             dialog.modify_record(
-                partial(
-                    _add_reported_quality,
-                    reporter=_uri_user_part(message.from_uri),
-                    new_stats=metrics,
-                )
+                partial(_add_reported_quality, reporter=_uri_user_part(message.from_uri), new_stats=metrics)
             )
             return
 
@@ -76,17 +65,14 @@ def _parse_local_metrics(report: bytes) -> CallQualityStatsDict:
     """Extract loss, jitter and MOS from the LocalMetrics section of a report."""
     received = report.partition(b"LocalMetrics")[2].partition(b"RemoteMetrics")[0]
     metrics: CallQualityStatsDict = {
-        _STAT_NAME_BY_RTCP_XR_PARAM[name]: float(value)
-        for name, value in _RTCP_XR_PARAM_PATTERN.findall(received)
+        _STAT_NAME_BY_RTCP_XR_PARAM[name]: float(value) for name, value in _RTCP_XR_PARAM_PATTERN.findall(received)
     }
     if not 1 <= metrics.get("mos", 1) <= 5:  # MOS is unavailable
         del metrics["mos"]
     return metrics
 
 
-def _add_reported_quality(
-    record: DialogRecord, reporter: bytes, new_stats: CallQualityStatsDict
-) -> bool:
+def _add_reported_quality(record: DialogRecord, reporter: bytes, new_stats: CallQualityStatsDict) -> bool:
     """Store the metrics of a phone's voice quality report in the call's dialog record.
 
     They describe the audio that the reporting phone received, so they are stored under the party

@@ -17,11 +17,7 @@ from proxy.gateways import health
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.selection import ORDER_BY_WEIGHT, GatewaySelector
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
-from proxy.limits.counters import (
-    MEDIA_RELAY_COMMANDS_DROPPED,
-    MEDIA_RELAY_ERROR_RESPONSES,
-    MEDIA_RELAY_TIMEOUTS,
-)
+from proxy.limits.counters import MEDIA_RELAY_COMMANDS_DROPPED, MEDIA_RELAY_ERROR_RESPONSES, MEDIA_RELAY_TIMEOUTS
 from proxy.shm.gateway_table import IS_DOWN_FIELD, GatewayTable
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.transaction.timers import TimerOwner
@@ -43,12 +39,7 @@ class NgCommand(TimerOwner):
     """A pending ng command to a media relay."""
 
     def __init__(
-        self,
-        client: MediaRelayClient,
-        relay_name: str,
-        cookie: bytes,
-        datagram: bytes,
-        callback: NgCallback,
+        self, client: MediaRelayClient, relay_name: str, cookie: bytes, datagram: bytes, callback: NgCallback
     ) -> None:
         self.client = client
         self.relay_name = relay_name
@@ -61,9 +52,7 @@ class NgCommand(TimerOwner):
 
     def send(self, now: float) -> None:
         """Send or retransmit the command and start its timer."""
-        self.client.worker.transaction_layer.timers.start(
-            now, RETRANSMIT_INTERVALS_S[self.send_count], self, 0
-        )
+        self.client.worker.transaction_layer.timers.start(now, RETRANSMIT_INTERVALS_S[self.send_count], self, 0)
         self.send_count += 1
         self.client.datagram_sender(self.relay_name, self.datagram)
 
@@ -84,11 +73,7 @@ class MediaRelayClient:
     """
 
     def __init__(
-        self,
-        worker: WorkerContext,
-        relay_health_table: GatewayTable,
-        datagram_sender: RelayDatagramSender,
-        name: str,
+        self, worker: WorkerContext, relay_health_table: GatewayTable, datagram_sender: RelayDatagramSender, name: str
     ) -> None:
         self.worker = worker
         self.relay_health_table = relay_health_table
@@ -100,28 +85,20 @@ class MediaRelayClient:
         self.unsent_delete_commands: deque[NgCommand] = deque()  # pending, but not sent yet
         self.deletes_in_flight = 0
         # for relays that are down, as pairs of relay name and call ID
-        self.deletes_for_down_relays: deque[tuple[str, bytes]] = deque(
-            maxlen=MAX_PENDING_MEDIA_REQUESTS
-        )
+        self.deletes_for_down_relays: deque[tuple[str, bytes]] = deque(maxlen=MAX_PENDING_MEDIA_REQUESTS)
         self.relays_by_name: dict[str, Gateway] = {}
         self.relay_sets_by_number: dict[int, GatewaySet] = {}
 
-    def set_relays(
-        self, sets: Mapping[int, list[Gateway]], draining_relays: Collection[tuple[int, str]] = ()
-    ) -> None:
+    def set_relays(self, sets: Mapping[int, list[Gateway]], draining_relays: Collection[tuple[int, str]] = ()) -> None:
         """Replace the configured sets of media relays.
 
         `draining_relays` lists the relays that get no new calls, as pairs of set number and relay
         name.
         """
-        self.relays_by_name = {
-            member.name: member for members in sets.values() for member in members
-        }
+        self.relays_by_name = {member.name: member for members in sets.values() for member in members}
         self.relay_sets_by_number = {}
         for set_number, members in sets.items():
-            in_use = [
-                member for member in members if (set_number, member.name) not in draining_relays
-            ]
+            in_use = [member for member in members if (set_number, member.name) not in draining_relays]
             self.relay_sets_by_number[set_number] = GatewaySet(in_use, ORDER_BY_WEIGHT)
 
     def select_relays(self, key: bytes, set_number: int = 0) -> GatewaySelector:
@@ -130,9 +107,7 @@ class MediaRelayClient:
         """
         wall_ms = self.worker.wall_ms
         relay_set = self.relay_sets_by_number.get(set_number) or GatewaySet([], ORDER_BY_WEIGHT)
-        return GatewaySelector(
-            relay_set, self.relay_health_table, _return_zero, _return_zero, wall_ms, key
-        )
+        return GatewaySelector(relay_set, self.relay_health_table, _return_zero, _return_zero, wall_ms, key)
 
     def send_command(
         self,
@@ -185,9 +160,7 @@ class MediaRelayClient:
         if response.get(b"result") == b"error" and not command.is_error_expected:
             self.worker.counters.add(MEDIA_RELAY_ERROR_RESPONSES, 1)
             reason = response.get(b"error-reason")
-            self.worker.log.warning(
-                "media relay returned an error", engine=command.relay_name, reason=reason
-            )
+            self.worker.log.warning("media relay returned an error", engine=command.relay_name, reason=reason)
         self._finish(command, response)
 
     def on_timeout(self, command: NgCommand) -> None:
@@ -211,10 +184,7 @@ class MediaRelayClient:
     def set_relay_health(self, relay_name: str, is_down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
         member = self.relays_by_name.get(relay_name)
-        if (
-            member is None
-            or self.relay_health_table.read_u32(member.state_table_row, IS_DOWN_FIELD) == is_down
-        ):
+        if member is None or self.relay_health_table.read_u32(member.state_table_row, IS_DOWN_FIELD) == is_down:
             return
         if health.set_gateway_health(
             self.relay_health_table, member.state_table_row, is_down, b"silent", self.worker.wall_ms
@@ -225,14 +195,9 @@ class MediaRelayClient:
     def is_relay_down(self, relay_name: str) -> bool:
         """Return True if a media relay is marked as down."""
         member = self.relays_by_name.get(relay_name)
-        return (
-            member is not None
-            and self.relay_health_table.read_u32(member.state_table_row, IS_DOWN_FIELD) != 0
-        )
+        return member is not None and self.relay_health_table.read_u32(member.state_table_row, IS_DOWN_FIELD) != 0
 
-    def delete_session(
-        self, relay_name: str, session_id: bytes, on_response: NgCallback, tag: bytes = b""
-    ) -> None:
+    def delete_session(self, relay_name: str, session_id: bytes, on_response: NgCallback, tag: bytes = b"") -> None:
         """Delete a call's session on a media relay.
 
         If a party's `tag` is given, the relay's response includes statistics. The command is queued
@@ -249,9 +214,7 @@ class MediaRelayClient:
 
     def _send_queued_deletes(self) -> None:
         """Send as many queued `delete` commands as may be in flight."""
-        while (
-            self.unsent_delete_commands and self.deletes_in_flight < MAX_SESSION_DELETES_IN_FLIGHT
-        ):
+        while self.unsent_delete_commands and self.deletes_in_flight < MAX_SESSION_DELETES_IN_FLIGHT:
             command = self.unsent_delete_commands.popleft()
             # its timeout would delay those of other relays
             if self.is_relay_down(command.relay_name):

@@ -12,11 +12,7 @@ from typing import Final
 
 from proxy.errors import CorruptRecord
 from proxy.features.media.zlib_format import compress, decompress
-from proxy.limits.bounds import (
-    MAX_MEDIA_RECORD_BYTES,
-    MAX_PARTIES_WITH_STORED_SDP,
-    MAX_SDP_BYTES_PER_CALL,
-)
+from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_PARTIES_WITH_STORED_SDP, MAX_SDP_BYTES_PER_CALL
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -135,11 +131,7 @@ class MediaSession:
         """
         sender_tag, receiver_tag = sender_receiver_tags(message)
         uses_srtp = b"RTP/SAVP" in self.sdp_by_tag[receiver_tag].received_sdp
-        return (
-            uses_srtp
-            and _FAX_MEDIA_LINE in sdp
-            and _FAX_MEDIA_LINE not in self.sdp_by_tag[sender_tag].received_sdp
-        )
+        return uses_srtp and _FAX_MEDIA_LINE in sdp and _FAX_MEDIA_LINE not in self.sdp_by_tag[sender_tag].received_sdp
 
     def move_to_relay(self, relay_name: str, session_number: int) -> None:
         """Switch the call to a new session on the media relay `relay_name`. This is done while a
@@ -148,9 +140,7 @@ class MediaSession:
 
         The previous session is remembered and keeps running until the offer is answered.
         """
-        self.previous_relay = (
-            self.previous_relay or f"{self.relay_name} {self.relay_call_id_suffix}"
-        )
+        self.previous_relay = self.previous_relay or f"{self.relay_name} {self.relay_call_id_suffix}"
         self.relay_name, self.relay_call_id_suffix = relay_name, str(session_number)
 
     def revert_to_previous_relay(self) -> None:
@@ -178,9 +168,7 @@ class MediaSession:
             return b""
         return party_sdp.rewritten_sdp if self.carries_sdp_answer(message) else b""
 
-    def update_offer_answer_state(
-        self, message: Message, received_sdp: bytes, rewritten_sdp: bytes
-    ) -> None:
+    def update_offer_answer_state(self, message: Message, received_sdp: bytes, rewritten_sdp: bytes) -> None:
         """Update the offer/answer state with a message's SDP. `received_sdp` is the original SDP,
         and `rewritten_sdp` the media relay's version of it.
         """
@@ -224,9 +212,7 @@ def decode_media_session(data: bytes) -> MediaSession:
         elif name in SESSION_BYTES_FIELDS_BY_RECORD_KEY:
             setattr(session, SESSION_BYTES_FIELDS_BY_RECORD_KEY[name], value)
         elif name in SESSION_STR_FIELDS_BY_RECORD_KEY:
-            setattr(
-                session, SESSION_STR_FIELDS_BY_RECORD_KEY[name], value.decode("utf-8", "replace")
-            )
+            setattr(session, SESSION_STR_FIELDS_BY_RECORD_KEY[name], value.decode("utf-8", "replace"))
     return session
 
 

@@ -18,10 +18,7 @@ from proxy.sip.message import Message
 
 
 def rewrite_sdp_for_stateless_forwarding(
-    worker: WorkerContext,
-    message: Message,
-    callback: Callable[[Message], None],
-    destination: Address | None = None,
+    worker: WorkerContext, message: Message, callback: Callable[[Message], None], destination: Address | None = None
 ) -> bool:
     """Have the media relay rewrite the SDP of a message that is forwarded without a transaction. If
     the result is True, `callback` is called with the message to forward.
@@ -30,9 +27,7 @@ def rewrite_sdp_for_stateless_forwarding(
     """
     if message.method not in SIP_METHODS_WITH_SDP:
         return False
-    if message.body_start == message.body_end and (
-        message.method == "ACK" or MediaAnchor not in worker.features
-    ):
+    if message.body_start == message.body_end and (message.method == "ACK" or MediaAnchor not in worker.features):
         return False
     dialog = _find_message_dialog(worker, message)
     media = None if dialog is None else get_sdp_rewriter(worker, dialog)
@@ -41,9 +36,7 @@ def rewrite_sdp_for_stateless_forwarding(
     if message.status >= 300:
         media.roll_back_offer(dialog, message)
         return False
-    return media.rewrite_sdp(
-        dialog, message, partial(_deliver_rewritten_message, message, callback), destination
-    )
+    return media.rewrite_sdp(dialog, message, partial(_deliver_rewritten_message, message, callback), destination)
 
 
 def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | None:
@@ -54,9 +47,7 @@ def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | Non
     call_tracker = worker.features.get(CallTracker)
     if call_tracker is None or call_tracker.bridged_calls is None or dialog.callee_leg_offset < 0:
         return worker.features.get(MediaAnchor)
-    handler: MediaAnchor | None = call_tracker.bridged_calls.sdp_rewriter_for_dialog(
-        dialog, call_tracker.stores_sdp
-    )
+    handler: MediaAnchor | None = call_tracker.bridged_calls.sdp_rewriter_for_dialog(dialog, call_tracker.stores_sdp)
     return handler
 
 
@@ -74,7 +65,5 @@ def _find_message_dialog(worker: WorkerContext, message: Message) -> Dialog | No
         return None
     dialog = None
     if not message.is_request and message.method == "INVITE":
-        dialog = tracker.find_dialog_created_by_invite(
-            message, parse_via(message.values(VIA)[1]).branch
-        )
+        dialog = tracker.find_dialog_created_by_invite(message, parse_via(message.values(VIA)[1]).branch)
     return dialog or tracker.match_dialog(message)

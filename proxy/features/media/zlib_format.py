@@ -43,12 +43,7 @@ def _reverse_bits(code: int, width: int) -> int:
 if not cython.compiled:
     SYMBOL_CODES, SYMBOL_WIDTHS, DISTANCE_CODES = [0] * 288, [0] * 288, [0] * 30
 # RFC 1951 §3.2.6
-for first, limit, width, first_code in (
-    (0, 144, 8, 0x30),
-    (144, 256, 9, 0x190),
-    (256, 280, 7, 0),
-    (280, 288, 8, 0xC0),
-):
+for first, limit, width, first_code in ((0, 144, 8, 0x30), (144, 256, 9, 0x190), (256, 280, 7, 0), (280, 288, 8, 0xC0)):
     for each in range(first, limit):
         SYMBOL_CODES[each] = _reverse_bits(first_code + each - first, width)
         SYMBOL_WIDTHS[each] = width
@@ -98,10 +93,7 @@ def _build_compressed_block(text: bytes) -> bytearray:
     while offset < size:
         length = match_start = 0
         if offset + _MIN_MATCH_BYTES <= size:
-            slot = 4 * (
-                (get_u32(p, offset) * HASH_MULTIPLIER & _MASK_32_BITS)
-                >> (32 - _MATCH_TABLE_HASH_BITS)
-            )
+            slot = 4 * ((get_u32(p, offset) * HASH_MULTIPLIER & _MASK_32_BITS) >> (32 - _MATCH_TABLE_HASH_BITS))
             match_start = get_u32(table, slot)
             put_u32(table, slot, offset)
             max_length = min(size - offset, _MAX_MATCH_BYTES)

@@ -30,10 +30,7 @@ from proxy.core.next_hop.flows import is_reachable
 from proxy.core.signing.flow_token import build_flow_token, nat_address_from_flow_tokens
 from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
-from proxy.features.path.granted_bindings import (
-    copy_register_with_granted_expiry,
-    copy_registrar_without_limits,
-)
+from proxy.features.path.granted_bindings import copy_register_with_granted_expiry, copy_registrar_without_limits
 from proxy.registrar.layout import TARGET_FROM_REGISTRATION_FLAG
 from proxy.registrar.lookup import Target, target_for
 from proxy.registrar.methods import ALL_METHODS_MASK
@@ -75,17 +72,11 @@ def add_path(forwarding_state: ForwardingState) -> None:
         if contact.uri:
             params.append(
                 build_flow_token(
-                    signer,
-                    _FLOW_TOKEN_PATH_PARAM,
-                    _PATH_TOKEN_ENCRYPTION_CONTEXT,
-                    contact.uri,
-                    nat_address,
+                    signer, _FLOW_TOKEN_PATH_PARAM, _PATH_TOKEN_ENCRYPTION_CONTEXT, contact.uri, nat_address
                 )
             )
             params.append(_build_hostport_path_param(_CONTACT_PATH_PARAM, parse_uri(contact.uri)))
-    listener = forwarding_state.worker.server_identity.contact_address(
-        forwarding_state.listener, b""
-    )
+    listener = forwarding_state.worker.server_identity.contact_address(forwarding_state.listener, b"")
     params.append(_build_hostport_path_param(_SOCKET_PATH_PARAM, parse_uri(b"sip:" + listener)))
     if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
         params.append(b";ob")
@@ -136,23 +127,15 @@ class EdgeProxy(Feature):
             return
         worker = forwarding_state.worker
         if forwarding_state.source.flow and worker.open_connection_tables is not None:
-            worker.open_connection_tables.mark_flow_as_used_by_registration(
-                forwarding_state.source.flow
-            )
+            worker.open_connection_tables.mark_flow_as_used_by_registration(forwarding_state.source.flow)
         if self._registrar is None or self._registrar[0] is not worker.registrar.rules:
-            self._registrar = (
-                worker.registrar.rules,
-                copy_registrar_without_limits(worker.registrar),
-            )
+            self._registrar = (worker.registrar.rules, copy_registrar_without_limits(worker.registrar))
         local_address: Address = worker.server_identity.listeners[forwarding_state.listener]
         with suppress(BadMessage):  # the phone already has its 200
             response = parse(worker.transaction_layer.last_response(forwarding_state.message))
             granted = copy_register_with_granted_expiry(forwarding_state.message, response)
             self._registrar[1].save(
-                granted,
-                forwarding_state.source,
-                local_address.hostport_with_uri_params,
-                worker.wall_ms,
+                granted, forwarding_state.source, local_address.hostport_with_uri_params, worker.wall_ms
             )
 
 
@@ -170,10 +153,8 @@ def _build_target_from_flow_token(forwarding_state: ForwardingState) -> Target:
                 signer, tokens, _FLOW_TOKEN_PATH_PARAM, _PATH_TOKEN_ENCRYPTION_CONTEXT, uri
             ):
                 for endpoint in _parse_hostports_in_path_param(tokens, _SOCKET_PATH_PARAM)[:1]:
-                    forwarding_state.outgoing_listener = (
-                        forwarding_state.worker.server_identity.listener_for_route_uri(
-                            parse_uri(b"sip:" + endpoint), forwarding_state.outgoing_listener
-                        )
+                    forwarding_state.outgoing_listener = forwarding_state.worker.server_identity.listener_for_route_uri(
+                        parse_uri(b"sip:" + endpoint), forwarding_state.outgoing_listener
                     )
                 target = target_for(uri)
                 target.received = nat_address
@@ -207,9 +188,7 @@ def _rebuild_contact_uris_from_path(forwarding_state: ForwardingState) -> list[b
     params = _TRANSPORT_PARAM_PATTERN.sub(b"", semicolon + params)
     return [
         scheme + b":" + user + at_sign + endpoint + params
-        for endpoint in _parse_hostports_in_path_param(
-            forwarding_state.flow_tokens, _CONTACT_PATH_PARAM
-        )
+        for endpoint in _parse_hostports_in_path_param(forwarding_state.flow_tokens, _CONTACT_PATH_PARAM)
     ]
 
 

@@ -14,18 +14,7 @@ from proxy.limits.bounds import MAX_EXPIRES_SECONDS
 from proxy.registrar.registration import contact_reg_id
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import Registrar
-from proxy.sip.header_ids import (
-    ALLOW,
-    CALL_ID,
-    CONTACT,
-    CSEQ,
-    EXPIRES,
-    FROM,
-    PATH,
-    TO,
-    USER_AGENT,
-    VIA,
-)
+from proxy.sip.header_ids import ALLOW, CALL_ID, CONTACT, CSEQ, EXPIRES, FROM, PATH, TO, USER_AGENT, VIA
 from proxy.sip.headers import ContactValue, parse_contacts, parse_expires
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri, uri_equal
@@ -84,11 +73,7 @@ def copy_register_with_granted_expiry(request: Message, response: Message) -> Me
         lines.append(b"Expires: %d" % requested)
     for contact in parse_contacts(request.headers(CONTACT)):
         seconds = requested if contact.expires < 0 else contact.expires
-        if (
-            seconds != 0
-            and not contact.is_wildcard
-            and (granted := _granted_expiry_s(contact, response)) >= 0
-        ):
+        if seconds != 0 and not contact.is_wildcard and (granted := _granted_expiry_s(contact, response)) >= 0:
             seconds = granted
         lines.append(b"Contact: " + _contact_with_expiry(contact, seconds))
     return parse(b"\r\n".join([*lines, b"Content-Length: 0", b"", b""]))
@@ -104,9 +89,7 @@ def _granted_expiry_s(contact: ContactValue, response: Message) -> int:
     try:
         uri = parse_uri(contact.uri)
         contacts = [
-            (parse_uri(item.uri), item)
-            for item in parse_contacts(response.headers(CONTACT))
-            if not item.is_wildcard
+            (parse_uri(item.uri), item) for item in parse_contacts(response.headers(CONTACT)) if not item.is_wildcard
         ]
     except BadMessage:
         return _expires_header(response)

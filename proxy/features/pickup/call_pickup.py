@@ -43,9 +43,7 @@ if TYPE_CHECKING:
 DIALOGS_PER_SCAN_BATCH: Final = 5_000  # dialog records scanned before yielding to the event loop
 _PAUSE_DURING_PICKUP_S: Final = 0.1
 _PICKUP_TIMEOUT_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
-_REPLACES_HEADERS_TEMPLATE: Final = (
-    b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
-)
+_REPLACES_HEADERS_TEMPLATE: Final = b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
 
 
 async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> bool:
@@ -62,46 +60,30 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
     if reject_unauthorized_pickup(request, pickup_user, allow_anyone):
         return True
     domains = worker.registrar.rules.domains
-    calls = UserCallIndex(
-        worker.dialog_tracker.store.table, worker.registrar.location_table, domains
-    )
+    calls = UserCallIndex(worker.dialog_tracker.store.table, worker.registrar.location_table, domains)
     await _scan_early_dialogs(request, calls, worker.dialog_tracker.store.table)
     aor = domains.aor_key_for_uri(parse_uri(uri_with(request.uri, user, None, None)))
-    call_role = next(
-        iter(calls.find_calls_of_user(aor, calls.registered_phones(aor, worker.wall))), None
-    )
+    call_role = next(iter(calls.find_calls_of_user(aor, calls.registered_phones(aor, worker.wall))), None)
     if call_role is None or call_role.callee_leg is None or not call_role.is_ringing:
         return False
     call, caller = call_role.dialog_record, call_role.dialog_record.caller
     phone = (
-        _find_registered_contact(worker, call.from_uri, caller.contact)
-        if is_party_still_in_call(call, True)
-        else None
+        _find_registered_contact(worker, call.from_uri, caller.contact) if is_party_still_in_call(call, True) else None
     )
     if phone is None:
-        await _pick_up_by_forking_invite(
-            request, call, b"sip:" + pickup_user.aor if pickup_user else b""
-        )
+        await _pick_up_by_forking_invite(request, call, b"sip:" + pickup_user.aor if pickup_user else b"")
         return True
-    replaces = b"%b;to-tag=%b;from-tag=%b;early-only" % (
-        call.call_id,
-        caller.tag,
-        call_role.callee_leg.tag,
-    )
+    replaces = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, call_role.callee_leg.tag)
     hiding_state = topology_hiding_state_of_leg(call, call_role.callee_leg)
     if hiding_state is not None:
-        replaces = encrypt_dialog_ids_in_header(
-            worker.branch_and_route_signer, hiding_state, False, replaces
-        )
+        replaces = encrypt_dialog_ids_in_header(worker.branch_and_route_signer, hiding_state, False, replaces)
     request.add_header(b"Replaces", replaces)
     request.add_header(b"Require", b"replaces")  # a phone without Replaces support would just ring
     request.relay([phone])
     return True
 
 
-def reject_unauthorized_pickup(
-    request: ProxyRequest, pickup_user: User | None, allow_anyone: bool
-) -> bool:
+def reject_unauthorized_pickup(request: ProxyRequest, pickup_user: User | None, allow_anyone: bool) -> bool:
     """Reject a call pickup request whose sender is not authorized, and return True if the pickup
     must not proceed.
 
@@ -128,9 +110,7 @@ def _may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
     return is_same_tenant(request.worker, parse_uri(b"sip:" + pickup_user.aor), domain)
 
 
-async def _scan_early_dialogs(
-    request: ProxyRequest, calls: UserCallIndex, table: SharedHashTable
-) -> None:
+async def _scan_early_dialogs(request: ProxyRequest, calls: UserCallIndex, table: SharedHashTable) -> None:
     """Add all early (ringing) dialogs in the dialog table `table` to the index `calls`.
 
     The scan pauses after each batch, so that the worker can handle other messages.
@@ -149,15 +129,10 @@ async def _scan_early_dialogs(
 def _find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
     """Return the user's registered binding that has this Contact, or None."""
     phones = worker.registrar.lookup_targets(parse_uri(user), "", worker.wall)
-    return next(
-        (phone for phone in phones if normalize_contact(phone.uri) == normalize_contact(contact)),
-        None,
-    )
+    return next((phone for phone in phones if normalize_contact(phone.uri) == normalize_contact(contact)), None)
 
 
-async def _pick_up_by_forking_invite(
-    request: ProxyRequest, call: DialogRecord, user: bytes
-) -> None:
+async def _pick_up_by_forking_invite(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
     """Pick up a ringing call whose caller, such as a carrier, cannot be sent Replaces.
 
     The pickup phone's own call gets a 180. The caller's INVITE is then forked to that phone, with a
@@ -177,9 +152,7 @@ async def _pick_up_by_forking_invite(
     # a PBX may be called at its address
     if not nat_address and is_trusted_source(worker, request.source):
         nat_address = (
-            request.source.hostport_with_uri_params
-            if canonical_uri_host(contact) == request.source.host
-            else b""
+            request.source.hostport_with_uri_params if canonical_uri_host(contact) == request.source.host else b""
         )
     # the phone must have its early dialog before it is replaced
     await request.pause(_PAUSE_DURING_PICKUP_S)
@@ -203,9 +176,7 @@ def add_pickup_branch(worker: WorkerContext, encoded_pickup_request: bytes) -> N
     `encoded_pickup_request` is the internal message from the worker that handles the pickup
     request.
     """
-    socket, _, _, key, user, contact, nat_address, replaces_headers = encoded_pickup_request.split(
-        b"\r\n", 7
-    )
+    socket, _, _, key, user, contact, nat_address, replaces_headers = encoded_pickup_request.split(b"\r\n", 7)
     target = _find_registered_contact(worker, user, contact)
     if target is None:
         target = make_target_behind_nat(contact, nat_address, socket)

@@ -98,11 +98,7 @@ class DialplanRuleSet:
         """Return the dial plan rule with the highest precedence that matches `number`, or None."""
         exact_matches = (self.exact_rules.get(number), self.caseless_rules.get(number.lower()))
         candidates = [rule for rule in exact_matches if rule is not None]
-        matching = (
-            pattern
-            for pattern in self.regex_rules
-            if pattern.pattern and pattern.pattern.search(number)
-        )
+        matching = (pattern for pattern in self.regex_rules if pattern.pattern and pattern.pattern.search(number))
         candidates += [rule for rule in (next(matching, None),) if rule is not None]
         return min(candidates, default=None)
 
@@ -165,10 +161,7 @@ def parse_rule_row(row: DatabaseRow, row_index: int) -> tuple[int, DialplanRule 
     """
     fields = [(value or b"").decode("utf-8", "replace") for value in row]
     texts = dict(zip(DIALPLAN_TABLE_COLUMNS, fields, strict=True))
-    numbers = {
-        name: _parse_int_column(texts[name], name)
-        for name in ("dpid", "pr", "match_op", "disabled")
-    }
+    numbers = {name: _parse_int_column(texts[name], name) for name in ("dpid", "pr", "match_op", "disabled")}
     if numbers["disabled"]:
         return numbers["dpid"], None
     match, subst, replacement = texts["match_exp"], texts["subst_exp"], texts["repl_exp"]
@@ -177,23 +170,13 @@ def parse_rule_row(row: DatabaseRow, row_index: int) -> tuple[int, DialplanRule 
     if numbers["match_op"] not in (MATCH_EQUAL, MATCH_REGEX):
         raise ValueError(f"{match!r} has an invalid match_op {numbers['match_op']}: use 0 or 1")
     if "$" in replacement:
-        raise ValueError(
-            f"{match!r} has a variable in its repl_exp: substitute it in the policy instead"
-        )
+        raise ValueError(f"{match!r} has a variable in its repl_exp: substitute it in the policy instead")
     is_case_sensitive = _parse_int_column(texts["match_flags"], "match_flags") & 1 == 0
-    pattern = (
-        _compile_regex(match, is_case_sensitive) if numbers["match_op"] == MATCH_REGEX else None
-    )
+    pattern = _compile_regex(match, is_case_sensitive) if numbers["match_op"] == MATCH_REGEX else None
     subst_pattern = _compile_regex(subst, is_case_sensitive) if subst else None
-    highest_group = (
-        max(map(int, _BACKREFERENCE_PATTERN.findall(replacement)), default=0)
-        if subst_pattern
-        else 0
-    )
+    highest_group = max(map(int, _BACKREFERENCE_PATTERN.findall(replacement)), default=0) if subst_pattern else 0
     if subst_pattern and highest_group > subst_pattern.groups:
-        raise ValueError(
-            f"{match!r} has a repl_exp with \\{highest_group}, which its subst_exp lacks"
-        )
+        raise ValueError(f"{match!r} has a repl_exp with \\{highest_group}, which its subst_exp lacks")
     rank = numbers["pr"], row_index
     return numbers["dpid"], DialplanRule(
         rank, match, pattern, is_case_sensitive, subst_pattern, replacement, texts["attrs"]
@@ -208,15 +191,11 @@ def _parse_int_column(text: str, column: str) -> int:
 
 
 def _compile_regex(expression: str, is_case_sensitive: bool) -> re.Pattern[str]:
-    unknown = [
-        name for name in _POSIX_CLASS_PATTERN.findall(expression) if name not in _POSIX_CLASSES
-    ]
+    unknown = [name for name in _POSIX_CLASS_PATTERN.findall(expression) if name not in _POSIX_CLASSES]
     if unknown:
         raise ValueError(f"{expression!r} uses the unsupported character class [:{unknown[0]}:]")
     translated = _POSIX_CLASS_PATTERN.sub(lambda match: _POSIX_CLASSES[match[1]], expression)
     try:
         return re.compile(translated, re.ASCII if is_case_sensitive else re.ASCII | re.IGNORECASE)
     except (re.error, OverflowError) as error:
-        raise ValueError(
-            f"{expression!r} is not a valid Python regular expression: {error}"
-        ) from None
+        raise ValueError(f"{expression!r} is not a valid Python regular expression: {error}") from None

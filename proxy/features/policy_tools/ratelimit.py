@@ -39,9 +39,7 @@ class Ratelimit:
         self._configured_pipes = configured_pipes
         self._default_algorithm = algorithms.rate_limit_algorithm_id(default_algorithm)
 
-    def admit_request(
-        self, name: str, limit: int | None, algorithm: str | None, now: float
-    ) -> bool:
+    def admit_request(self, name: str, limit: int | None, algorithm: str | None, now: float) -> bool:
         """Return True if the rate limit (pipe) called `name` admits one more request. Raise
         ValueError if no limit is given or configured.
         """
@@ -54,33 +52,22 @@ class Ratelimit:
         if limit is None:
             raise ValueError(f"pipe {name} is not declared in [ratelimit] pipes and has no limit")
         if not 0 <= limit <= bounds.MAX_RATE_LIMIT_REQUEST_COUNT:
-            raise ValueError(
-                f"limit must be 0 to {bounds.MAX_RATE_LIMIT_REQUEST_COUNT}, not {limit}"
-            )
+            raise ValueError(f"limit must be 0 to {bounds.MAX_RATE_LIMIT_REQUEST_COUNT}, not {limit}")
         if algorithm is not None:
             # avoids a function call for the usual spelling
             requested_id = ALGORITHM_IDS_BY_NAME.get(algorithm)
-            algorithm_id = (
-                algorithms.rate_limit_algorithm_id(algorithm)
-                if requested_id is None
-                else requested_id
-            )
+            algorithm_id = algorithms.rate_limit_algorithm_id(algorithm) if requested_id is None else requested_id
         key = name.encode("utf-8", "surrogateescape")  # the name may come from non-UTF-8 bytes
         verdict = self.pipes.check_request(key, limit, algorithm_id, int(now * 1000))
         if verdict == _VERDICT_ADMITTED:
             return True
         self.counters.add(
-            RATE_LIMIT_TABLE_FULL_ERRORS
-            if verdict == _VERDICT_TABLE_FULL
-            else REQUESTS_OVER_RATE_LIMIT,
-            1,
+            RATE_LIMIT_TABLE_FULL_ERRORS if verdict == _VERDICT_TABLE_FULL else REQUESTS_OVER_RATE_LIMIT, 1
         )
         return False
 
 
-def check_rate_limit(
-    worker: WorkerContext, name: str, limit: int | None, algorithm: str | None
-) -> bool:
+def check_rate_limit(worker: WorkerContext, name: str, limit: int | None, algorithm: str | None) -> bool:
     """Check the rate limit called `name` (an OpenSIPS pipe). If this use is within the limit, count
     it and return True. `limit` and `algorithm` override the configured values.
     """

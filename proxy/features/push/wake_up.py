@@ -24,11 +24,7 @@ from proxy.core.next_hop.flows import is_reachable
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.errors import ShmError
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
-from proxy.features.lookups.http_lookup import (
-    PUSH_NOTIFICATION_URL_MARKER,
-    HttpLookupClient,
-    HttpResult,
-)
+from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookupClient, HttpResult
 from proxy.features.stored_requests.request_store import RequestStore, make_stored_request_key
 from proxy.limits import counters as counter_ids
 from proxy.registrar.edit import LocationEditor
@@ -70,12 +66,7 @@ class BranchAwaitingPush(TimerOwner):
     """
 
     def __init__(
-        self,
-        notifier: PushNotifier,
-        branch: Branch,
-        push_contact: PushRecipient,
-        request: Message,
-        now: float,
+        self, notifier: PushNotifier, branch: Branch, push_contact: PushRecipient, request: Message, now: float
     ) -> None:
         self.notifier = notifier
         self.branch = branch
@@ -137,9 +128,7 @@ class PushNotifier(Feature):
         if not is_awake and not self._store_and_push(waiting_branch, now):
             self._close_waiting_branch(waiting_branch, now)
             return True
-        self.worker.transaction_layer.timers.start(
-            now, _FAST_REGISTRATION_POLL_INTERVAL_S, waiting_branch, 0
-        )
+        self.worker.transaction_layer.timers.start(now, _FAST_REGISTRATION_POLL_INTERVAL_S, waiting_branch, 0)
         return not is_awake
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
@@ -149,12 +138,7 @@ class PushNotifier(Feature):
         fork = cast("Fork", branch.fork)
         target = branch.target
         push_client = target.push_notification_data
-        if (
-            fork is None
-            or fork.final_status
-            or branch.is_failover_stopped
-            or status == STATUS_REQUEST_TIMEOUT
-        ):
+        if fork is None or fork.final_status or branch.is_failover_stopped or status == STATUS_REQUEST_TIMEOUT:
             return
         if (
             push_client is None
@@ -193,19 +177,11 @@ class PushNotifier(Feature):
         if HttpLookupClient not in worker.features:
             return
         call_id = waiting_branch.request.call_id.decode("utf-8", "replace")
-        push = {
-            "event": event,
-            **waiting_branch.push_contact.push_parameters(event),
-            "call_id": call_id,
-        }
+        push = {"event": event, **waiting_branch.push_contact.push_parameters(event), "call_id": call_id}
         body = orjson.dumps(push | waiting_branch.caller_id_for_push)
         worker.counters.add(counter_ids.PUSH_NOTIFICATIONS_SENT, 1)
         lookup = worker.features[HttpLookupClient].start_lookup(
-            PUSH_NOTIFICATION_URL_MARKER,
-            body,
-            "application/json",
-            _PUSH_SERVICE_TIMEOUT_S,
-            worker.now,
+            PUSH_NOTIFICATION_URL_MARKER, body, "application/json", _PUSH_SERVICE_TIMEOUT_S, worker.now
         )
         if lookup.is_done:
             self.on_push_response(waiting_branch, lookup.outcome())
@@ -230,16 +206,12 @@ class PushNotifier(Feature):
             )
             with suppress(ShmError):
                 editor.remove_push_token(
-                    waiting_branch.push_contact.aor,
-                    waiting_branch.push_contact.token,
-                    worker.wall_ms,
+                    waiting_branch.push_contact.aor, waiting_branch.push_contact.token, worker.wall_ms
                 )
 
     # -- waiting for phones ------------------------------------------------------------------
 
-    def poll_for_reregistration_after_push(
-        self, waiting_branch: BranchAwaitingPush, now: float
-    ) -> bool:
+    def poll_for_reregistration_after_push(self, waiting_branch: BranchAwaitingPush, now: float) -> bool:
         """Check whether the phone of a branch that waits for a push has re-registered.
 
         Return True if the branch has to keep waiting.
@@ -247,17 +219,8 @@ class PushNotifier(Feature):
         branch, fork = waiting_branch.branch, waiting_branch.branch.fork
         if branch.state == FINAL_RESPONSE_RECEIVED and not branch.status:
             return False  # taken over by another node, which needs the stored request
-        if (
-            fork is None
-            or fork.final_status
-            or branch.state > CALLING
-            or branch.is_failover_stopped
-        ):
-            if (
-                waiting_branch.stored_request_key
-                and branch.is_failover_stopped
-                and not branch.has_provisional_response
-            ):
+        if fork is None or fork.final_status or branch.state > CALLING or branch.is_failover_stopped:
+            if waiting_branch.stored_request_key and branch.is_failover_stopped and not branch.has_provisional_response:
                 self._send_cancel_push(waiting_branch)
             # a MESSAGE branch is never cancelled
             if fork is not None and branch.state == RESOLVING_DNS:
@@ -295,8 +258,7 @@ class PushNotifier(Feature):
             if (
                 new_push_client
                 and new_push_client.token == push_client.token
-                and new_push_client.last_register_fingerprint
-                != push_client.last_register_fingerprint
+                and new_push_client.last_register_fingerprint != push_client.last_register_fingerprint
             ):
                 return self._route_to_phone(waiting_branch, target)
         return None
@@ -316,21 +278,14 @@ class PushNotifier(Feature):
                 return target
         return phone if is_reachable(worker, phone) else None
 
-    def _call_woken_phone(
-        self, waiting_branch: BranchAwaitingPush, phone: Target, now: float
-    ) -> None:
+    def _call_woken_phone(self, waiting_branch: BranchAwaitingPush, phone: Target, now: float) -> None:
         """Replace a waiting branch with one to the re-registered phone."""
         self.worker.counters.add(counter_ids.PHONES_REGISTERED_AFTER_PUSH, 1)
         branch, client = waiting_branch.branch, waiting_branch.branch.client_transaction
         old_target = branch.target
-        if client is not None and (phone.uri, phone.received) == (
-            old_target.uri,
-            old_target.received,
-        ):
+        if client is not None and (phone.uri, phone.received) == (old_target.uri, old_target.received):
             if not client.address.transport:  # UDP: it has missed all retransmissions so far
-                self.worker.transaction_layer.send_stateless(
-                    client.datagram, client.address, client.listener
-                )
+                self.worker.transaction_layer.send_stateless(client.datagram, client.address, client.listener)
             return
         fork = cast("Fork", branch.fork)
         phone.push_notification_data = None  # no second push
@@ -378,8 +333,5 @@ def caller_id_for_push_notification(forwarding_state: ForwardingState) -> dict[s
     address = parse_name_addr(changed_from or message.value(message.first_header_index(FROM)))
     if asks_for_identity_privacy(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
         return {"caller": "", "name": ""}
-    caller, name = (
-        part.decode("utf-8", "replace")[:_MAX_CALLER_ID_CHARS]
-        for part in (address.uri, address.display)
-    )
+    caller, name = (part.decode("utf-8", "replace")[:_MAX_CALLER_ID_CHARS] for part in (address.uri, address.display))
     return {"caller": caller, "name": name}

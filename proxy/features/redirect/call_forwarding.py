@@ -61,11 +61,7 @@ async def _route_redirected(
     The forwarded call counts as made by `owner`, the user whose phone sent the 3xx. If the
     forwarded call fails, the request gets its previous Request-URI and headers back.
     """
-    forwarding, previous_outcome, forwarder = (
-        request.forwarding,
-        request.outcome,
-        request.forwarded_by,
-    )
+    forwarding, previous_outcome, forwarder = (request.forwarding, request.outcome, request.forwarded_by)
     uri = forwarding.request_uri
     changes = forwarding.pending_header_changes
     message = _message_before_media_relay(request)
@@ -97,9 +93,7 @@ async def _route_redirected(
         forwarding.pending_header_changes, forwarding.message = changes, message
         # Rewritten headers stay in `originals`, because late responses still carry them.
         for header, value in [*forwarding.headers_before_rewrite.items()]:
-            forwarding.rewrite_from_to_or_call_id(
-                header, forwarding.header_changes().new_header_value(header) or value
-            )
+            forwarding.rewrite_from_to_or_call_id(header, forwarding.header_changes().new_header_value(header) or value)
     return final_outcome
 
 
@@ -138,9 +132,7 @@ def _next_redirect_uri(
     except BadMessage:
         return b""
     for contact in sorted(
-        contacts,
-        key=lambda contact_value: contact_value.q if contact_value.q >= 0 else DEFAULT_Q,
-        reverse=True,
+        contacts, key=lambda contact_value: contact_value.q if contact_value.q >= 0 else DEFAULT_Q, reverse=True
     ):
         try:
             uri = parse_uri(contact.uri.partition(b"?")[0])

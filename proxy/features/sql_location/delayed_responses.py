@@ -16,11 +16,7 @@ from typing import Any, Protocol
 from proxy.constants import reason_phrase
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
-from proxy.limits.counters import (
-    DATABASE_WAIT_QUEUE_OVERFLOWS,
-    DATABASE_WAIT_TIMEOUTS,
-    RESPONSES_DELAYED_FOR_DATABASE,
-)
+from proxy.limits.counters import DATABASE_WAIT_QUEUE_OVERFLOWS, DATABASE_WAIT_TIMEOUTS, RESPONSES_DELAYED_FOR_DATABASE
 from proxy.registrar.binding import decode_bindings
 from proxy.registrar.record import binding_count
 from proxy.registrar.save import RegisterResult
@@ -77,16 +73,10 @@ class DelayedRegisterResponses(Feature):
         Return True if this feature will send the response, or False if the 200 can be sent at once.
         """
         worker = request.worker
-        return self.queue_until_bindings_stored(
-            request, result, worker.registrar.location_table, worker.now
-        )
+        return self.queue_until_bindings_stored(request, result, worker.registrar.location_table, worker.now)
 
     def queue_until_bindings_stored(
-        self,
-        request: ServerRequest,
-        result: RegisterResult,
-        table: LocationTableInterface,
-        now: float,
+        self, request: ServerRequest, result: RegisterResult, table: LocationTableInterface, now: float
     ) -> bool:
         """Queue the 200 to a REGISTER until the database has stored the bindings.
 
@@ -101,10 +91,7 @@ class DelayedRegisterResponses(Feature):
         else:
             position = self.table_change_ring.head_position
             version = _newest_binding_version(request, result, table)
-        if (
-            self.table_change_ring.position_processed_by_reader(self.storage_process_reader_index)
-            >= position
-        ):
+        if self.table_change_ring.position_processed_by_reader(self.storage_process_reader_index) >= position:
             return self.rejected_writes.reload_if_changed() and self._reject_if_not_stored(
                 request, result, position, version
             )
@@ -121,17 +108,13 @@ class DelayedRegisterResponses(Feature):
         """Send the delayed responses to all REGISTERs whose binding changes have now reached the
         database. `data` is ignored; it exists only so that this method can be used as a callback.
         """
-        stored_position = self.table_change_ring.position_processed_by_reader(
-            self.storage_process_reader_index
-        )
+        stored_position = self.table_change_ring.position_processed_by_reader(self.storage_process_reader_index)
         # read after `stored_position`, so it has all rejections up to there
         has_new_rejections = self.rejected_writes.reload_if_changed()
         queue = self.queue
         while queue and queue[0][0] <= stored_position:
             position, _, request, result, version = queue.popleft()
-            if not has_new_rejections or not self._reject_if_not_stored(
-                request, result, position, version
-            ):
+            if not has_new_rejections or not self._reject_if_not_stored(request, result, position, version):
                 request.send_response(result.status, result.reason, result.headers, b"")
 
     def reject_timed_out_registers(self, now: float) -> None:
@@ -156,9 +139,7 @@ class DelayedRegisterResponses(Feature):
         """
         if position <= self.rejected_writes.complete_from_ring_position:
             self._reply_503(request)
-        elif (
-            hash_aor_and_version(result.aor, version) in self.rejected_writes.rejected_change_hashes
-        ):
+        elif hash_aor_and_version(result.aor, version) in self.rejected_writes.rejected_change_hashes:
             request.send_response(500, reason_phrase(500), b"", b"")
         else:
             return False
@@ -168,16 +149,12 @@ class DelayedRegisterResponses(Feature):
         request.send_response(503, reason_phrase(503), self.retry_after_header, b"")
 
 
-def _newest_binding_version(
-    request: ServerRequest, result: RegisterResult, table: LocationTableInterface
-) -> int:
+def _newest_binding_version(request: ServerRequest, result: RegisterResult, table: LocationTableInterface) -> int:
     """Return the newest version among the bindings with this REGISTER's Call-ID, or 0."""
     record = table.read_with_cas_token(result.aor)[0]
     if record is None or binding_count(record) < 0:
         return 0
     versions = [
-        binding.replication_version
-        for binding in decode_bindings(record)
-        if binding.call_id == request.message.call_id
+        binding.replication_version for binding in decode_bindings(record) if binding.call_id == request.message.call_id
     ]
     return max(versions, default=0)

@@ -54,11 +54,7 @@ class _PendingLocationFetch:
     """A request that is waiting for its Request-URI's bindings from the database."""
 
     def __init__(
-        self,
-        location_client: SqlOnlyLocationClient,
-        request: ServerRequest,
-        policy: Any,
-        aor_key: bytes,
+        self, location_client: SqlOnlyLocationClient, request: ServerRequest, policy: Any, aor_key: bytes
     ) -> None:
         self.location_client = location_client
         self.request = request
@@ -86,10 +82,7 @@ class SqlOnlyLocationClient(Feature):
     """
 
     def __init__(
-        self,
-        worker: WorkerContext,
-        storage_request_sender: StorageRequestSender,
-        retry_after_header: bytes,
+        self, worker: WorkerContext, storage_request_sender: StorageRequestSender, retry_after_header: bytes
     ) -> None:
         self.worker = worker
         self.storage_request_sender = storage_request_sender

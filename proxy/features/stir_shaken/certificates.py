@@ -16,11 +16,7 @@ import orjson
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.lookups.http_lookup import HttpResult
-from proxy.features.stir_shaken.verdict import (
-    STATUS_BAD_IDENTITY_INFO,
-    STATUS_VERIFIED,
-    VerificationError,
-)
+from proxy.features.stir_shaken.verdict import STATUS_BAD_IDENTITY_INFO, STATUS_VERIFIED, VerificationError
 
 CERTIFICATE_LOOKUP_URL_PREFIX: Final = "certificate:"  # prefix of the URL in a request to `lookups`
 MAX_CACHED_CERTIFICATES: Final = 4_096

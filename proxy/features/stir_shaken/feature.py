@@ -16,11 +16,7 @@ from proxy.features.stir_shaken.signing import AuthenticationService
 from proxy.features.stir_shaken.verdict import STATUS_USE_IDENTITY_HEADER, Verdict
 from proxy.features.stir_shaken.verification import UNSIGNED_VERDICT, VerificationService
 from proxy.features.stir_shaken.verstat import set_verstat
-from proxy.limits.counters import (
-    STIR_UNSIGNED_CALLS_RECEIVED,
-    STIR_VERIFICATIONS_FAILED,
-    STIR_VERIFIED,
-)
+from proxy.limits.counters import STIR_UNSIGNED_CALLS_RECEIVED, STIR_VERIFICATIONS_FAILED, STIR_VERIFIED
 from proxy.registrar.lookup import Target
 from proxy.transaction.timers import TimerOwner
 
@@ -81,9 +77,7 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
     call = feature.get_or_create_call_state(request)
     if call.verification_result is None:  # the policy runs again for each redirect
         failure = (
-            STIR_UNSIGNED_CALLS_RECEIVED
-            if verdict.status == STATUS_USE_IDENTITY_HEADER
-            else STIR_VERIFICATIONS_FAILED
+            STIR_UNSIGNED_CALLS_RECEIVED if verdict.status == STATUS_USE_IDENTITY_HEADER else STIR_VERIFICATIONS_FAILED
         )
         request.worker.counters.add(STIR_VERIFIED if verdict.ok else failure, 1)
     call.verification_result = verdict
@@ -99,9 +93,7 @@ class StirShakenCallState(TimerOwner):
     """
 
     def __init__(
-        self,
-        request: ProxyRequest,
-        call_states_by_invite: dict[ForwardingState, StirShakenCallState],
+        self, request: ProxyRequest, call_states_by_invite: dict[ForwardingState, StirShakenCallState]
     ) -> None:
         self.request = request
         self.call_states_by_invite = call_states_by_invite
@@ -125,9 +117,7 @@ class StirShakenCallState(TimerOwner):
         if is_finished or timer >= _MAX_POLLS_FOR_FINAL_RESPONSE:
             del self.call_states_by_invite[request.forwarding]
         else:
-            request.worker.transaction_layer.timers.start(
-                now, _CALL_STATE_CLEANUP_INTERVAL_S, self, timer + 1
-            )
+            request.worker.transaction_layer.timers.start(now, _CALL_STATE_CLEANUP_INTERVAL_S, self, timer + 1)
 
     def sign(self, signer: AuthenticationService) -> bool:
         """Sign the INVITE, replacing any header lines that an earlier signing has added.
@@ -203,10 +193,7 @@ class StirShaken(Feature):
         position, this feature's hook might never be called.
         """
         super().attach_hooks(feature_registry)
-        feature_registry.hooks_for_create_fork = (
-            self,
-            *feature_registry.hooks_for_create_fork[:-1],
-        )
+        feature_registry.hooks_for_create_fork = (self, *feature_registry.hooks_for_create_fork[:-1])
 
     def get_or_create_call_state(self, request: ProxyRequest) -> StirShakenCallState:
         """Return the STIR/SHAKEN state of an INVITE, creating it on first use."""
@@ -216,9 +203,7 @@ class StirShaken(Feature):
                 request, self.call_states_by_invite
             )
             worker = request.worker
-            worker.transaction_layer.timers.start(
-                worker.now, _CALL_STATE_CLEANUP_INTERVAL_S, call, 0
-            )
+            worker.transaction_layer.timers.start(worker.now, _CALL_STATE_CLEANUP_INTERVAL_S, call, 0)
         return call
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:

@@ -26,9 +26,7 @@ def canonical_number(text: str) -> str:
     """Return a telephone number without "+" and visual separators; "" if `text` is not one."""
     number = text.removeprefix("+")
     if not (number.isascii() and number.isdigit()):
-        number = (
-            text.translate(_STRIP_SEPARATORS_TABLE) if _PHONE_NUMBER_PATTERN.fullmatch(text) else ""
-        )
+        number = text.translate(_STRIP_SEPARATORS_TABLE) if _PHONE_NUMBER_PATTERN.fullmatch(text) else ""
     return number if len(number) <= MAX_PHONE_NUMBER_DIGITS else ""
 
 
@@ -87,11 +85,7 @@ def calling_number(forwarding_state: ForwardingState) -> str:
         if forwarding_state.pending_header_changes is None
         else forwarding_state.pending_header_changes.new_header_value(FROM)
     )
-    return (
-        number_in_name_addr(new_value)
-        if new_value
-        else number_in_uri(forwarding_state.message.from_uri)
-    )
+    return number_in_name_addr(new_value) if new_value else number_in_uri(forwarding_state.message.from_uri)
 
 
 def received_calling_number(forwarding_state: ForwardingState) -> str:
@@ -109,9 +103,5 @@ def called_number(forwarding_state: ForwardingState) -> str:
         if forwarding_state.pending_header_changes is None
         else forwarding_state.pending_header_changes.new_header_value(TO)
     )
-    number = (
-        number_in_name_addr(new_value)
-        if new_value
-        else number_in_uri(forwarding_state.message.to_uri)
-    )
+    number = number_in_name_addr(new_value) if new_value else number_in_uri(forwarding_state.message.to_uri)
     return number or number_in_uri(forwarding_state.request_uri)

@@ -30,9 +30,7 @@ _CERTIFICATE_URL_PATTERN: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable 
 ORIGID_PATTERN: Final = re.compile(r"[ -~]{1,128}")
 
 _MAX_CACHED_HEADER_BYTES: Final = 1_024
-_IDENTITY_PARAM_PATTERN: Final = re.compile(
-    rb';\s*([\w-]+)\s*=\s*(?:<([^<>]*)>|"([^"]*)"|([^;\s]*))'
-)
+_IDENTITY_PARAM_PATTERN: Final = re.compile(rb';\s*([\w-]+)\s*=\s*(?:<([^<>]*)>|"([^"]*)"|([^;\s]*))')
 # a URL in <> may contain commas
 _IDENTITY_VALUE_PATTERN: Final = re.compile(rb"(?:[^,<]|<[^<>]*>|<)+")
 _TO_BASE64URL_TABLE: Final = bytes.maketrans(b"+/", b"-_")
@@ -80,9 +78,7 @@ class PassportEncoder:
         return signed_data + b"." + _encode_base64url(self._sign(signed_data)) + parameters
 
 
-def parse_identity_headers(
-    lines: Iterable[bytes],
-) -> tuple[list[Passport], list[VerificationError]]:
+def parse_identity_headers(lines: Iterable[bytes]) -> tuple[list[Passport], list[VerificationError]]:
     """Parse Identity header values. Return a list of the `shaken` and `div` PASSporTs, and a list
     of errors for the malformed ones.
 
@@ -122,9 +118,7 @@ def _parse_identity(value: bytes) -> Passport | None:
         raise _invalid_identity_error("the Identity header has no PASSporT")
     header, payload, signature = parts
     claims = _decode_json(payload)
-    return _passport_from_claims(
-        ppt, url, claims, header + b"." + payload, _decode_base64url(signature)
-    )
+    return _passport_from_claims(ppt, url, claims, header + b"." + payload, _decode_base64url(signature))
 
 
 def _parse_passport_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str]:
@@ -153,9 +147,7 @@ def _parse_passport_header(encoded_header: bytes, parameter_text: bytes) -> tupl
         raise _invalid_identity_error("the token is not a plain PASSporT")
     url = parameters.get(b"info", "")
     if not _CERTIFICATE_URL_PATTERN.fullmatch(url):
-        raise VerificationError(
-            STATUS_BAD_IDENTITY_INFO, "the info parameter is missing or malformed"
-        )
+        raise VerificationError(STATUS_BAD_IDENTITY_INFO, "the info parameter is missing or malformed")
     if header.get("x5u") != url:
         raise VerificationError(STATUS_BAD_IDENTITY_INFO, "x5u does not match the info parameter")
     return ppt, url
@@ -165,9 +157,7 @@ def _parse_passport_header(encoded_header: bytes, parameter_text: bytes) -> tupl
 _parse_passport_header_cached: Final = lru_cache(1_024)(_parse_passport_header)
 
 
-def _passport_from_claims(
-    ppt: str, url: str, claims: dict[str, Any], signed_data: bytes, signature: bytes
-) -> Passport:
+def _passport_from_claims(ppt: str, url: str, claims: dict[str, Any], signed_data: bytes, signature: bytes) -> Passport:
     """Validate the required claims of a PASSporT's JSON payload, and return them as a
     `Passport`.
     """

@@ -11,19 +11,8 @@ from typing import NamedTuple
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
-from proxy.features.stir_shaken.numbers import (
-    called_number,
-    calling_number,
-    number_in_uri,
-    received_calling_number,
-)
-from proxy.features.stir_shaken.passport import (
-    PPT_DIV,
-    PPT_SHAKEN,
-    Passport,
-    PassportEncoder,
-    parse_identity_headers,
-)
+from proxy.features.stir_shaken.numbers import called_number, calling_number, number_in_uri, received_calling_number
+from proxy.features.stir_shaken.passport import PPT_DIV, PPT_SHAKEN, Passport, PassportEncoder, parse_identity_headers
 from proxy.features.stir_shaken.verification import follow_div_passport_chain
 from proxy.limits.counters import STIR_DIV_PASSPORTS_CREATED, STIR_SIGNED
 from proxy.sip.header_ids import DATE, IDENTITY
@@ -73,9 +62,7 @@ class AuthenticationService:
         if not caller or not callee:
             return SigningResult(False)
         origid = origid or self._origid_of(forwarding)
-        self._add_passport(
-            forwarding, PPT_SHAKEN, caller, callee, {"attest": attestation_level, "origid": origid}
-        )
+        self._add_passport(forwarding, PPT_SHAKEN, caller, callee, {"attest": attestation_level, "origid": origid})
         # After a 3xx, To still has the number of the forwarding user.
         if request.forwarded_by is not None and request.aors_tried_in_redirects is not None:
             self._add_diversion(forwarding, caller, callee)
@@ -99,9 +86,7 @@ class AuthenticationService:
         diverted_number = dialled if dialled in destinations else destinations[-1]
         self._add_diversion(forwarding_state, original.orig, diverted_number)
 
-    def _add_diversion(
-        self, forwarding_state: ForwardingState, caller: str, diverted_number: str
-    ) -> None:
+    def _add_diversion(self, forwarding_state: ForwardingState, caller: str, diverted_number: str) -> None:
         """Add a `div` PASSporT (RFC 8946) for a call that is forwarded from `diverted_number` to
         the number in the Request-URI.
 
@@ -109,17 +94,10 @@ class AuthenticationService:
         """
         target = number_in_uri(forwarding_state.request_uri)
         if target and target != diverted_number:
-            self._add_passport(
-                forwarding_state, PPT_DIV, caller, target, {"div": {"tn": diverted_number}}
-            )
+            self._add_passport(forwarding_state, PPT_DIV, caller, target, {"div": {"tn": diverted_number}})
 
     def _add_passport(
-        self,
-        forwarding_state: ForwardingState,
-        ppt: str,
-        caller: str,
-        callee: str,
-        claims: dict[str, object],
+        self, forwarding_state: ForwardingState, ppt: str, caller: str, callee: str, claims: dict[str, object]
     ) -> None:
         """Add an Identity header whose PASSporT has `claims` plus `orig`, `dest` and `iat`. Add a
         Date header too if the request has none.

@@ -58,11 +58,7 @@ class Verdict:
         """The value of the `verstat` URI parameter, which tells phones the result."""
         if self.status == STATUS_VERIFIED:
             return "TN-Validation-Passed"
-        return (
-            "No-TN-Validation"
-            if self.status == STATUS_USE_IDENTITY_HEADER
-            else "TN-Validation-Failed"
-        )
+        return "No-TN-Validation" if self.status == STATUS_USE_IDENTITY_HEADER else "TN-Validation-Failed"
 
 
 class VerificationError(Exception):

@@ -6,12 +6,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.stir_shaken.certificates import SignerCertificate, SignerCertificateCache
 from proxy.features.stir_shaken.numbers import called_number, number_in_uri
-from proxy.features.stir_shaken.passport import (
-    PPT_DIV,
-    PPT_SHAKEN,
-    Passport,
-    parse_identity_headers,
-)
+from proxy.features.stir_shaken.passport import PPT_DIV, PPT_SHAKEN, Passport, parse_identity_headers
 from proxy.features.stir_shaken.verdict import (
     STATUS_INVALID_IDENTITY_HEADER,
     STATUS_STALE_DATE,
@@ -60,14 +55,10 @@ class VerificationService:
         now = request.worker.wall
         for passport in (original, *diversions):
             if abs(now - passport.iat) > self._max_passport_age_s:
-                detail = (
-                    f"iat is more than {self._max_passport_age_s} seconds from the current time"
-                )
+                detail = f"iat is more than {self._max_passport_age_s} seconds from the current time"
                 raise VerificationError(STATUS_STALE_DATE, detail)
             if passport.orig != caller:
-                raise VerificationError(
-                    STATUS_INVALID_IDENTITY_HEADER, "orig is not the calling number"
-                )
+                raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, "orig is not the calling number")
         destinations, unlinked = follow_div_passport_chain(original, diversions)
         if unlinked:
             detail = "a div PASSporT forwards a number that was not called"
@@ -77,13 +68,9 @@ class VerificationService:
         credential = await self._check_signature(request, original)
         for passport in diversions:
             await self._check_signature(request, passport)
-        return Verdict(
-            STATUS_VERIFIED, original.attest, original.origid, credential.service_provider_code
-        )
+        return Verdict(STATUS_VERIFIED, original.attest, original.origid, credential.service_provider_code)
 
-    async def _check_signature(
-        self, request: ProxyRequest, passport: Passport
-    ) -> SignerCertificate:
+    async def _check_signature(self, request: ProxyRequest, passport: Passport) -> SignerCertificate:
         """Verify a PASSporT's signature and return the signer's certificate; raise
         VerificationError if that fails.
         """

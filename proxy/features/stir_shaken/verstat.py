@@ -9,25 +9,15 @@ from typing import Final
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges
-from proxy.features.stir_shaken.numbers import (
-    ASSERTED_IDENTITY_HEADER_NAME,
-    asserted_identities,
-    number_in_name_addr,
-)
+from proxy.features.stir_shaken.numbers import ASSERTED_IDENTITY_HEADER_NAME, asserted_identities, number_in_name_addr
 from proxy.sip.header_ids import FROM
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.uri import parse_uri
 
-_CALLER_IDENTITY_HEADER_NAMES: Final = (
-    ASSERTED_IDENTITY_HEADER_NAME,
-    b"P-Preferred-Identity",
-    b"Remote-Party-ID",
-)
+_CALLER_IDENTITY_HEADER_NAMES: Final = (ASSERTED_IDENTITY_HEADER_NAME, b"P-Preferred-Identity", b"Remote-Party-ID")
 # Any character of a URI parameter may be percent-escaped (RFC 3261 §19.1.4).
 _VERSTAT_NAME_PATTERN: Final = b"".join(b"(?:%c|%%%x|%%%x)" % (c, c, c - 32) for c in b"verstat")
-_VERSTAT_START_PATTERN: Final = re.compile(
-    rb"(?:;|%%3b)\s*%b" % _VERSTAT_NAME_PATTERN, re.IGNORECASE
-)
+_VERSTAT_START_PATTERN: Final = re.compile(rb"(?:;|%%3b)\s*%b" % _VERSTAT_NAME_PATTERN, re.IGNORECASE)
 # The closing quote is optional, or an unterminated string would take quadratic time.
 _QUOTED_STRING_PATTERN: Final = rb'"(?:[^"\\]|\\.)*+"?'
 # Group 1 is a quoted string outside the parameter, such as a display name.
@@ -57,9 +47,7 @@ def set_verstat(forwarding_state: ForwardingState, number: str, verstat: str) ->
                 _replace_header(changes, name, cleaned)
     identities = asserted_identities(forwarding_state)
     marked = [
-        _with_verstat(identity, verstat)
-        if number and number_in_name_addr(identity) == number
-        else identity
+        _with_verstat(identity, verstat) if number and number_in_name_addr(identity) == number else identity
         for identity in identities
     ]
     if marked != identities:
@@ -75,9 +63,7 @@ def _without_verstat(value: bytes) -> bytes:
     if not _may_contain_verstat(value):
         return value
     # In a quoted string only the name is overwritten, in case a phone's parser is lenient.
-    return _VERSTAT_PARAM_PATTERN.sub(
-        lambda match: _VERSTAT_START_PATTERN.sub(b";-", match[1] or b""), value
-    )
+    return _VERSTAT_PARAM_PATTERN.sub(lambda match: _VERSTAT_START_PATTERN.sub(b";-", match[1] or b""), value)
 
 
 def _with_verstat(value: bytes, verstat: str) -> bytes:
@@ -104,6 +90,4 @@ def _replace_header(changes: HeaderChanges, name: bytes, values: list[bytes]) ->
 
 
 def _may_contain_verstat(text: bytes) -> bool:
-    return b"verstat" in text.lower() or (
-        b"%" in text and _VERSTAT_START_PATTERN.search(text) is not None
-    )
+    return b"verstat" in text.lower() or (b"%" in text and _VERSTAT_START_PATTERN.search(text) is not None)

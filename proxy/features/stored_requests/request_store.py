@@ -102,9 +102,7 @@ class RequestStore(Feature):
     is stored with each request to identify its owner.
     """
 
-    def __init__(
-        self, worker: WorkerContext, shared_request_table: LocationTable, worker_pid: int
-    ) -> None:
+    def __init__(self, worker: WorkerContext, shared_request_table: LocationTable, worker_pid: int) -> None:
         self.worker = worker
         self.shared_request_table = shared_request_table
         self.worker_pid = worker_pid
@@ -147,10 +145,7 @@ class RequestStore(Feature):
     def on_policy_resumed_after_failure(self, invite_key: bytes) -> None:
         """Remove a fallback response once the messages that replace it have been sent."""
         self.worker.transaction_layer.timers.start(
-            self.worker.now,
-            _NEXT_ITERATION_DELAY_S,
-            _StoredRequestRemovalTimer(self, invite_key),
-            0,
+            self.worker.now, _NEXT_ITERATION_DELAY_S, _StoredRequestRemovalTimer(self, invite_key), 0
         )
 
     def send_stored_failure_response(self, row: StoredRequest) -> None:
@@ -172,34 +167,24 @@ class RequestStore(Feature):
         """Store a request until the wall-clock second `expires_at`; return False if that fails."""
         origin, source = self.worker.registrar.rules.node, forwarding_state.source
         data = forwarding_state.message.data
-        row = StoredRequest(
-            expires_at, origin, self.worker_pid, forwarding_state.listener, source.sockaddr, data
-        )
+        row = StoredRequest(expires_at, origin, self.worker_pid, forwarding_state.listener, source.sockaddr, data)
         return self._write(key, row.encode_in_location_table_format())
 
     def remove(self, key: bytes) -> None:
         """Expire a stored request now, so that its removal is replicated to other nodes."""
         if self.shared_request_table.read_with_cas_token(key)[0] is not None:
             tombstone = Binding(_DUMMY_CONTACT_FOR_STORED_REQUESTS)
-            tombstone.expires_at, tombstone.origin_node = (
-                self.worker.wall,
-                self.worker.registrar.rules.node,
-            )
+            tombstone.expires_at, tombstone.origin_node = (self.worker.wall, self.worker.registrar.rules.node)
             self._write(key, tombstone)
 
     def _write(self, key: bytes, binding: Binding) -> bool:
         """Write a stored request, encoded as `binding`, to the shared table; return False on
         failure.
         """
-        binding.replication_version = self.worker.record_version_clock.next_version(
-            self.worker.wall_ms, 0
-        )
+        binding.replication_version = self.worker.record_version_clock.next_version(self.worker.wall_ms, 0)
         try:
             return commit_bindings(
-                self.shared_request_table,
-                key,
-                self.shared_request_table.read_with_cas_token(key)[1],
-                [binding],
+                self.shared_request_table, key, self.shared_request_table.read_with_cas_token(key)[1], [binding]
             )
         except ShmError:
             return False
@@ -220,9 +205,7 @@ class RequestStore(Feature):
         rows: list[StoredRequest] = []
         for batch in iter_batches(self.shared_request_table.scan, ROWS_PER_SCAN_BATCH):
             requests = [_decode_stored_request(payload) for _, payload in batch]
-            rows += [
-                row for row in requests if row is not None and row.expires_at > self.worker.wall
-            ]
+            rows += [row for row in requests if row is not None and row.expires_at > self.worker.wall]
         return rows
 
 

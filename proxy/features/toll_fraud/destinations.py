@@ -70,9 +70,7 @@ _TRUSTED_CALLEE_ROUTE_PARAM: Final = b";callee-trusted="
 _DIALLED_NUMBER_PATTERN: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 
 
-def is_destination_allowed(
-    forwarding_state: ForwardingState, target: Target, address: Address
-) -> bool:
+def is_destination_allowed(forwarding_state: ForwardingState, target: Target, address: Address) -> bool:
     """Return True if toll fraud protection allows the request to be sent to `address`.
 
     If not, the denial is logged and counted, and `target` is marked as denied.
@@ -83,19 +81,11 @@ def is_destination_allowed(
     ):
         return True
     if target.uri_source_flags == TARGET_FROM_REGISTRATION_FLAG:
-        is_allowed, origin = (
-            _is_address_allowed_for_binding(worker, target, address),
-            "registered contact",
-        )
+        is_allowed, origin = (_is_address_allowed_for_binding(worker, target, address), "registered contact")
     elif target.uri_source_flags == TARGET_FROM_SIGNED_ROUTE_FLAG:
-        is_allowed, origin = (
-            _is_address_allowed_for_dialog(forwarding_state, target, address),
-            "in-dialog target",
-        )
+        is_allowed, origin = (_is_address_allowed_for_dialog(forwarding_state, target, address), "in-dialog target")
     elif target.uri_source_flags == TARGET_FROM_UNSIGNED_ROUTE_FLAG:
-        is_known = bool(forwarding_state.authenticated_caller) or is_trusted_source(
-            worker, forwarding_state.source
-        )
+        is_known = bool(forwarding_state.authenticated_caller) or is_trusted_source(worker, forwarding_state.source)
         is_allowed = is_known or forwarding_state.message.method not in _CHARGEABLE_METHODS
         origin = "in-dialog target"
     else:
@@ -105,11 +95,7 @@ def is_destination_allowed(
         worker.counters.add(REQUESTS_TO_FORBIDDEN_TARGETS, 1)
         detail = b"%b %b leads to %b" % (origin.encode(), target.uri, address.hostport)
         log_denied_request(
-            forwarding_state,
-            REJECTED_FORBIDDEN_TARGET,
-            sip_status_for_denied_target(target),
-            detail,
-            target.aor,
+            forwarding_state, REJECTED_FORBIDDEN_TARGET, sip_status_for_denied_target(target), detail, target.aor
         )
     return is_allowed
 
@@ -119,11 +105,7 @@ def sip_status_for_denied_target(target: Target) -> int:
 
     It is 480 for a registered contact, as if the phone were unreachable, and otherwise 403.
     """
-    return (
-        STATUS_UNAVAILABLE
-        if target.uri_source_flags & TARGET_FROM_REGISTRATION_FLAG
-        else STATUS_FORBIDDEN
-    )
+    return STATUS_UNAVAILABLE if target.uri_source_flags & TARGET_FROM_REGISTRATION_FLAG else STATUS_FORBIDDEN
 
 
 def is_gateway_or_trusted_address(worker: WorkerContext, address: Address) -> bool:
@@ -174,9 +156,7 @@ def mark_target_as_redirected(forwarding_state: ForwardingState, target: Target)
 # -- bindings --------------------------------------------------------------------------------------
 
 
-def _is_address_allowed_for_binding(
-    worker: WorkerContext, binding: Target, address: Address
-) -> bool:
+def _is_address_allowed_for_binding(worker: WorkerContext, binding: Target, address: Address) -> bool:
     """Return True if a request for a registered contact may go to the protected `address`.
 
     `address` is a gateway or another trusted host. Toll fraud protection allows it if the REGISTER
@@ -224,9 +204,7 @@ def _is_own_or_trusted_host(worker: WorkerContext, address: Address) -> bool:
     return is_own_host or is_gateway_or_trusted_address(worker, address)
 
 
-def _is_trusted_host_behind_edge_proxy(
-    worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool
-) -> bool:
+def _is_trusted_host_behind_edge_proxy(worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool) -> bool:
     """Return True if the edge proxy `edge` would forward a request to a gateway or another trusted
     host.
 
@@ -265,17 +243,13 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
         member_sets = (set(item.members) for item in gateways.sets.values())
         return any(members & host_gateways and members & other_gateways for members in member_sets)
     group = worker.features[GatewayAndTrustedAddresses].address_group_id(host)
-    return group >= 0 and group == worker.features[GatewayAndTrustedAddresses].address_group_id(
-        other_host
-    )
+    return group >= 0 and group == worker.features[GatewayAndTrustedAddresses].address_group_id(other_host)
 
 
 # -- dialogs ---------------------------------------------------------------------------------------
 
 
-def _is_address_allowed_for_dialog(
-    forwarding_state: ForwardingState, target: Target, address: Address
-) -> bool:
+def _is_address_allowed_for_dialog(forwarding_state: ForwardingState, target: Target, address: Address) -> bool:
     """Return True if toll fraud protection lets an in-dialog request go to `address`.
 
     That address is a gateway or another trusted host. The request's recipient must be known to be
@@ -292,9 +266,7 @@ def _is_address_allowed_for_dialog(
         elif get_u32(payload, FLAGS_OFFSET) & FLAG_CALLER_TLS_VERIFIED:
             is_verified = True
         if is_verified or seen_at:
-            is_party = is_verified or _is_address_allowed_for_party(
-                forwarding_state.worker, seen_at, address, method
-            )
+            is_party = is_verified or _is_address_allowed_for_party(forwarding_state.worker, seen_at, address, method)
             # on the second pass of a spiral, the Route parameters prove the party
             if not is_party and not _route_proves_recipient_is_trusted(forwarding_state):
                 return False
@@ -308,15 +280,11 @@ def _is_address_allowed_for_dialog(
     ):
         return True  # that node checks the next hop
     if is_dialog_record_missing(forwarding_state):
-        return method != "REFER" and not _dials_number_not_signed_in_route(
-            forwarding_state, target.uri, address
-        )
+        return method != "REFER" and not _dials_number_not_signed_in_route(forwarding_state, target.uri, address)
     return _route_proves_recipient_is_trusted(forwarding_state)
 
 
-def _dials_number_not_signed_in_route(
-    forwarding_state: ForwardingState, request_uri: bytes, address: Address
-) -> bool:
+def _dials_number_not_signed_in_route(forwarding_state: ForwardingState, request_uri: bytes, address: Address) -> bool:
     """Return True if the Request-URI of an in-dialog request contains a phone number that the
     sender may have made up.
 
@@ -326,14 +294,9 @@ def _dials_number_not_signed_in_route(
     if not _dials_new_number(request_uri, b"", b""):
         return False
     token = sign_callee_contact(
-        forwarding_state.worker.branch_and_route_signer,
-        forwarding_state.message,
-        request_uri,
-        address.host,
+        forwarding_state.worker.branch_and_route_signer, forwarding_state.message, request_uri, address.host
     )
-    return not (
-        forwarding_state.is_sent_by_caller and contains_text(forwarding_state.flow_tokens, token)
-    )
+    return not (forwarding_state.is_sent_by_caller and contains_text(forwarding_state.flow_tokens, token))
 
 
 def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
@@ -352,16 +315,11 @@ def _route_proves_recipient_is_trusted(forwarding_state: ForwardingState) -> boo
     Gateways count as trusted hosts. The proof is a signed parameter that this server put into its
     Record-Route.
     """
-    param_prefix = (
-        _TRUSTED_CALLEE_ROUTE_PARAM
-        if forwarding_state.is_sent_by_caller
-        else _TRUSTED_CALLER_ROUTE_PARAM
-    )
+    param_prefix = _TRUSTED_CALLEE_ROUTE_PARAM if forwarding_state.is_sent_by_caller else _TRUSTED_CALLER_ROUTE_PARAM
     message = forwarding_state.message
     caller_tag = message.from_tag if forwarding_state.is_sent_by_caller else message.to_tag
     return contains_text(
-        forwarding_state.flow_tokens,
-        _signed_trusted_host_route_param(forwarding_state, param_prefix, caller_tag),
+        forwarding_state.flow_tokens, _signed_trusted_host_route_param(forwarding_state, param_prefix, caller_tag)
     )
 
 
@@ -385,9 +343,7 @@ def is_pstn_number_at_trusted_host(forwarding_state: ForwardingState, target: Ta
     )
 
 
-def _is_address_allowed_for_party(
-    worker: WorkerContext, party_address: bytes, address: Address, method: str
-) -> bool:
+def _is_address_allowed_for_party(worker: WorkerContext, party_address: bytes, address: Address, method: str) -> bool:
     """Return True if an in-dialog request may go to `address`, a gateway or trusted host.
 
     The recipient's Contact is not trusted. Instead, `address` is compared with `party_address`,
@@ -420,13 +376,9 @@ def _is_allowed_alternate_host(worker: WorkerContext, party_host: bytes, other_h
     PBX must not name the carrier as its Contact.
     """
     if _is_gateway_host(worker, party_host):
-        return not _is_gateway_host(worker, other_host) or _are_same_carrier_or_pbx(
-            worker, party_host, other_host
-        )
+        return not _is_gateway_host(worker, other_host) or _are_same_carrier_or_pbx(worker, party_host, other_host)
     protected = worker.features[GatewayAndTrustedAddresses]
-    is_cluster_node = (
-        party_host in protected.cluster_hosts or protected.address_group_id(party_host) < 0
-    )
+    is_cluster_node = party_host in protected.cluster_hosts or protected.address_group_id(party_host) < 0
     return is_cluster_node or _are_same_carrier_or_pbx(worker, party_host, other_host)
 
 
@@ -457,25 +409,18 @@ def build_route_params_for_trusted_parties(
     if message.to_tag:
         return b""
     tokens = (
-        _signed_trusted_host_route_param(
-            forwarding_state, _TRUSTED_CALLER_ROUTE_PARAM, message.from_tag
-        )
+        _signed_trusted_host_route_param(forwarding_state, _TRUSTED_CALLER_ROUTE_PARAM, message.from_tag)
         if is_caller_trusted
         else b""
     )
     return (
-        tokens
-        + _signed_trusted_host_route_param(
-            forwarding_state, _TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag
-        )
+        tokens + _signed_trusted_host_route_param(forwarding_state, _TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag)
         if is_callee_trusted
         else tokens
     )
 
 
-def _signed_trusted_host_route_param(
-    forwarding_state: ForwardingState, name: bytes, caller_tag: bytes
-) -> bytes:
+def _signed_trusted_host_route_param(forwarding_state: ForwardingState, name: bytes, caller_tag: bytes) -> bytes:
     """Return the signed Record-Route parameter which says that a party of the call is a gateway or
     another trusted host.
 
@@ -491,12 +436,7 @@ def _signed_trusted_host_route_param(
 
 
 def may_send_generated_in_dialog_request(
-    worker: WorkerContext,
-    record: DialogRecord,
-    leg: Leg,
-    to_caller: bool,
-    method: str,
-    address: Address,
+    worker: WorkerContext, record: DialogRecord, leg: Leg, to_caller: bool, method: str, address: Address
 ) -> bool:
     """Return True if toll fraud protection lets a server-generated in-dialog request go to
     `address`. A denial is logged.
@@ -518,9 +458,9 @@ def may_send_generated_request_to_contact(
     """
     if not binding.uri_source_flags or not is_gateway_or_trusted_address(worker, address):
         return True
-    return _is_address_allowed_for_binding(
-        worker, binding, address
-    ) or _deny_server_originated_request(worker, method, address)
+    return _is_address_allowed_for_binding(worker, binding, address) or _deny_server_originated_request(
+        worker, method, address
+    )
 
 
 def _deny_server_originated_request(worker: WorkerContext, method: str, address: Address) -> bool:

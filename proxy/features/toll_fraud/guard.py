@@ -21,10 +21,7 @@ from proxy.features.toll_fraud.destinations import (
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.toll_fraud.refer import identify_refer_sender, reject_refer_if_unauthorized
-from proxy.features.toll_fraud.unreplicated import (
-    drop_request_of_unreplicated_dialog,
-    must_wait_for_dialog_replication,
-)
+from proxy.features.toll_fraud.unreplicated import drop_request_of_unreplicated_dialog, must_wait_for_dialog_replication
 from proxy.registrar.layout import TARGET_FROM_UNSIGNED_ROUTE_FLAG
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
@@ -42,18 +39,14 @@ class TollFraudGuard(Feature):
         self.protected_addresses = protected
         self.messages_awaiting_replication = MessagesAwaitingDialogReplication()
 
-    def on_in_dialog_request(
-        self, forwarding_state: ForwardingState, policy: PolicyHandler
-    ) -> PolicyHandler:
+    def on_in_dialog_request(self, forwarding_state: ForwardingState, policy: PolicyHandler) -> PolicyHandler:
         """Return the handler to run for an in-dialog request. For a REFER, it identifies the sender
         before it runs the policy. A re-INVITE or REFER is dropped if its dialog record has not yet
         been replicated from a peer, so that the record can arrive before the sender retransmits the
         request.
         """
         is_refer = _is_refer(forwarding_state.message)
-        lacks_record = (
-            forwarding_state.is_invite or is_refer
-        ) and must_wait_for_dialog_replication(forwarding_state)
+        lacks_record = (forwarding_state.is_invite or is_refer) and must_wait_for_dialog_replication(forwarding_state)
         if lacks_record and self.messages_awaiting_replication.must_wait_for_record(
             forwarding_state.message, forwarding_state.worker.now
         ):
@@ -89,16 +82,10 @@ class TollFraudGuard(Feature):
         An address from DNS is always examined, because the host name may be that of a gateway.
         """
         protected, identity = self.protected_addresses, forwarding_state.worker.server_identity
-        is_suspect = target.uri_source_flags != 0 and (
-            is_from_dns or protected.contains(identity, address)
-        )
+        is_suspect = target.uri_source_flags != 0 and (is_from_dns or protected.contains(identity, address))
         if is_suspect and not is_destination_allowed(forwarding_state, target, address):
             return sip_status_for_denied_target(target)
-        if (
-            forwarding_state.is_invite
-            and forwarding_state.adds_record_route
-            and forwarding_state.dialog is None
-        ):
+        if forwarding_state.is_invite and forwarding_state.adds_record_route and forwarding_state.dialog is None:
             to_protected = protected.contains(identity, address)
             from_trusted = protected.is_trusted_source(forwarding_state.source)
             forwarding_state.extra_route_params = b""

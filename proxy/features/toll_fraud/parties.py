@@ -40,27 +40,18 @@ class DialogParty(NamedTuple):
     binding: Target | None  # the registered contact at that end, if there is one
 
 
-def find_sender_and_receiver(
-    worker: WorkerContext, dialog: Dialog
-) -> tuple[DialogParty, DialogParty]:
+def find_sender_and_receiver(worker: WorkerContext, dialog: Dialog) -> tuple[DialogParty, DialogParty]:
     """Return the two parties of `dialog`: first the one that sent the current in-dialog request,
     then the one that will receive it.
     """
     record = dialog.record()
-    leg = (
-        record.find_callee(
-            read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-        )
-        or Leg()
-    )
+    leg = record.find_callee(read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)) or Leg()
     caller = find_dialog_party(worker, record, leg, True)
     callee = find_dialog_party(worker, record, leg, False)
     return (caller, callee) if dialog.from_caller else (callee, caller)
 
 
-def find_dialog_party(
-    worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool
-) -> DialogParty:
+def find_dialog_party(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool) -> DialogParty:
     """Return the verified identity of the dialog's caller if `is_caller` is True, or else that of
     the callee on `leg`.
     """
@@ -70,22 +61,14 @@ def find_dialog_party(
         return DialogParty(b"", host, None)
     if not is_caller:
         aor = record.answered_by_aor or local_aor(worker, record.to_uri)
-        binding = _find_binding_at_host(
-            worker, aor, leg.contact, host, bool(leg.flags & LEG_FLAG_CALLEE_IS_EXTERNAL)
-        )
+        binding = _find_binding_at_host(worker, aor, leg.contact, host, bool(leg.flags & LEG_FLAG_CALLEE_IS_EXTERNAL))
         return DialogParty(aor if binding is not None else b"", host, binding)
     account, claimed = caller_account(record), local_aor(worker, record.from_uri)
     binding = _find_binding_at_host(worker, account or claimed, record.caller.contact, host, True)
     # the user has authenticated, so the phone's address does not matter
     if account and binding is None:
-        binding = _find_binding_by_contact(
-            get_live_bindings(worker, account), record.caller.contact
-        )
-    return DialogParty(
-        account if account or Authentication in worker.features else claimed,
-        host,
-        binding,
-    )
+        binding = _find_binding_by_contact(get_live_bindings(worker, account), record.caller.contact)
+    return DialogParty(account if account or Authentication in worker.features else claimed, host, binding)
 
 
 def _find_binding_at_host(
@@ -96,11 +79,7 @@ def _find_binding_at_host(
     The one whose Contact is `contact` is preferred. With `contact_must_match`, no other is
     accepted.
     """
-    targets = [
-        binding
-        for binding in get_live_bindings(worker, aor)
-        if _is_reached_at(worker, binding, host)
-    ]
+    targets = [binding for binding in get_live_bindings(worker, aor) if _is_reached_at(worker, binding, host)]
     target = _find_binding_by_contact(targets, contact)
     return target if target is not None or contact_must_match else next(iter(targets), None)
 
@@ -108,23 +87,12 @@ def _find_binding_at_host(
 def get_live_bindings(worker: WorkerContext, aor: bytes) -> list[Target]:
     """Return the unexpired bindings of an AoR; an empty list if `aor` is empty."""
     registrar = worker.registrar
-    return (
-        lookup(registrar.location_table, aor, "", worker.wall, registrar.error_counts)
-        if aor
-        else []
-    )
+    return lookup(registrar.location_table, aor, "", worker.wall, registrar.error_counts) if aor else []
 
 
 def _find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | None:
     """Return the binding that has this Contact."""
-    return next(
-        (
-            binding
-            for binding in bindings
-            if normalize_contact(binding.uri) == normalize_contact(contact)
-        ),
-        None,
-    )
+    return next((binding for binding in bindings if normalize_contact(binding.uri) == normalize_contact(contact)), None)
 
 
 def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
@@ -146,11 +114,7 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
         return False
     # Any user can register a Contact or a Path at a gateway's address.
     address = parse_ip_address_from_uri(hop)
-    return (
-        not binding.uri_source_flags
-        or address is None
-        or not is_gateway_or_trusted_address(worker, address)
-    )
+    return not binding.uri_source_flags or address is None or not is_gateway_or_trusted_address(worker, address)
 
 
 def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
@@ -160,11 +124,7 @@ def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
     domains = worker.registrar.rules.domains
     try:
         parsed = parse_uri(uri)
-        return (
-            domains.aor_key_for_uri(parsed)
-            if parsed.user and domains.is_local_host(parsed.host)
-            else b""
-        )
+        return domains.aor_key_for_uri(parsed) if parsed.user and domains.is_local_host(parsed.host) else b""
     except BadMessage:
         return b""
 

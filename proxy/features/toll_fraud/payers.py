@@ -21,9 +21,7 @@ def user_for_aor(worker: WorkerContext, aor: bytes) -> User:
     return User(name, realm, domain)
 
 
-def user_billed_for_parking_recall(
-    worker: WorkerContext, record: DialogRecord, target: bytes
-) -> User | None:
+def user_billed_for_parking_recall(worker: WorkerContext, record: DialogRecord, target: bytes) -> User | None:
     """Return the user to bill when a parked call times out and is sent back to `target`.
 
     The recalled user pays. The result is None if `target` is not known to be a local user, for
@@ -31,12 +29,5 @@ def user_billed_for_parking_recall(
     call from the address of that PBX or gateway.
     """
     aor = local_aor(worker, target)
-    is_verified = (
-        aor in (record.forwarded_by, caller_account(record))
-        or Authentication not in worker.features
-    )
-    return (
-        user_for_aor(worker, aor)
-        if aor and (is_verified or get_live_bindings(worker, aor))
-        else None
-    )
+    is_verified = aor in (record.forwarded_by, caller_account(record)) or Authentication not in worker.features
+    return user_for_aor(worker, aor) if aor and (is_verified or get_live_bindings(worker, aor)) else None

@@ -51,9 +51,7 @@ class GatewayAndTrustedAddresses:
         imports this one.
         """
         self.gateways = gateways
-        self._gateway_sources: GatewaysBySourceAddress | None = (
-            gateways and gateways.index_by_source_address
-        )
+        self._gateway_sources: GatewaysBySourceAddress | None = gateways and gateways.index_by_source_address
 
     def set_cluster_hosts(self, hosts: Iterable[bytes]) -> None:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
@@ -66,19 +64,13 @@ class GatewayAndTrustedAddresses:
         host, sources = normalize_host_of_address(address), self._gateway_sources
         if sources is not None and host in sources.hosts:
             return True
-        if (
-            address.port in server_identity.listening_ports
-            and (host, address.port) in server_identity.local_host_ports
-        ):
+        if address.port in server_identity.listening_ports and (host, address.port) in server_identity.local_host_ports:
             return True
         if len(self.cluster_hosts) > 0 and host in self.cluster_hosts:
             return True
         if host is not address.host:  # embedded in IPv6
             return self.address_group_id(host) >= 0
-        return (
-            len(self.address_groups.entries) > 0
-            and len(self.address_groups.entries_for_host(address)) > 0
-        )
+        return len(self.address_groups.entries) > 0 and len(self.address_groups.entries_for_host(address)) > 0
 
     def address_group_id(self, host: bytes) -> int:
         """Return the group of a host in the `address` table, on any port; -1 if it has none."""
@@ -98,10 +90,7 @@ class GatewayAndTrustedAddresses:
                 source.tls_server_name.split(b",")
             ):
                 return True
-        return (
-            len(self.address_groups.entries) > 0
-            and self.address_groups.group_id_for_address(source) >= 0
-        )
+        return len(self.address_groups.entries) > 0 and self.address_groups.group_id_for_address(source) >= 0
 
 
 def normalize_host_of_address(address: Address) -> bytes:

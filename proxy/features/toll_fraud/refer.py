@@ -18,15 +18,8 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
 from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_trusted_source
-from proxy.features.toll_fraud.parties import (
-    DialogParty,
-    are_in_same_tenant,
-    find_sender_and_receiver,
-)
-from proxy.features.toll_fraud.protected import (
-    GatewayAndTrustedAddresses,
-    normalize_host_of_address,
-)
+from proxy.features.toll_fraud.parties import DialogParty, are_in_same_tenant, find_sender_and_receiver
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, normalize_host_of_address
 from proxy.features.toll_fraud.reporting import log_denied_request
 from proxy.limits.counters import FORBIDDEN_REFERS
 from proxy.registrar.lookup import Target
@@ -37,9 +30,7 @@ _REASON_UNKNOWN_DIALOG: Final = b"the dialog is not known"
 _REASON_OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
 
 
-async def identify_refer_sender(
-    policy: Callable[[Any], Coroutine[Any, Any, None]], request: ProxyRequest
-) -> None:
+async def identify_refer_sender(policy: Callable[[Any], Coroutine[Any, Any, None]], request: ProxyRequest) -> None:
     """Identify the user who sent an in-dialog REFER, then run the policy.
 
     The user is stored in `forwarding.authenticated_caller`. The From and To tags say which party of
@@ -48,17 +39,13 @@ async def identify_refer_sender(
     is challenged if its From has a local domain.
     """
     forwarding: ForwardingState = request.forwarding
-    if not may_refer_without_authentication(forwarding) and not _is_checked_by_peer_node(
-        forwarding
-    ):
+    if not may_refer_without_authentication(forwarding) and not _is_checked_by_peer_node(forwarding):
         dialog = request.dialog
         transfer_state = None if dialog is None else read_transfer_state(dialog.encoded_record)
         parties = _sender_and_recipient_in_dialog(forwarding)
         # a worker accepted this REFER before it crashed
         if transfer_state is not None and transfer_state.refer_request == request.message.data:
-            forwarding.authenticated_caller = b"@".join(
-                transfer_state.billed_user.split(b"\0")[::2]
-            )
+            forwarding.authenticated_caller = b"@".join(transfer_state.billed_user.split(b"\0")[::2])
         elif parties is not None and _is_sent_by_user(forwarding, parties[0]):
             forwarding.authenticated_caller = parties[0].aor
         elif request.is_from_us and await authenticate(request, must_own_uri=False) is None:
@@ -73,11 +60,7 @@ def _is_sent_by_user(forwarding_state: ForwardingState, sender: DialogParty) -> 
     """
     # a callee can copy the caller's tag
     has_direction = forwarding_state.message.from_tag != forwarding_state.message.to_tag
-    return (
-        has_direction
-        and bool(sender.aor)
-        and sender.host == normalize_host_of_address(forwarding_state.source)
-    )
+    return has_direction and bool(sender.aor) and sender.host == normalize_host_of_address(forwarding_state.source)
 
 
 def _is_checked_by_peer_node(forwarding_state: ForwardingState) -> bool:
@@ -89,8 +72,7 @@ def _is_checked_by_peer_node(forwarding_state: ForwardingState) -> bool:
         return False
     return (
         not forwarding_state.is_sent_by_caller
-        or forwarding_state.source.host
-        in forwarding_state.worker.features[GatewayAndTrustedAddresses].cluster_hosts
+        or forwarding_state.source.host in forwarding_state.worker.features[GatewayAndTrustedAddresses].cluster_hosts
     )
 
 
@@ -103,18 +85,12 @@ def may_refer_without_authentication(forwarding_state: ForwardingState) -> bool:
     )
 
 
-def _sender_and_recipient_in_dialog(
-    forwarding_state: ForwardingState,
-) -> tuple[DialogParty, DialogParty] | None:
+def _sender_and_recipient_in_dialog(forwarding_state: ForwardingState) -> tuple[DialogParty, DialogParty] | None:
     """Return the sender and the recipient of an in-dialog request; None if it has no dialog
     record.
     """
     observer = forwarding_state.worker.features.dialog_observer
-    dialog = (
-        None
-        if observer is None or not forwarding_state.message.to_tag
-        else observer.find_dialog(forwarding_state)
-    )
+    dialog = None if observer is None or not forwarding_state.message.to_tag else observer.find_dialog(forwarding_state)
     return (
         None
         if dialog is None or dialog.callee_leg_offset < 0
@@ -126,9 +102,7 @@ def refer_denial_reason(forwarding_state: ForwardingState, targets: list[Target]
     """Return the reason for rejecting a REFER, or b"" if it may be relayed. `targets` are its
     destinations, or None if it follows its route set.
     """
-    if may_refer_without_authentication(forwarding_state) or _is_checked_by_peer_node(
-        forwarding_state
-    ):
+    if may_refer_without_authentication(forwarding_state) or _is_checked_by_peer_node(forwarding_state):
         return b""
     if not forwarding_state.authenticated_caller:
         return REASON_UNKNOWN_SENDER

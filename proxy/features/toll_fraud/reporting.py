@@ -8,11 +8,7 @@ from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD, EventKind, HistoryEvent
 
 
 def log_denied_request(
-    forwarding_state: ForwardingState,
-    event_name: bytes,
-    status: int,
-    detail: bytes,
-    target_aor: bytes = b"",
+    forwarding_state: ForwardingState, event_name: bytes, status: int, detail: bytes, target_aor: bytes = b""
 ) -> None:
     """Log a request that toll fraud protection has denied, and add it to the event history.
 

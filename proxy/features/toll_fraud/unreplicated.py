@@ -16,10 +16,7 @@ from proxy.dialog.layout import LEG_DESTINATION_INDEX
 from proxy.dialog.record import dialog_key, read_leg_field
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
-from proxy.features.toll_fraud.destinations import (
-    is_dialog_record_missing,
-    is_pstn_number_at_trusted_host,
-)
+from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_pstn_number_at_trusted_host
 from proxy.limits.counters import REQUESTS_DROPPED
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
@@ -31,9 +28,7 @@ def must_wait_for_dialog_replication(forwarding_state: ForwardingState) -> bool:
     message, tracker = forwarding_state.message, forwarding_state.worker.dialog_tracker
     if tracker is None or not tracker.store.rules.replicated or forwarding_state.source.transport:
         return False
-    if not is_dialog_record_missing(forwarding_state) or _dialog_has_next_hop_address(
-        tracker, forwarding_state
-    ):
+    if not is_dialog_record_missing(forwarding_state) or _dialog_has_next_hop_address(tracker, forwarding_state):
         return False
     caller_tag = message.from_tag if forwarding_state.is_sent_by_caller else message.to_tag
     dialog = tracker.get_dialog(dialog_key(message.call_id, caller_tag))
@@ -58,9 +53,7 @@ def _dialog_has_next_hop_address(tracker: DialogTracker, forwarding_state: Forwa
     dialog = tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
     if dialog is None or not dialog.from_caller or not dialog.is_live:
         return dialog is not None
-    return bool(
-        read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_DESTINATION_INDEX)
-    )
+    return bool(read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_DESTINATION_INDEX))
 
 
 async def drop_request_of_unreplicated_dialog(request: Any) -> None:

@@ -75,9 +75,7 @@ def decrypt_tag(signer: BranchAndRouteSigner, tag: bytes) -> bytes:
     return tag if party is None else party.tag
 
 
-def encrypt_tag(
-    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, party: bytes, tag: bytes
-) -> bytes:
+def encrypt_tag(signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, party: bytes, tag: bytes) -> bytes:
     """Return the encrypted tag that replaces the From or To tag `tag` in B2BUA mode. `party` says
     whether `tag` is the caller's or the callee's. In other modes, `tag` is returned unchanged.
     """
@@ -87,9 +85,7 @@ def encrypt_tag(
     cache_key = party + b"\0" + did + b"\0" + tag
     cached = signer.encrypted_call_id_and_tag_cache.get(cache_key)
     if cached is None:
-        cached = _B2BUA_TAG_PREFIX + encrypt_token(
-            signer, _TAG_ENCRYPTION_CONTEXT, [party, did, tag]
-        )
+        cached = _B2BUA_TAG_PREFIX + encrypt_token(signer, _TAG_ENCRYPTION_CONTEXT, [party, did, tag])
         if len(cached) > MAX_FROM_TO_TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
         put_in_bounded_cache(signer.encrypted_call_id_and_tag_cache, cache_key, cached)
@@ -100,10 +96,7 @@ def encrypt_tag(
 
 
 def header_changes_to_mask_dialog_ids(
-    signer: BranchAndRouteSigner,
-    hiding_state: TopologyHidingState,
-    to_callee: bool,
-    message: Message,
+    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, to_callee: bool, message: Message
 ) -> HeaderLineChanges:
     """Return the Call-ID, tag and CSeq changes that hide one party from the other."""
     changes: HeaderLineChanges = {}
@@ -117,10 +110,7 @@ def header_changes_to_mask_dialog_ids(
 
 
 def _header_changes_for_b2bua_mode(
-    signer: BranchAndRouteSigner,
-    hiding_state: TopologyHidingState,
-    to_callee: bool,
-    message: Message,
+    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, to_callee: bool, message: Message
 ) -> HeaderLineChanges:
     """Return the header changes that replace the tag and shift the CSeq in B2BUA mode. There are no
     changes in other topology hiding modes.
@@ -129,9 +119,7 @@ def _header_changes_for_b2bua_mode(
         return {}
     sender = DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE
     header, tag = (FROM, message.from_tag) if message.is_request else (TO, message.to_tag)
-    changes = header_changes_to_set_tag(
-        message, header, encrypt_tag(signer, hiding_state, sender, tag)
-    )
+    changes = header_changes_to_set_tag(message, header, encrypt_tag(signer, hiding_state, sender, tag))
     shift = hiding_state.cseq_offset(to_callee) if message.is_request else 0
     if shift > message.cseq:  # below the sender's first CSeq: out of order (RFC 3261 §12.2.2)
         raise BadMessage("CSeq: lower than before", 500)
@@ -149,22 +137,16 @@ def rewrite_tag_and_cseq_for_recipient(
     if hiding_state is None or not hiding_state.is_b2bua:
         return request
     message = parse(request)
-    return rewrite_message(
-        message, _header_changes_for_b2bua_mode(signer, hiding_state, not to_caller, message)
-    )
+    return rewrite_message(message, _header_changes_for_b2bua_mode(signer, hiding_state, not to_caller, message))
 
 
-def encode_masking_flags_and_cseq_offset(
-    hiding_state: TopologyHidingState, to_callee: bool
-) -> bytes:
+def encode_masking_flags_and_cseq_offset(hiding_state: TopologyHidingState, to_callee: bool) -> bytes:
     """Encode how topology hiding changes a request's Call-ID, tag and CSeq.
 
     The result holds flags and the CSeq offset. `header_changes_to_restore_dialog_ids` uses it to
     undo the changes in a received message.
     """
-    translation: bytes = (
-        FLAG_TRANSLATE_CALL_ID if to_callee and hiding_state.call_id_prefix else b""
-    )
+    translation: bytes = FLAG_TRANSLATE_CALL_ID if to_callee and hiding_state.call_id_prefix else b""
     if hiding_state.is_b2bua:
         translation += FLAG_TRANSLATE_TAGS + b"%d" % hiding_state.cseq_offset(to_callee)
     return translation
@@ -220,9 +202,7 @@ def _with_tag(value: bytes, tag: bytes) -> bytes:
 def header_changes_for_cseq_shift(message: Message, shift: int) -> HeaderLineChanges:
     """Return the changes that add `shift` to the CSeq and to references to it, such as RAck."""
     method = message.method if message.is_request else message.cseq_method
-    changes: HeaderLineChanges = {
-        message.first_header_index(CSEQ): b"%d %b" % (message.cseq + shift, method.encode())
-    }
+    changes: HeaderLineChanges = {message.first_header_index(CSEQ): b"%d %b" % (message.cseq + shift, method.encode())}
     if message.is_request and method in METHODS_REFERRING_TO_OWN_REQUEST:
         changes |= renumber_cseq_in_rack_and_event(message, partial(add, shift))
     return changes
@@ -240,9 +220,7 @@ def decrypt_dialog_ids_in_header(signer: BranchAndRouteSigner, header_value: byt
     return internal_call_id(signer, call_id.strip()) + semicolon + internal_tags
 
 
-def decrypt_and_parse_replaces_header(
-    signer: BranchAndRouteSigner, replaces: bytes
-) -> tuple[bytes, bytes, bytes]:
+def decrypt_and_parse_replaces_header(signer: BranchAndRouteSigner, replaces: bytes) -> tuple[bytes, bytes, bytes]:
     """Parse a Replaces value and undo topology hiding in it. Return the original Call-ID, to-tag
     (the receiver's) and from-tag, as the dialog record stores them.
     """
@@ -250,10 +228,7 @@ def decrypt_and_parse_replaces_header(
 
 
 def encrypt_dialog_ids_in_header(
-    signer: BranchAndRouteSigner,
-    hiding_state: TopologyHidingState,
-    to_callee: bool,
-    header_value: bytes,
+    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, to_callee: bool, header_value: bytes
 ) -> bytes:
     """Apply topology hiding to the Call-ID and tags in a Replaces, Join or Target-Dialog value. The
     result has the identifiers that the callee knows if `to_callee` is True, and otherwise those
@@ -273,9 +248,7 @@ def encrypt_dialog_ids_in_header(
             for match in DIALOG_TAG_PARAM_PATTERN.finditer(tags)
             if match[1].lower() not in _PARAM_NAMES_FOR_RECIPIENT_OWN_TAG
         )
-        call_id = external_call_id(
-            signer, hiding_state.call_id_prefix, call_id, next(other_tags, b"")
-        )
+        call_id = external_call_id(signer, hiding_state.call_id_prefix, call_id, next(other_tags, b""))
     return call_id + semicolon + DIALOG_TAG_PARAM_PATTERN.sub(translate_tag, tags)
 
 

@@ -30,9 +30,7 @@ _FIRST_NON_ASCII_CODE = 128  # upper bound of an ASCII character
 _CALL_ID_ENCRYPTION_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
-def external_call_id(
-    signer: BranchAndRouteSigner, prefix: bytes, call_id: bytes, caller_tag: bytes
-) -> bytes:
+def external_call_id(signer: BranchAndRouteSigner, prefix: bytes, call_id: bytes, caller_tag: bytes) -> bytes:
     """Return the masked Call-ID that the callee sees; `caller_tag` is the caller's tag.
 
     The original is returned if there is no prefix or the masked Call-ID would be too long.
@@ -73,13 +71,8 @@ def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
     for i in range(count):
         partial_hash = (prefix_hash ^ letters[i]) % SHARD_COUNT * FNV_PRIME % SHARD_COUNT
         for j in range(count):
-            third_letter = (
-                (partial_hash ^ letters[j]) % SHARD_COUNT * FNV_PRIME ^ before_last
-            ) % SHARD_COUNT
-            if (
-                third_letter < _FIRST_NON_ASCII_CODE
-                and find_byte(letters, 0, count, third_letter) >= 0
-            ):
+            third_letter = ((partial_hash ^ letters[j]) % SHARD_COUNT * FNV_PRIME ^ before_last) % SHARD_COUNT
+            if third_letter < _FIRST_NON_ASCII_CODE and find_byte(letters, 0, count, third_letter) >= 0:
                 return bytes((letters[i], letters[j], third_letter))
     raise AssertionError("no three letters give the Call-ID this shard")
 
@@ -87,9 +80,5 @@ def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
 def internal_call_id(signer: BranchAndRouteSigner, call_id: bytes) -> bytes:
     """Return the original of a masked Call-ID; any other Call-ID is returned unchanged."""
     offset = call_id.rfind(b".")
-    texts = (
-        decrypt_token(signer, _CALL_ID_ENCRYPTION_CONTEXT, call_id[offset + 1 : -3])
-        if offset >= 0
-        else []
-    )
+    texts = decrypt_token(signer, _CALL_ID_ENCRYPTION_CONTEXT, call_id[offset + 1 : -3]) if offset >= 0 else []
     return texts[0] if texts else call_id

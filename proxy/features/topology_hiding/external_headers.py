@@ -52,20 +52,13 @@ def header_changes_to_hide_contacts(
     index = message.first_header_index(CONTACT)
     while index >= 0:
         contact = contact_uri(message.value(index))
-        changes[index] = (
-            _external_contact(signer, hiding_state, party, contact)
-            if hiding_state.server_routes
-            else None
-        )
+        changes[index] = _external_contact(signer, hiding_state, party, contact) if hiding_state.server_routes else None
         index = message.next_header_index(index)
     return changes
 
 
 def rewrite_message(
-    message: Message,
-    header_changes: HeaderLineChanges,
-    extra_header_lines: bytes = b"",
-    new_request_uri: bytes = b"",
+    message: Message, header_changes: HeaderLineChanges, extra_header_lines: bytes = b"", new_request_uri: bytes = b""
 ) -> bytes:
     """Return a message's bytes with `header_changes` applied and `extra_header_lines`
     appended.

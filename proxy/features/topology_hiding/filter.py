@@ -39,9 +39,7 @@ class TopologyHiding(TopologyHidingHooks):
         self._last_restored_response: Message | None = None
         self._last_via_token: ViaToken | None = None
 
-    def undo_hiding_in_request(
-        self, request: Message
-    ) -> tuple[Message, TopologyHidingState | None] | None:
+    def undo_hiding_in_request(self, request: Message) -> tuple[Message, TopologyHidingState | None] | None:
         """Undo topology hiding in a request that is addressed to a Contact issued by this
         server.
         """
@@ -71,26 +69,15 @@ class TopologyHiding(TopologyHidingHooks):
         default options, or None if the policy never uses topology hiding.
         """
         hiding_state = find_topology_hiding_state_of_invite(self.worker, request)
-        return (
-            TopologyHidingState()
-            if hiding_state is None and self.policy_uses_topology_hiding
-            else hiding_state
-        )
+        return TopologyHidingState() if hiding_state is None and self.policy_uses_topology_hiding else hiding_state
 
     def build_outgoing_request(
-        self,
-        forwarding_state: ForwardingState,
-        target: Target,
-        via_branch: bytes,
-        listener: int,
-        max_breadth: int,
+        self, forwarding_state: ForwardingState, target: Target, via_branch: bytes, listener: int, max_breadth: int
     ) -> bytes:
         """Build the outgoing request for a branch with the topology hidden, so that it shows only
         this server's Via and Contact.
         """
-        return build_request_with_topology_hidden(
-            forwarding_state, target, via_branch, listener, max_breadth
-        )
+        return build_request_with_topology_hidden(forwarding_state, target, via_branch, listener, max_breadth)
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
         """Apply topology hiding to a response that is being forwarded, so that it reveals neither
@@ -99,9 +86,7 @@ class TopologyHiding(TopologyHidingHooks):
         token = self._last_via_token if response is self._last_restored_response else None
         return hide_topology_in_response(self.worker, response, datagram, dialog, token)
 
-    def hide_topology_in_generated_response(
-        self, forwarding_state: ForwardingState, datagram: bytes
-    ) -> bytes:
+    def hide_topology_in_generated_response(self, forwarding_state: ForwardingState, datagram: bytes) -> bytes:
         """Apply topology hiding to a response that this server generates, so that it has the
         Call-ID and tags that its recipient uses.
         """

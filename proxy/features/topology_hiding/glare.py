@@ -7,10 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from proxy.constants import reason_phrase
 from proxy.dialog.bridge import read_optional_field
 from proxy.errors import RequestRejected
-from proxy.features.topology_hiding.session_timers import (
-    reject_if_session_interval_too_small,
-    reply_to_session_refresh,
-)
+from proxy.features.topology_hiding.session_timers import reject_if_session_interval_too_small, reply_to_session_refresh
 from proxy.transaction.states import TransactionState
 
 if TYPE_CHECKING:
@@ -50,9 +47,7 @@ def _reject_reinvite_on_glare(forwarding_state: ForwardingState, dialog: Dialog)
     worker = forwarding_state.worker
     layer = worker.transaction_layer
     own_invite = layer.find_cancelled_invite(forwarding_state.message)
-    pending_invite = layer.server_transactions.find(
-        "INVITE", read_optional_field(dialog.encoded_record, b"asked")
-    )
+    pending_invite = layer.server_transactions.find("INVITE", read_optional_field(dialog.encoded_record, b"asked"))
     if (
         pending_invite is not None
         and pending_invite is not own_invite
@@ -60,13 +55,10 @@ def _reject_reinvite_on_glare(forwarding_state: ForwardingState, dialog: Dialog)
     ):
         status = (
             500
-            if pending_invite.transaction_user.forwarding.is_sent_by_caller
-            == forwarding_state.is_sent_by_caller
+            if pending_invite.transaction_user.forwarding.is_sent_by_caller == forwarding_state.is_sent_by_caller
             else 491
         )
-        raise RequestRejected(
-            reason_phrase(status).decode(), status, RETRY_AFTER_HEADER if status == 500 else b""
-        )
+        raise RequestRejected(reason_phrase(status).decode(), status, RETRY_AFTER_HEADER if status == 500 else b"")
     if own_invite is not None:
         layer.timers.start(worker.now, 0.0, own_invite.transaction_user, 0)
         dialog.update_optional_fields(lambda payload: {b"asked": own_invite.key})

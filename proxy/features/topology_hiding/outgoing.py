@@ -13,12 +13,7 @@ import cython
 from proxy.core.forwarding import ForwardingState
 from proxy.core.signing.encryption import encrypt_token
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import (
-    FLAG_HAS_BRIDGE_STATE,
-    FLAGS_OFFSET,
-    LEG_COUNT_OFFSET,
-    RECORD_HEADER_BYTES,
-)
+from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET, LEG_COUNT_OFFSET, RECORD_HEADER_BYTES
 from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import remote_target
@@ -81,9 +76,7 @@ def build_request_with_topology_hidden(
     if not message.to_tag and message.method != "CANCEL":
         kind = VIA_TOKEN_KIND_INITIAL_REQUEST
         hiding_state = _hiding_state_from_request(message, hiding_state, forwarding_state)
-    elif (
-        not from_caller and not hiding_state.routes_to_callee and not hiding_state.has_dialog_record
-    ):
+    elif not from_caller and not hiding_state.routes_to_callee and not hiding_state.has_dialog_record:
         routes_to_callee = _route_set_to_callee(received, forwarding_state.source)
         flags, prefix, own_routes, to_caller, _ = hiding_state.to_fields()
         hiding_state = TopologyHidingState(flags, prefix, own_routes, to_caller, routes_to_callee)
@@ -116,29 +109,22 @@ def build_request_with_topology_hidden(
     lines = b""
     has_timers = hiding_state.has_session_timers or outgoing_state.has_session_timers
     if has_timers and message.method in SESSION_REFRESH_METHODS:
-        timer_changes, lines = rewrite_session_timer_headers_in_request(
-            message, dialog, outgoing_state, to_callee
-        )
+        timer_changes, lines = rewrite_session_timer_headers_in_request(message, dialog, outgoing_state, to_callee)
         changes |= timer_changes
     return rewrite_message(message, changes, lines)
 
 
-def _outgoing_leg_hiding_state(
-    dialog: Dialog, hiding_state: TopologyHidingState
-) -> TopologyHidingState:
+def _outgoing_leg_hiding_state(dialog: Dialog, hiding_state: TopologyHidingState) -> TopologyHidingState:
     """Return the topology hiding state to apply to an outgoing in-dialog request.
 
     Normally that is `hiding_state`, the state of the dialog in which the request arrived. In a
     bridged call the request leaves in another dialog, `dialog`, and that dialog's state applies.
     """
-    if (
-        not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
-        or dialog.callee_leg_offset < 0
-    ):
+    if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE or dialog.callee_leg_offset < 0:
         return hiding_state
-    return read_hiding_state(
-        dialog.encoded_record, dialog.callee_leg_offset
-    ) or topology_hiding_state_after_transfer(hiding_state)
+    return read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset) or topology_hiding_state_after_transfer(
+        hiding_state
+    )
 
 
 def _hiding_state_from_request(
@@ -158,9 +144,7 @@ def _hiding_state_from_request(
             cseq = forwarding_state.message.cseq  # signed when compiled, because it may be 0
             flags += b"%d" % (cseq - 1)
     own_routes, to_caller = b", ".join(routes[:own_count]), b", ".join(routes[own_count:])
-    return TopologyHidingState(
-        flags, hiding_state.call_id_prefix, own_routes, to_caller, hiding_state.routes_to_callee
-    )
+    return TopologyHidingState(flags, hiding_state.call_id_prefix, own_routes, to_caller, hiding_state.routes_to_callee)
 
 
 def _sender_remote_target(forwarding_state: ForwardingState) -> bytes:
@@ -172,16 +156,10 @@ def _sender_remote_target(forwarding_state: ForwardingState) -> bytes:
     if forwarding_state.message.method not in ("INVITE", "UPDATE"):
         return b""
     contact = remote_target(forwarding_state.message)
-    return (
-        contact
-        + b" "
-        + sender_nat_address(contact, forwarding_state.message, forwarding_state.source)
-    )
+    return contact + b" " + sender_nat_address(contact, forwarding_state.message, forwarding_state.source)
 
 
-def find_topology_hiding_state_of_invite(
-    worker: WorkerContext, request: Message
-) -> TopologyHidingState | None:
+def find_topology_hiding_state_of_invite(worker: WorkerContext, request: Message) -> TopologyHidingState | None:
     """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to. Return None
     if that call does not use topology hiding.
     """
@@ -192,9 +170,7 @@ def find_topology_hiding_state_of_invite(
         hiding_state = read_hiding_state(dialog.encoded_record, RECORD_HEADER_BYTES)
     if hiding_state is None:
         return None
-    return TopologyHidingState(
-        hiding_state.flags, hiding_state.call_id_prefix, hiding_state.server_routes
-    )
+    return TopologyHidingState(hiding_state.flags, hiding_state.call_id_prefix, hiding_state.server_routes)
 
 
 def _route_set_to_callee(request: Message, source: Address) -> bytes:

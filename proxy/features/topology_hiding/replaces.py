@@ -11,10 +11,7 @@ from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.topology_hiding import TopologyHidingState, topology_hiding_state_of_leg
-from proxy.features.topology_hiding.b2bua_tags import (
-    decrypt_dialog_ids_in_header,
-    encrypt_dialog_ids_in_header,
-)
+from proxy.features.topology_hiding.b2bua_tags import decrypt_dialog_ids_in_header, encrypt_dialog_ids_in_header
 from proxy.features.topology_hiding.external_headers import rewrite_message
 from proxy.sip.header_ids import REPLACES
 from proxy.sip.message import Message, parse
@@ -45,10 +42,7 @@ def find_referenced_dialog(worker: Any, request: Message, dialog_id: bytes) -> D
 
 
 def translate_dialog_reference_headers(
-    signer: BranchAndRouteSigner,
-    request: Message,
-    hiding_state: TopologyHidingState,
-    to_callee: bool,
+    signer: BranchAndRouteSigner, request: Message, hiding_state: TopologyHidingState, to_callee: bool
 ) -> dict[int, bytes | None]:
     """Return the header changes that translate a request's Replaces, Join and Target-Dialog to the
     Call-ID and tags that its recipient knows.
@@ -73,32 +67,20 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
         return None
     index = request.first_header_index(REPLACES)
     received = request.value(index)
-    external_value = internal_value = decrypt_dialog_ids_in_header(
-        worker.branch_and_route_signer, received
-    )
+    external_value = internal_value = decrypt_dialog_ids_in_header(worker.branch_and_route_signer, received)
     call_id, to_tag, from_tag = split_replaces_value(internal_value)
     for caller, callee in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = worker.dialog_tracker.get_dialog(dialog_key(call_id, caller))
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(callee)
-        hiding_state = (
-            None if record is None or leg is None else topology_hiding_state_of_leg(record, leg)
-        )
+        hiding_state = None if record is None or leg is None else topology_hiding_state_of_leg(record, leg)
         if hiding_state is not None:
             external_value = encrypt_dialog_ids_in_header(
                 worker.branch_and_route_signer, hiding_state, callee == to_tag, internal_value
             )
-    return (
-        None
-        if external_value == received
-        else parse(rewrite_message(request, {index: external_value}))
-    )
+    return None if external_value == received else parse(rewrite_message(request, {index: external_value}))
 
 
 def _indexes_of_headers_naming_a_dialog(request: Message) -> list[int]:
     """Return the indexes of all Replaces, Target-Dialog and Join lines."""
-    return [
-        index
-        for name in _HEADERS_REFERENCING_A_DIALOG
-        for index in request.header_indexes_by_name(name)
-    ]
+    return [index for name in _HEADERS_REFERENCING_A_DIALOG for index in request.header_indexes_by_name(name)]

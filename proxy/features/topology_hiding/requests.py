@@ -74,33 +74,22 @@ def restore_topology_in_request(
     signer = worker.branch_and_route_signer
     party = decode_b2bua_tag(signer, request.to_tag or to_tag_from_replaces(request))
     request_uri = request.request_uri
-    if (
-        party is None
-        and not contains_text(request_uri, b";th=")
-        and not contains_text(request_uri, b".th.")
-    ):
+    if party is None and not contains_text(request_uri, b";th=") and not contains_text(request_uri, b".th."):
         is_new = not request.to_tag and request.has(REPLACES)
         return _unhide_replaces(worker, request) if is_new else None
     uri, tag_flag = parse_uri(move_user_part_to_parameters(request_uri)), b""
     direction, did = uri.param(b"th"), uri.param(b"did")
     if direction is None and party is not None:
         direction, did, tag_flag = party.party, party.dialog_id, FLAG_TRANSLATE_TAGS
-    if direction not in (
-        DIRECTION_TO_CALLER,
-        DIRECTION_TO_CALLEE,
-    ) or not worker.server_identity.is_ours(uri):
+    if direction not in (DIRECTION_TO_CALLER, DIRECTION_TO_CALLEE) or not worker.server_identity.is_ours(uri):
         return None
     from_callee = direction == DIRECTION_TO_CALLER
     match = _hiding_state_from_contact(worker, uri)
     if match is not None:
-        restored = _with_internal_ids(
-            signer, request, encode_masking_flags_and_cseq_offset(match[1], from_callee)
-        )
+        restored = _with_internal_ids(signer, request, encode_masking_flags_and_cseq_offset(match[1], from_callee))
         return _restore_target_and_route(signer, restored, direction, match[0], match[1])
     # In a spiral, the internal Call-ID may itself be a masked one.
-    for translation in (
-        (tag_flag + FLAG_TRANSLATE_CALL_ID, tag_flag) if from_callee else (tag_flag,)
-    ):
+    for translation in (tag_flag + FLAG_TRANSLATE_CALL_ID, tag_flag) if from_callee else (tag_flag,):
         restored = _with_internal_ids(signer, request, translation)
         match = _hiding_state_from_dialog(worker, restored, did, direction)
         if match is not None and (not tag_flag or _is_b2bua_contact(uri, match[1])):
@@ -131,9 +120,7 @@ def _is_b2bua_contact(uri: Uri, hiding_state: TopologyHidingState) -> bool:
     return not uri.user or contains_text(hiding_state.flags, FLAG_KEEP_CONTACT_USER)
 
 
-def _with_internal_ids(
-    signer: BranchAndRouteSigner, request: Message, translation: bytes
-) -> Message:
+def _with_internal_ids(signer: BranchAndRouteSigner, request: Message, translation: bytes) -> Message:
     """Undo topology hiding in the Call-ID, tag and CSeq of an in-dialog request, and return the
     request.
 
@@ -142,17 +129,11 @@ def _with_internal_ids(
     """
     if not request.to_tag or not translation:
         return request
-    return parse(
-        rewrite_message(request, header_changes_to_restore_dialog_ids(signer, request, translation))
-    )
+    return parse(rewrite_message(request, header_changes_to_restore_dialog_ids(signer, request, translation)))
 
 
 def _restore_target_and_route(
-    signer: BranchAndRouteSigner,
-    request: Message,
-    party: bytes,
-    contact: bytes,
-    hiding_state: TopologyHidingState,
+    signer: BranchAndRouteSigner, request: Message, party: bytes, contact: bytes, hiding_state: TopologyHidingState
 ) -> tuple[Message, TopologyHidingState | None]:
     """Undo topology hiding in a request's Request-URI and Route.
 
@@ -174,17 +155,13 @@ def _restore_target_and_route(
             )
         lines = b"Route: " + _build_unhidden_route_value(hiding_state, party) + b"\r\n"
     else:
-        changes = translate_dialog_reference_headers(
-            signer, request, hiding_state, party == DIRECTION_TO_CALLEE
-        )
+        changes = translate_dialog_reference_headers(signer, request, hiding_state, party == DIRECTION_TO_CALLEE)
     if not contact:
         raise BadMessage("Topology-hidden Contact without a target")
     return parse(rewrite_message(request, changes, lines, contact)), dialog_state
 
 
-def _hiding_state_from_contact(
-    worker: WorkerContext, uri: Uri
-) -> tuple[bytes, TopologyHidingState] | None:
+def _hiding_state_from_contact(worker: WorkerContext, uri: Uri) -> tuple[bytes, TopologyHidingState] | None:
     """Decrypt a party's real Contact and the topology hiding state from a URI's `thinfo` parameter.
     Return None if the parameter is missing or invalid.
     """
@@ -219,19 +196,10 @@ def _hiding_state_from_dialog(
         return None
     hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
     is_caller = party == DIRECTION_TO_CALLER
-    if (
-        is_caller
-        and request.to_tag
-        and hiding_state is not None
-        and hiding_state.needs_callee_cseq_offset()
-    ):
+    if is_caller and request.to_tag and hiding_state is not None and hiding_state.needs_callee_cseq_offset():
         dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
         dialog.update_optional_fields(
-            partial(
-                build_fields_for_cseq_renumbering,
-                leg_offset=dialog.callee_leg_offset,
-                first_cseq=request.cseq,
-            )
+            partial(build_fields_for_cseq_renumbering, leg_offset=dialog.callee_leg_offset, first_cseq=request.cseq)
         )
         hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
     payload, leg = dialog.encoded_record, dialog.callee_leg_offset

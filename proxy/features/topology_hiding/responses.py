@@ -32,10 +32,7 @@ from proxy.features.topology_hiding.external_headers import (
     rewrite_message,
 )
 from proxy.features.topology_hiding.outgoing import VIA_TOKEN_KIND_INITIAL_REQUEST
-from proxy.features.topology_hiding.session_timers import (
-    SESSION_REFRESH_METHODS,
-    negotiate_session_timers_in_2xx,
-)
+from proxy.features.topology_hiding.session_timers import SESSION_REFRESH_METHODS, negotiate_session_timers_in_2xx
 from proxy.features.topology_hiding.via_token import ViaToken, read_via_token
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, VIA
 from proxy.sip.headers import parse_via, split_commas
@@ -64,18 +61,14 @@ def restore_topology_in_response(
     changes = header_changes_to_restore_dialog_ids(
         worker.branch_and_route_signer, response, via_token.dialog_id_translation
     )
-    changes[top_via_index] = (
-        response.value(top_via_index) + b"\r\nVia: " + via_token.hidden_via_values
-    )
+    changes[top_via_index] = response.value(top_via_index) + b"\r\nVia: " + via_token.hidden_via_values
     lines = b""
     if (
         via_token.direction_or_initial_marker == VIA_TOKEN_KIND_INITIAL_REQUEST
         and hiding_state.server_routes
         and response.status < 300
     ):
-        caller_routes = (
-            b", " + hiding_state.routes_to_caller if hiding_state.routes_to_caller else b""
-        )
+        caller_routes = b", " + hiding_state.routes_to_caller if hiding_state.routes_to_caller else b""
         lines = b"Record-Route: " + hiding_state.server_routes + caller_routes + b"\r\n"
     return parse(rewrite_message(response, changes, lines))
 
@@ -108,9 +101,7 @@ def hide_topology_in_response(
     if message.status >= 300:
         return rewrite_message(message, changes)
     if dialog is None and hiding_state.has_dialog_record:
-        dialog = _find_response_dialog(
-            worker, response, hiding_state, kind == VIA_TOKEN_KIND_INITIAL_REQUEST
-        )
+        dialog = _find_response_dialog(worker, response, hiding_state, kind == VIA_TOKEN_KIND_INITIAL_REQUEST)
     if kind == VIA_TOKEN_KIND_INITIAL_REQUEST and hiding_state.server_routes:
         hiding_state = _with_callee_routes(hiding_state, message.values(RECORD_ROUTE))
         if first_route >= 0 and hiding_state.routes_to_caller:
@@ -118,13 +109,10 @@ def hide_topology_in_response(
         if message.to_tag and dialog is not None:
             _store_hiding_state(worker.branch_and_route_signer, response, hiding_state, dialog)
     party = DIRECTION_TO_CALLER if kind == DIRECTION_TO_CALLEE else DIRECTION_TO_CALLEE
-    changes |= header_changes_to_hide_contacts(
-        worker.branch_and_route_signer, hiding_state, party, message
-    )
+    changes |= header_changes_to_hide_contacts(worker.branch_and_route_signer, hiding_state, party, message)
     # after a transfer, only the responder's leg may have a session timer
     has_timers = hiding_state.has_session_timers or (
-        hiding_state.has_dialog_record
-        and contains_text(via_token.dialog_id_translation, FLAG_TRANSLATE_TAGS)
+        hiding_state.has_dialog_record and contains_text(via_token.dialog_id_translation, FLAG_TRANSLATE_TAGS)
     )
     lines = b""
     if has_timers and message.status >= 200 and message.cseq_method in SESSION_REFRESH_METHODS:
@@ -167,9 +155,7 @@ def _find_response_dialog(
         match = worker.dialog_tracker.match_dialog(response, hiding_state.dialog_id())
         if match is None:  # the request may come from a bridged leg without hiding
             dialog = worker.dialog_tracker.match_dialog(response)
-            match = (
-                dialog if dialog is not None and has_bridge_state(dialog.encoded_record) else None
-            )
+            match = dialog if dialog is not None and has_bridge_state(dialog.encoded_record) else None
     return match
 
 
@@ -180,11 +166,7 @@ def store_contact_from_stateless_2xx(worker: WorkerContext, response: Message) -
     This worker has no transaction for the request, so the Contact is read from the encrypted token
     in this server's Via.
     """
-    token = (
-        read_via_token(worker.branch_and_route_signer, response)
-        if 200 <= response.status < 300
-        else None
-    )
+    token = read_via_token(worker.branch_and_route_signer, response) if 200 <= response.status < 300 else None
     if token is not None and token.sender_remote_target:
         dialog = _find_response_dialog(worker, response, token.hiding_state, False)
         if dialog is not None:
@@ -192,9 +174,7 @@ def store_contact_from_stateless_2xx(worker: WorkerContext, response: Message) -
             dialog.on_target_refresh(contact, nat_address, b"", b"")
 
 
-def _with_callee_routes(
-    hiding_state: TopologyHidingState, routes: list[bytes]
-) -> TopologyHidingState:
+def _with_callee_routes(hiding_state: TopologyHidingState, routes: list[bytes]) -> TopologyHidingState:
     """Return the topology hiding state with the route set towards the callee, taken from a
     response's Record-Route values `routes`.
     """
@@ -202,11 +182,7 @@ def _with_callee_routes(
         if routes[0] == hiding_state.server_routes and not hiding_state.routes_to_callee:
             return hiding_state
         return TopologyHidingState(
-            hiding_state.flags,
-            hiding_state.call_id_prefix,
-            routes[0],
-            hiding_state.routes_to_caller,
-            b"",
+            hiding_state.flags, hiding_state.call_id_prefix, routes[0], hiding_state.routes_to_caller, b""
         )
     end = len(routes) - len(split_commas(hiding_state.routes_to_caller))
     start = end - len(split_commas(hiding_state.server_routes))
@@ -214,30 +190,19 @@ def _with_callee_routes(
     callee_routes.reverse()
     own_routes, to_callee = b", ".join(routes[start:end]), b", ".join(callee_routes)
     return TopologyHidingState(
-        hiding_state.flags,
-        hiding_state.call_id_prefix,
-        own_routes,
-        hiding_state.routes_to_caller,
-        to_callee,
+        hiding_state.flags, hiding_state.call_id_prefix, own_routes, hiding_state.routes_to_caller, to_callee
     )
 
 
 def _store_hiding_state(
-    signer: BranchAndRouteSigner,
-    response: Message,
-    hiding_state: TopologyHidingState,
-    dialog: Dialog,
+    signer: BranchAndRouteSigner, response: Message, hiding_state: TopologyHidingState, dialog: Dialog
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
     if are_own_record_routes_stored(dialog.encoded_record, response.to_tag, hiding_state):
         return
-    external_id = external_call_id(
-        signer, hiding_state.call_id_prefix, response.call_id, response.from_tag
-    )
+    external_id = external_call_id(signer, hiding_state.call_id_prefix, response.call_id, response.from_tag)
     call_id = b"" if external_id == response.call_id else external_id
-    dialog.update_optional_fields(
-        partial(encode_topology_hiding_state, response.to_tag, hiding_state, call_id)
-    )
+    dialog.update_optional_fields(partial(encode_topology_hiding_state, response.to_tag, hiding_state, call_id))
 
 
 def hide_topology_in_local_response(forwarding_state: ForwardingState, datagram: bytes) -> bytes:
@@ -246,23 +211,14 @@ def hide_topology_in_local_response(forwarding_state: ForwardingState, datagram:
     The response gets the Call-ID and tags that the request's sender knows.
     """
     hiding_state = forwarding_state.topology_hiding_state
-    if (
-        hiding_state is None
-        or not hiding_state.call_id_prefix
-        or not forwarding_state.message.to_tag
-    ):
+    if hiding_state is None or not hiding_state.call_id_prefix or not forwarding_state.message.to_tag:
         return datagram
     message = parse(datagram)
     changes = header_changes_to_mask_dialog_ids(
-        forwarding_state.worker.branch_and_route_signer,
-        hiding_state,
-        not forwarding_state.is_sent_by_caller,
-        message,
+        forwarding_state.worker.branch_and_route_signer, hiding_state, not forwarding_state.is_sent_by_caller, message
     )
     lines = b""
     if 200 <= message.status < 300 and not message.has(CONTACT):
         party = DIRECTION_TO_CALLEE if forwarding_state.is_sent_by_caller else DIRECTION_TO_CALLER
-        lines = b"Contact: %b\r\n" % build_topology_hiding_contact(
-            hiding_state, party, forwarding_state.request_uri
-        )
+        lines = b"Contact: %b\r\n" % build_topology_hiding_contact(hiding_state, party, forwarding_state.request_uri)
     return rewrite_message(message, changes, lines)

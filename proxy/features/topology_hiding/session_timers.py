@@ -62,9 +62,7 @@ def parse_session_timer(message: Message, local_ua_role: bytes) -> SessionTimer 
     # a shorter request gets 422; a response cannot be rejected
     min_interval_s = 0 if message.is_request else _MIN_SESSION_EXPIRES_S
     interval = max(parse_expires(seconds.strip()), min_interval_s)
-    return SessionTimer(
-        interval, 0, refresh_method if refresher == local_ua_role or not supports_timers else b""
-    )
+    return SessionTimer(interval, 0, refresh_method if refresher == local_ua_role or not supports_timers else b"")
 
 
 def strip_timer_headers(message: Message) -> HeaderLineChanges:
@@ -75,9 +73,7 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
     for header in (SUPPORTED, REQUIRE):
         for index in header_line_indexes(message, header):
             other_options = [
-                option
-                for option in split_commas(message.value(index))
-                if option.lower() != _TIMER_OPTION_TAG
+                option for option in split_commas(message.value(index)) if option.lower() != _TIMER_OPTION_TAG
             ]
             changes[index] = b", ".join(other_options) or None
     return changes
@@ -87,10 +83,7 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
 
 
 def rewrite_session_timer_headers_in_request(
-    request: Message,
-    dialog: Dialog | None,
-    recipient_hiding_state: TopologyHidingState,
-    to_callee: bool,
+    request: Message, dialog: Dialog | None, recipient_hiding_state: TopologyHidingState, to_callee: bool
 ) -> tuple[HeaderLineChanges, bytes]:
     """Adapt the session timer headers (RFC 4028) of a re-INVITE or UPDATE for forwarding.
 
@@ -99,11 +92,7 @@ def rewrite_session_timer_headers_in_request(
     """
     if not recipient_hiding_state.has_session_timers:  # that leg has no refresher
         return strip_timer_headers(request), b""
-    timers = (
-        {}
-        if dialog is None
-        else decode_session_timers(read_optional_field(dialog.encoded_record, b"timers"))
-    )
+    timers = {} if dialog is None else decode_session_timers(read_optional_field(dialog.encoded_record, b"timers"))
     timer = timers.get(not to_callee)
     session = b"" if timer is None else timer.session_expires_line(b"uac", b"uas")
     return strip_timer_headers(request), b"Supported: timer\r\n" + session
@@ -115,11 +104,7 @@ def session_timer_headers_for_reinvite(record: DialogRecord, to_caller: bool) ->
     A re-INVITE without them would turn the session timer off (RFC 4028 §7.2).
     """
     timer = active_session_timers(record).get(to_caller)
-    return (
-        b""
-        if timer is None
-        else b"Supported: timer\r\n" + timer.session_expires_line(b"uac", b"uas")
-    )
+    return b"" if timer is None else b"Supported: timer\r\n" + timer.session_expires_line(b"uac", b"uas")
 
 
 def reject_if_session_interval_too_small(request: Message) -> None:
@@ -129,9 +114,7 @@ def reject_if_session_interval_too_small(request: Message) -> None:
     """
     timer = parse_session_timer(request, b"uas")
     if timer is not None and timer.interval_s < _MIN_SESSION_EXPIRES_S:
-        raise RequestRejected(
-            "Session Interval Too Small", 422, b"Min-SE: %d\r\n" % _MIN_SESSION_EXPIRES_S
-        )
+        raise RequestRejected("Session Interval Too Small", 422, b"Min-SE: %d\r\n" % _MIN_SESSION_EXPIRES_S)
 
 
 def reply_to_session_refresh(forwarding_state: ForwardingState, dialog: Dialog) -> None:
@@ -147,9 +130,7 @@ def reply_to_session_refresh(forwarding_state: ForwardingState, dialog: Dialog) 
     reject_if_session_interval_too_small(request)
     contact = remote_target(request)
     dialog.on_in_dialog_request(request)
-    dialog.on_target_refresh(
-        contact, sender_nat_address(contact, request, forwarding_state.source), b"", b""
-    )
+    dialog.on_target_refresh(contact, sender_nat_address(contact, request, forwarding_state.source), b"", b"")
     store_session_timers(forwarding_state.worker, dialog, {dialog.from_caller: timer})
     raise RequestRejected("OK", 200, _granted_timer_headers(timer))
 
@@ -163,9 +144,7 @@ def _granted_timer_headers(timer: SessionTimer) -> bytes:
 
     They are Session-Expires and, if the request's sender is the refresher, `Require: timer`.
     """
-    return timer.session_expires_line(b"uas", b"uac") + (
-        b"" if timer.refresh_method else b"Require: timer\r\n"
-    )
+    return timer.session_expires_line(b"uas", b"uac") + (b"" if timer.refresh_method else b"Require: timer\r\n")
 
 
 def negotiate_session_timers_in_2xx(
@@ -184,9 +163,7 @@ def negotiate_session_timers_in_2xx(
     responder_timer = parse_session_timer(response, b"uac")
     bridge = None if dialog is None else read_bridge_state(dialog.encoded_record)
     if dialog is not None and bridge is None:
-        store_session_timers(
-            worker, dialog, {from_caller: session_timer, not from_caller: responder_timer}
-        )
+        store_session_timers(worker, dialog, {from_caller: session_timer, not from_caller: responder_timer})
     elif dialog is not None and bridge is not None:
         is_requester = bool(bridge.has_caller_left) != dialog.from_caller
         sender_timer, receiver_timer = (
@@ -196,9 +173,7 @@ def negotiate_session_timers_in_2xx(
         _store_bridged_leg_session_timer(
             worker, find_other_dialog_of_bridge(worker.dialog_tracker, dialog), receiver_timer
         )
-    return strip_timer_headers(response), b"" if session_timer is None else _granted_timer_headers(
-        session_timer
-    )
+    return strip_timer_headers(response), b"" if session_timer is None else _granted_timer_headers(session_timer)
 
 
 def on_2xx_to_own_reinvite(worker: Any, dialog: Dialog, to_caller: bool, response: Message) -> None:
@@ -206,17 +181,11 @@ def on_2xx_to_own_reinvite(worker: Any, dialog: Dialog, to_caller: bool, respons
     timer = active_session_timers(dialog.record()).get(to_caller)
     session_timer = parse_session_timer(response, b"uac")
     if timer is not None:
-        new_timer = (
-            timer if session_timer is None else timer._replace(interval_s=session_timer.interval_s)
-        )
-        store_session_timers(
-            worker, dialog, {to_caller: new_timer if timer.refresh_method else session_timer}
-        )
+        new_timer = timer if session_timer is None else timer._replace(interval_s=session_timer.interval_s)
+        store_session_timers(worker, dialog, {to_caller: new_timer if timer.refresh_method else session_timer})
 
 
-def _store_bridged_leg_session_timer(
-    worker: Any, dialog: Dialog | None, timer: SessionTimer | None
-) -> None:
+def _store_bridged_leg_session_timer(worker: Any, dialog: Dialog | None, timer: SessionTimer | None) -> None:
     """Store `timer` as the session timer of the one party that is left in the bridged call
     `dialog`.
 
@@ -227,9 +196,7 @@ def _store_bridged_leg_session_timer(
         store_session_timers(worker, dialog, {not bridge.has_caller_left: timer})
 
 
-def store_session_timers(
-    worker: Any, dialog: Dialog, timers_by_leg: dict[bool, SessionTimer | None]
-) -> None:
+def store_session_timers(worker: Any, dialog: Dialog, timers_by_leg: dict[bool, SessionTimer | None]) -> None:
     """Store the session timers of a call's legs in its dialog record.
 
     In `timers_by_leg`, the key True stands for the caller's leg and False for the callee's. A value
@@ -243,21 +210,12 @@ def store_session_timers(
             if timer is not None:
                 timers[party] = timer._replace(refreshed_at=worker.wall)
         record.session_timer_state = encode_session_timers(timers)
-        record.flags = (
-            record.flags | FLAG_HAS_SESSION_TIMER
-            if timers
-            else record.flags & ~FLAG_HAS_SESSION_TIMER
-        )
+        record.flags = record.flags | FLAG_HAS_SESSION_TIMER if timers else record.flags & ~FLAG_HAS_SESSION_TIMER
         if record.answered_ms:
-            record.next_check_at = next_dialog_timer_deadline(
-                record, worker.wall, dialog.store.rules.timer_settings
-            )
+            record.next_check_at = next_dialog_timer_deadline(record, worker.wall, dialog.store.rules.timer_settings)
         return True
 
-    if (
-        any(timers_by_leg.values())
-        or get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_SESSION_TIMER
-    ):
+    if any(timers_by_leg.values()) or get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_SESSION_TIMER:
         dialog.modify_record(edit)
 
 

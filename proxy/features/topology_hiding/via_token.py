@@ -8,11 +8,7 @@ import cython
 
 from proxy.core.signing.encryption import decrypt_token
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.topology_hiding import (
-    HIDING_STATE_FIELD_COUNT,
-    TopologyHidingState,
-    find_parameter_value,
-)
+from proxy.dialog.topology_hiding import HIDING_STATE_FIELD_COUNT, TopologyHidingState, find_parameter_value
 from proxy.sip.message import Message
 
 if not cython.compiled:
@@ -26,9 +22,7 @@ class ViaToken:
     Via.
     """
 
-    direction_or_initial_marker: (
-        bytes  # `VIA_TOKEN_KIND_INITIAL_REQUEST`, or the party that the responses go to
-    )
+    direction_or_initial_marker: bytes  # `VIA_TOKEN_KIND_INITIAL_REQUEST`, or the party that the responses go to
     # how Call-ID, tag and CSeq were changed; see `encode_masking_flags_and_cseq_offset`
     dialog_id_translation: bytes
     hidden_via_values: bytes  # the Via values below ours
@@ -50,14 +44,7 @@ def read_via_token(signer: BranchAndRouteSigner, response: Message) -> ViaToken 
         return None
     token = ViaToken.__new__(ViaToken)
     first_field = texts[0]
-    token.direction_or_initial_marker, token.dialog_id_translation = (
-        first_field[:1],
-        first_field[1:],
-    )
-    token.hidden_via_values, token.sender_remote_target, token.encoded_session_timer = (
-        texts[1],
-        texts[2],
-        texts[3],
-    )
+    token.direction_or_initial_marker, token.dialog_id_translation = (first_field[:1], first_field[1:])
+    token.hidden_via_values, token.sender_remote_target, token.encoded_session_timer = (texts[1], texts[2], texts[3])
     token.hiding_state = TopologyHidingState(texts[4], texts[5], texts[6], texts[7], texts[8])
     return token

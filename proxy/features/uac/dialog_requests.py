@@ -96,10 +96,7 @@ _END_REASON_BY_PING_METHOD = {
 }
 TIMEOUT_END_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
-_PENDING_BYE_FLAGS = (
-    (layout.FLAG_BYE_TO_CALLEE_PENDING, False),
-    (layout.FLAG_BYE_TO_CALLER_PENDING, True),
-)
+_PENDING_BYE_FLAGS = ((layout.FLAG_BYE_TO_CALLEE_PENDING, False), (layout.FLAG_BYE_TO_CALLER_PENDING, True))
 
 
 class InDialogSender:
@@ -120,9 +117,7 @@ class InDialogSender:
         calls = self.worker.features.get(CallTracker)
         return None if calls is None else calls.bridged_calls
 
-    def send_due_requests_for_dialog(
-        self, dialog_key: bytes, is_triggered_by_message: bool = False
-    ) -> None:
+    def send_due_requests_for_dialog(self, dialog_key: bytes, is_triggered_by_message: bool = False) -> None:
         """Carry out the actions that are due according to the record of the dialog `dialog_key`.
 
         An action may be a BYE, a keepalive ping, the release of the media relay, or the next step
@@ -139,17 +134,11 @@ class InDialogSender:
             return
         record = dialog.record()
         if record.owner_node != self.tracker.store.rules.node_id:
-            if (
-                record.transfer_state
-                and not is_triggered_by_message
-                and self._is_peer_still_handling_call(dialog)
-            ):
+            if record.transfer_state and not is_triggered_by_message and self._is_peer_still_handling_call(dialog):
                 return
             confirm_dialog_without_ack(record)
         reason = reason_to_end_call_now(record, self.worker.wall, self.timer_settings)
-        is_unresponsive = (
-            reason in TIMEOUT_END_REASONS and not record.flags & layout.FLAG_END_REQUESTED
-        )
+        is_unresponsive = reason in TIMEOUT_END_REASONS and not record.flags & layout.FLAG_END_REQUESTED
         if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
         if is_unresponsive and self.worker.features[CallTracker].has_pending_bye(dialog):
@@ -162,9 +151,7 @@ class InDialogSender:
             )
             self.bridged_calls.continue_transfer_or_parking(dialog)
         elif record.next_check_at <= self.worker.wall:
-            self._send_due_pings(
-                dialog, list_due_keepalive_requests(record, self.worker.wall, self.timer_settings)
-            )
+            self._send_due_pings(dialog, list_due_keepalive_requests(record, self.worker.wall, self.timer_settings))
         elif not record.bridge_state and self.tracker.store.is_split_brain():
             self.probe_dialog(dialog_key)  # requested by `SplitBrainCallProber`
 
@@ -177,11 +164,7 @@ class InDialogSender:
         store, bridge = self.tracker.store, read_bridge_state(dialog.encoded_record)
         if not store.rules.replicated or store.peer_replication_state() != PEERS_IN_SYNC:
             return False
-        if (
-            bridge is None
-            or bridge.bridged_call_reference is None
-            or read_transfer_state(dialog.encoded_record)
-        ):
+        if bridge is None or bridge.bridged_call_reference is None or read_transfer_state(dialog.encoded_record):
             return False
         partner = self.tracker.get_dialog(bridge.bridged_dialog_key)
         return partner is None or not partner.is_live
@@ -197,10 +180,7 @@ class InDialogSender:
         store, payload = self.tracker.store, dialog.encoded_record
         changed_ms = version_timestamp_ms(dialog_record_version(payload))
         activated_ms = store.sharing_tag_epoch(payload) >> NODE_ID_BITS_IN_TAG_EPOCH
-        is_recent = (
-            0 < activated_ms < changed_ms
-            and abs(store.wall_ms - changed_ms) < _PEER_TRANSFER_IDLE_TIMEOUT_MS
-        )
+        is_recent = 0 < activated_ms < changed_ms and abs(store.wall_ms - changed_ms) < _PEER_TRANSFER_IDLE_TIMEOUT_MS
         return is_recent and store.peer_replication_state() != PEERS_IN_SYNC
 
     def _clean_up_ended_call(self, dialog: Dialog) -> None:
@@ -212,9 +192,7 @@ class InDialogSender:
         if flags & layout.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
         if read_optional_field_value(payload, b"joined"):
-            self.bridged_calls.on_call_ended(
-                dialog, EndReason(get_u16(payload, layout.END_REASON_OFFSET))
-            )
+            self.bridged_calls.on_call_ended(dialog, EndReason(get_u16(payload, layout.END_REASON_OFFSET)))
 
     def _load_dialog_owned_by_this_node(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under `key`; None if it is gone or another node is
@@ -234,11 +212,7 @@ class InDialogSender:
             self._cancel_initial_invites(dialog.key)
             return
         dialog.modify_record(partial(mark_byes_pending, reason=reason, now=self.worker.wall))
-        event = (
-            DialogEvent.LIFETIME_EXPIRED
-            if reason == EndReason.LIFETIME_TIMEOUT
-            else DialogEvent.ENDED_BY_SERVER
-        )
+        event = DialogEvent.LIFETIME_EXPIRED if reason == EndReason.LIFETIME_TIMEOUT else DialogEvent.ENDED_BY_SERVER
         if dialog.end(event, reason, 0, layout.BYE_PENDING_FLAGS):
             record = dialog.record()
             self._send_byes(record)
@@ -262,9 +236,7 @@ class InDialogSender:
                 if leg.flags & bit:
                     cseq = leg.proxy_cseq_to_caller if to_caller else leg.proxy_cseq_to_callee
                     report = partial(self._on_bye_result, record.key, leg.tag, bit)
-                    self.send_in_dialog_request(
-                        record, leg, to_caller, "BYE", cseq, report, HeadersAndBody(headers)
-                    )
+                    self.send_in_dialog_request(record, leg, to_caller, "BYE", cseq, report, HeadersAndBody(headers))
 
     def _on_bye_result(self, key: bytes, tag: bytes, pending_bye_flag: int, status: int) -> None:
         """Record in the dialog that a BYE sent by this server has completed.
@@ -303,15 +275,11 @@ class InDialogSender:
                 confirm_dialog_without_ack(record)
             for ping in pings:
                 for leg in record.callees:
-                    if leg.state == DialogState.CONFIRMED and (
-                        cseq := allocate_cseq(leg, ping.to_caller)
-                    ):
+                    if leg.state == DialogState.CONFIRMED and (cseq := allocate_cseq(leg, ping.to_caller)):
                         allocated.append((ping, leg.tag, cseq))
                 if ping.method != "OPTIONS":
                     restart_session_timer(record, ping.to_caller, self.worker.wall)
-            record.next_check_at = next_dialog_timer_deadline(
-                record, self.worker.wall, self.timer_settings
-            )
+            record.next_check_at = next_dialog_timer_deadline(record, self.worker.wall, self.timer_settings)
             return True
 
         if not dialog.modify_record(allocate):
@@ -323,9 +291,7 @@ class InDialogSender:
             if leg is not None:
                 self._send_ping(record, leg, ping, cseq, tag_epoch)
 
-    def _refresh_sessions_during_transfer(
-        self, dialog: Dialog, pings: list[DialogKeepalivePing]
-    ) -> None:
+    def _refresh_sessions_during_transfer(self, dialog: Dialog, pings: list[DialogKeepalivePing]) -> None:
         """Send the session refreshes (RFC 4028) that fall due while a call is being transferred.
 
         They are needed because the transfer target may ring for minutes. A refresh by UPDATE can go
@@ -347,17 +313,13 @@ class InDialogSender:
             dialog_pings.append(DialogKeepalivePing(transferor_is_caller, "UPDATE"))
             if (
                 transfer_state.step == STEP_CALLING_TARGET
-                and not self.bridged_calls.get_or_create_transfer(
-                    dialog.key
-                ).is_hold_reinvite_pending
+                and not self.bridged_calls.get_or_create_transfer(dialog.key).is_hold_reinvite_pending
             ):
                 dialog_pings.append(DialogKeepalivePing(transferor_is_caller, "INVITE"))
         if due := [ping for ping in pings if ping in dialog_pings]:
             self._send_due_pings(dialog, due)
 
-    def _send_ping(
-        self, record: DialogRecord, leg: Leg, ping: DialogKeepalivePing, cseq: int, sent_epoch: int
-    ) -> None:
+    def _send_ping(self, record: DialogRecord, leg: Leg, ping: DialogKeepalivePing, cseq: int, sent_epoch: int) -> None:
         method, timer = ping.method, active_session_timers(record).get(ping.to_caller)
         headers = sdp = b""
         if method != "OPTIONS" and timer is not None:
@@ -367,9 +329,7 @@ class InDialogSender:
         if method == "INVITE" and (timer is not None or not record.bridge_state):
             # a refresh would undo the transfer
             if record.bridge_state and self.bridged_calls.is_being_transferred(record.key):
-                self._on_refresh_result(
-                    record.key, ping.to_caller, noop_status_callback, STATUS_REQUEST_PENDING
-                )
+                self._on_refresh_result(record.key, ping.to_caller, noop_status_callback, STATUS_REQUEST_PENDING)
                 return
             sdp = leg.sdp if ping.to_caller else record.caller.sdp
         # a re-INVITE without SDP would solicit an unwanted offer
@@ -378,11 +338,7 @@ class InDialogSender:
         content = HeadersAndBody(headers, sdp)
         self.worker.counters.add(DIALOG_PINGS, 1)
         report = partial(
-            self._on_ping_result,
-            record.key,
-            ping.to_caller,
-            _END_REASON_BY_PING_METHOD[ping.method],
-            sent_epoch,
+            self._on_ping_result, record.key, ping.to_caller, _END_REASON_BY_PING_METHOD[ping.method], sent_epoch
         )
         report = partial(self._delay_481, report)
         if timer is not None and headers:
@@ -392,9 +348,7 @@ class InDialogSender:
             result = self.bridged_calls.make_session_refresh_callback(
                 CallPartyReference(record.key, b"", leg.tag, ping.to_caller)
             )
-        self.send_in_dialog_request(
-            record, leg, ping.to_caller, method, cseq, report, content, None, result
-        )
+        self.send_in_dialog_request(record, leg, ping.to_caller, method, cseq, report, content, None, result)
 
     def _delay_481(self, on_status: Callable[[int], None], status: int) -> None:
         """Pass a ping's final status to `on_status`, but a 481 only after a short delay.
@@ -408,9 +362,7 @@ class InDialogSender:
         callback = OneShotCallback(partial(on_status, status))
         self.worker.transaction_layer.timers.start(self.worker.now, _PING_481_DELAY_S, callback, 0)
 
-    def _on_refresh_result(
-        self, key: bytes, to_caller: bool, on_status: Callable[[int], None], status: int
-    ) -> None:
+    def _on_refresh_result(self, key: bytes, to_caller: bool, on_status: Callable[[int], None], status: int) -> None:
         """Handle the final status of a session refresh (RFC 4028), and pass it to `on_status`.
 
         A 491 or 500 means that the refresh collided with another request (glare), so a retry is
@@ -420,18 +372,14 @@ class InDialogSender:
 
         def schedule_retry(record: DialogRecord) -> bool:
             is_recorded = restart_session_timer(record, to_caller, self.worker.wall, GLARE_RETRY_S)
-            record.next_check_at = next_dialog_timer_deadline(
-                record, self.worker.wall, self.timer_settings
-            )
+            record.next_check_at = next_dialog_timer_deadline(record, self.worker.wall, self.timer_settings)
             return is_recorded
 
         if dialog is not None and dialog.is_live:
             dialog.modify_record(schedule_retry)
         on_status(status)
 
-    def _on_ping_result(
-        self, key: bytes, to_caller: bool, reason: EndReason, sent_epoch: int, status: int
-    ) -> None:
+    def _on_ping_result(self, key: bytes, to_caller: bool, reason: EndReason, sent_epoch: int, status: int) -> None:
         """Handle the result of an in-dialog keepalive ping: end the call on 408 or 481.
 
         If the pinged party is a transferor, the call continues without that party.
@@ -441,9 +389,7 @@ class InDialogSender:
         the call. After a failover the result is ignored, because that node may have received the
         response.
         """
-        dialog = (
-            self._load_dialog_owned_by_this_node(key) if status in DIALOG_GONE_STATUSES else None
-        )
+        dialog = self._load_dialog_owned_by_this_node(key) if status in DIALOG_GONE_STATUSES else None
         if (
             dialog is None
             or not dialog.is_live
@@ -455,8 +401,7 @@ class InDialogSender:
         if store.sharing_tag_epoch(dialog.encoded_record) != sent_epoch:
             return
         if store.peer_replication_state() != PEERS_IN_SYNC and (
-            status != STATUS_NO_SUCH_DIALOG
-            or not self._on_481_while_peer_unreachable(dialog, to_caller)
+            status != STATUS_NO_SUCH_DIALOG or not self._on_481_while_peer_unreachable(dialog, to_caller)
         ):
             return  # the peer may have received the response, or may know why the dialog is gone
         transfer_state = read_transfer_state(dialog.encoded_record)
@@ -489,9 +434,7 @@ class InDialogSender:
         if not self.worker.features[CallTracker].stores_sdp or dialog.record().bridge_state:
             return True
         self.recent_481_responses.add((dialog.key, b"%d" % to_caller), self.worker.now)
-        return self.recent_481_responses.contains(
-            (dialog.key, b"%d" % (not to_caller)), self.worker.now
-        )
+        return self.recent_481_responses.contains((dialog.key, b"%d" % (not to_caller)), self.worker.now)
 
     def probe_dialog(self, key: bytes, to_caller: bool = False) -> None:
         """Check with OPTIONS whether a call is still up, in case all nodes missed its BYE.
@@ -518,9 +461,7 @@ class InDialogSender:
         if leg is not None and cseq:
             tag_epoch = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
             report = partial(self._on_probe_result, key, to_caller, tag_epoch)
-            self.send_in_dialog_request(
-                record, leg, to_caller, "OPTIONS", cseq, report, HeadersAndBody()
-            )
+            self.send_in_dialog_request(record, leg, to_caller, "OPTIONS", cseq, report, HeadersAndBody())
 
     def _on_probe_result(self, key: bytes, to_caller: bool, sent_epoch: int, status: int) -> None:
         if status != STATUS_NO_SUCH_DIALOG:
@@ -608,9 +549,7 @@ class InDialogSender:
         lines = digest_client.authorization_headers(method.encode(), uri, cnonce, content.body)
         return replace(content, headers=content.headers + lines)
 
-    def _with_next_sdp_version(
-        self, party: CallPartyReference, method: str, content: HeadersAndBody
-    ) -> HeadersAndBody:
+    def _with_next_sdp_version(self, party: CallPartyReference, method: str, content: HeadersAndBody) -> HeadersAndBody:
         """Return the `content` of a re-INVITE or UPDATE with its SDP o= line rewritten for `party`.
 
         The party then sees a new version of the SDP session that it already knows (RFC 3264 §8).
@@ -681,9 +620,7 @@ class InDialogSender:
             return False
         digest_client = digest_client or DigestClient(gateway.username, gateway.password)
         if not digest_client.accept_challenge(response):
-            self.worker.log.warning(
-                "gateway refuses our login", gateway=gateway.name, status=response.status
-            )
+            self.worker.log.warning("gateway refuses our login", gateway=gateway.name, status=response.status)
             return False
         allocated_cseq: list[int] = []
 
@@ -698,15 +635,7 @@ class InDialogSender:
         leg = record.find_callee(tag)
         if leg is not None:
             self.send_in_dialog_request(
-                record,
-                leg,
-                to_caller,
-                method,
-                allocated_cseq[0],
-                on_status,
-                content,
-                digest_client,
-                on_response,
+                record, leg, to_caller, method, allocated_cseq[0], on_status, content, digest_client, on_response
             )
         return leg is not None
 
@@ -751,11 +680,7 @@ class _InDialogRequest(UacRequest):
     def _restore_internal_ids(self, response: Message) -> Message:
         internal = unmask_tags_in_response(self.worker.branch_and_route_signer, response)
         shift = self.cseq_in_dialog_record - internal.cseq
-        return (
-            parse(rewrite_message(internal, header_changes_for_cseq_shift(internal, shift)))
-            if shift
-            else internal
-        )
+        return parse(rewrite_message(internal, header_changes_for_cseq_shift(internal, shift))) if shift else internal
 
 
 def via_branch_hash_input(call_party: CallPartyReference, method: str, cseq: int) -> bytes:
@@ -788,14 +713,9 @@ def find_initial_invites_of_dialog(worker: WorkerContext, dialog_key: bytes) -> 
     dialog's key in the dialog table.
     """
     users = [
-        server.transaction_user
-        for server in worker.transaction_layer.server_transactions.list_by_method("INVITE")
+        server.transaction_user for server in worker.transaction_layer.server_transactions.list_by_method("INVITE")
     ]
-    return [
-        user
-        for user in users
-        if isinstance(user, ServerRequest) and _is_initial_invite_of(user, dialog_key)
-    ]
+    return [user for user in users if isinstance(user, ServerRequest) and _is_initial_invite_of(user, dialog_key)]
 
 
 def _is_initial_invite_of(incoming: ServerRequest, key: bytes) -> bool:
@@ -830,12 +750,7 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
 
 
 def mark_bye_as_completed(
-    record: DialogRecord,
-    tag: bytes,
-    pending_bye_flag: int,
-    now: int,
-    intervals: DialogTimerSettings,
-    status: int = 0,
+    record: DialogRecord, tag: bytes, pending_bye_flag: int, now: int, intervals: DialogTimerSettings, status: int = 0
 ) -> bool:
     """Mark a BYE as no longer pending in a dialog record; return False if it was not pending.
 
@@ -851,9 +766,7 @@ def mark_bye_as_completed(
         # The call lasted until this BYE, unless a ping had already shown that a party was gone.
         is_end_time_exact = record.end_reason not in _END_REASON_BY_PING_METHOD.values()
         record.flags &= ~(
-            layout.ENDED_ONLY_BY_TIMEOUT_FLAGS
-            if is_end_time_exact
-            else layout.FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
+            layout.ENDED_ONLY_BY_TIMEOUT_FLAGS if is_end_time_exact else layout.FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
         )
     if not any(
         callee.flags & (layout.FLAG_BYE_TO_CALLEE_PENDING | layout.FLAG_BYE_TO_CALLER_PENDING)

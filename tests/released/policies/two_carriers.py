@@ -21,11 +21,7 @@ async def on_request(request: Request) -> None:
     if request.method == "OPTIONS" and not request.uri.user:
         request.reply(200)  # OPTIONS ping from a carrier
         return
-    if request.method not in (
-        "INVITE",
-        "MESSAGE",
-        "OPTIONS",
-    ):  # REFER can make a phone call, and NOTIFY can reboot it
+    if request.method not in ("INVITE", "MESSAGE", "OPTIONS"):  # REFER can make a phone call, and NOTIFY can reboot it
         request.reply(405, headers=b"Allow: INVITE, ACK, CANCEL, BYE, MESSAGE, OPTIONS\r\n")
         return
     if request.has_route or not request.is_for_us:

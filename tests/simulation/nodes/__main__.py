@@ -34,14 +34,10 @@ def parse_arguments() -> argparse.Namespace:
         first, _, last = text.partition("-")
         return range(int(first), int(last or first) + 1)
 
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
     parser.add_argument("--faults", type=names, default=tuple(FAULTS), help=", ".join(FAULTS))
-    parser.add_argument(
-        "--kinds", type=names, default=tuple(CALL_SCENARIOS), help=", ".join(CALL_SCENARIOS)
-    )
+    parser.add_argument("--kinds", type=names, default=tuple(CALL_SCENARIOS), help=", ".join(CALL_SCENARIOS))
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
     parser.add_argument("--short", action="store_true", help="one brief fault, only short calls")
@@ -54,15 +50,11 @@ def parse_arguments() -> argparse.Namespace:
 def print_trace(simulation: Simulation, violations: list[Violation], is_full: bool) -> None:
     """Print the faults, the log and the messages of the calls that have violations, or of all."""
     calls = {
-        violation.call.call_before_transfer or violation.call
-        for violation in violations
-        if violation.call is not None
+        violation.call.call_before_transfer or violation.call for violation in violations if violation.call is not None
     }
     for call, line, data in simulation.network.lines or ():
         is_general = call is None and not data
-        if is_general or (
-            call is not None and (not calls or (call.call_before_transfer or call) in calls)
-        ):
+        if is_general or (call is not None and (not calls or (call.call_before_transfer or call) in calls)):
             print(line + ("\n" + data.decode() if is_full and data else ""))
 
 
@@ -70,10 +62,7 @@ def main() -> int:
     options, machine = parse_arguments(), Machine()
     totals: Counter[str] = Counter()
     gc.freeze()
-    with (
-        tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory,
-        machine.installed(),
-    ):
+    with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory, machine.installed():
         for seed in (seed for seeds in options.seeds for seed in seeds):
             scenario = Scenario.from_seed(seed, options.faults)
             scenario = replace(scenario, kinds=options.kinds, hidden_share=options.hidden)

@@ -93,10 +93,7 @@ class Machine:
         """Replace the system calls. Nothing else may run in this interpreter meanwhile."""
         idle = SimpleNamespace(tick=lambda _now: None, has_load_based_rate_limits=False)
         replacements: dict[Any, dict[str, Any]] = {
-            time: {
-                name: getattr(self, name)
-                for name in ("monotonic", "monotonic_ns", "time", "time_ns")
-            }
+            time: {name: getattr(self, name) for name in ("monotonic", "monotonic_ns", "time", "time_ns")}
             | {"thread_time": float, "thread_time_ns": int, "sleep": _do_nothing},
             os: {
                 "getpid": lambda: self.pid,
@@ -112,10 +109,7 @@ class Machine:
                 "MemoryTrimmer": lambda: SimpleNamespace(record_transaction_count=_do_nothing),
                 "LoadSheddingSocketFilter": lambda *_: SimpleNamespace(update_filters=_do_nothing),
             },
-            clusterer: {
-                "ClusterBus": lambda *_: self.node.open_bus(),
-                "STATUS_REPORT_INTERVAL_MS": 1_000,
-            },
+            clusterer: {"ClusterBus": lambda *_: self.node.open_bus(), "STATUS_REPORT_INTERVAL_MS": 1_000},
             tag_watch: {"NetlinkAddressWatcher": lambda: self.node.address_watcher},
             timekeeper: {
                 "run_periodic_loop": lambda _context, tick: tick,
@@ -132,15 +126,11 @@ def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
     """Return replacements that make the files of fixed size small, and so quick to create."""
     small = [
         make_non_persistent_file_spec("change_ring", "changes.ring", ChangeLogRingBuffer, 4_096),
-        make_non_persistent_file_spec(
-            "storage_query_inbox", "questions.ring", InterProcessQueue, 1 << 18
-        ),
+        make_non_persistent_file_spec("storage_query_inbox", "questions.ring", InterProcessQueue, 1 << 18),
         make_non_persistent_file_spec("tracer_inbox", "traced.ring", InterProcessQueue, 1 << 18),
         make_non_persistent_file_spec("gateways", "gateways.table", GatewayTable, 16),
     ]
-    files = {
-        spec.shared_tables_field_name: spec for spec in (*shared_files.SHARED_FILE_SPECS, *small)
-    }
+    files = {spec.shared_tables_field_name: spec for spec in (*shared_files.SHARED_FILE_SPECS, *small)}
     open_table = persistent.open_and_resize_table
     return {
         attach: {"_MIN_TABLE_BYTES": 0},
@@ -175,9 +165,7 @@ class SimulatedSocket(_load_python_socket()):  # type: ignore[misc]
     def __init__(self, node: Any, fd: int, listener: int) -> None:
         self.fd, self.listener = fd, listener
         self.flood_guard = self.anycast_router = None
-        self.last_batch_queue_delay_ns = self.last_send_errno = (
-            self._consecutive_full_batch_count
-        ) = 0
+        self.last_batch_queue_delay_ns = self.last_send_errno = self._consecutive_full_batch_count = 0
         self._queue: deque[tuple[bytes, bytes]] = node.queues[fd]
         self._transmit: Callable[[bytes, Any], bool] = node.send_datagram
 

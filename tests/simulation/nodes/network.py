@@ -41,9 +41,7 @@ class Network:
         if self.lines is not None:
             self.lines.append((call, f"{self.scheduler.now:8.3f} {text}", data))
 
-    def _record_datagram(
-        self, node: SimulatedNode, agent: UserAgent, verb: str, data: bytes, arrives: bool
-    ) -> None:
+    def _record_datagram(self, node: SimulatedNode, agent: UserAgent, verb: str, data: bytes, arrives: bool) -> None:
         call = self.traffic.find_call_of_message(agent, data)
         if call is not None and arrives:
             self.visits[call].append((self.scheduler.now, node.number))

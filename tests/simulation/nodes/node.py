@@ -45,11 +45,7 @@ if TYPE_CHECKING:
 
 TIMEKEEPER, CLUSTERER = "timekeeper", "clusterer"
 WORKERS: Final = ("udp worker 1", "udp worker 2")
-ROWS: Final = {
-    TIMEKEEPER: 1,
-    CLUSTERER: 2,
-    **dict(zip(WORKERS, count(FIRST_WORKER_PROCESS_TABLE_ROW))),
-}
+ROWS: Final = {TIMEKEEPER: 1, CLUSTERER: 2, **dict(zip(WORKERS, count(FIRST_WORKER_PROCESS_TABLE_ROW)))}
 IDLE_S: Final = 1.0  # real processes wake up more often, but only for work that can wait
 CLUSTERER_TIMER_S: Final = 0.5  # its timers fire this coarsely, which saves most of the CPU time
 WAKE_UP_S: Final = 0.000_2
@@ -71,9 +67,7 @@ STORAGE_STATUS: Final = orjson.dumps(
 
 
 @cache
-def _load_settings(
-    directory: Path, node: int, is_anycast: bool, workers: int
-) -> tuple[Config, bytes]:
+def _load_settings(directory: Path, node: int, is_anycast: bool, workers: int) -> tuple[Config, bytes]:
     """Return a node's configuration and its compiled policy."""
     text = setup.build_config(node, directory, is_anycast=is_anycast)
     text = text.replace("[dialog]\n", "[dialog]\ncapacity = 128\n")
@@ -98,9 +92,7 @@ class _Started(BaseException):
 class SimulatedNode:
     """A machine that runs sipherd. Each process runs one loop iteration at a time."""
 
-    def __init__(
-        self, number: int, directory: Path, network: Network, is_anycast: bool, workers: int
-    ) -> None:
+    def __init__(self, number: int, directory: Path, network: Network, is_anycast: bool, workers: int) -> None:
         self.number, self.directory, self._network = number, directory, network
         self._machine: Machine = network.machine
         directory.mkdir(exist_ok=True)
@@ -119,9 +111,7 @@ class SimulatedNode:
         self.address_watcher = SimpleNamespace(
             fd=_shared_resources()[2][4],
             read_pending_messages=lambda: None,
-            table=SimpleNamespace(
-                is_initial_netlink_dump_complete=True, has_address=lambda _: self.has_address
-            ),
+            table=SimpleNamespace(is_initial_netlink_dump_complete=True, has_address=lambda _: self.has_address),
         )
         self._next_pid = count(number * 100_000)
         self._processes: dict[str, Any] = {}
@@ -153,12 +143,7 @@ class SimulatedNode:
         tables, self.tables, self.queues = self.tables, None, {}
         tables.close(is_clean_shutdown=is_clean)
         files = [getattr(tables, field.name) for field in fields(tables)]
-        for table in (
-            *files,
-            *tables.inboxes,
-            *tables.calls_of_draining_workers,
-            self._mailbox.inbox,
-        ):
+        for table in (*files, *tables.inboxes, *tables.calls_of_draining_workers, self._mailbox.inbox):
             if hasattr(table, "arena"):
                 table.arena.close()
         os.close(self._mailbox.eventfd)
@@ -212,9 +197,7 @@ class SimulatedNode:
             return
         self._machine.node = self
         self._machine.pid = self.pids[role] = next(self._next_pid)
-        self.tables.process_table.claim_row(
-            ROWS[role], self.pids[role], role, int(self._machine.time())
-        )
+        self.tables.process_table.claim_row(ROWS[role], self.pids[role], role, int(self._machine.time()))
         context = self._create_context(role)
         if role == TIMEKEEPER:
             self._processes[role] = context, timekeeper.run(context)
@@ -247,9 +230,7 @@ class SimulatedNode:
 
     def _create_context(self, role: str) -> ChildProcessContext:
         assert self.tables is not None
-        levels, reload_state, (stop_fd, supervisor_liveness_fd, wakeup_fd, eventfd, *_) = (
-            _shared_resources()
-        )
+        levels, reload_state, (stop_fd, supervisor_liveness_fd, wakeup_fd, eventfd, *_) = _shared_resources()
         index = WORKERS.index(role) if role in WORKERS else 0
         return ChildProcessContext(
             lambda: None,
@@ -288,14 +269,9 @@ class SimulatedNode:
         def on_sleep() -> float:
             raise _Started
 
-        assert (
-            context.tables.worker_table.get_supervisor_command(context.index) is WorkerCommand.SERVE
-        )
+        assert context.tables.worker_table.get_supervisor_command(context.index) is WorkerCommand.SERVE
         worker: Any = UdpWorker(context)
-        worker.lifecycle.wait_for_supervisor, worker.max_idle_between_heartbeats_s = (
-            on_wait,
-            on_sleep,
-        )
+        worker.lifecycle.wait_for_supervisor, worker.max_idle_between_heartbeats_s = (on_wait, on_sleep)
         with suppress(_Started):
             worker.serve()
         worker.poller.close()
@@ -311,12 +287,8 @@ class SimulatedNode:
                 rows = [[user, DOMAIN.encode(), b"", ha1.encode(), b"", b"", None]]
             elif query.kind == queries.QueryKind.READ_STORED_HA1_ALGORITHMS:
                 rows = [[b"0", b"0"]]  # only MD5
-            part = queries.encode_query_result_chunk(
-                queries.QueryResultPart(query.query_id, 0, False, rows)
-            )
-            send_internal_message(
-                context, query.sender_worker, InternalMessage.STORAGE_RESULT, part
-            )
+            part = queries.encode_query_result_chunk(queries.QueryResultPart(query.query_id, 0, False, rows))
+            send_internal_message(context, query.sender_worker, InternalMessage.STORAGE_RESULT, part)
 
     def _wake(self, role: str, delay_s: float) -> None:
         time = self._machine.scheduler.now + delay_s
@@ -407,10 +379,7 @@ class SimulatedNode:
 
         unused = ("set_peers", "authenticate_peers", "reopen_failed_connections")
         return SimpleNamespace(
-            **dict.fromkeys(
-                (*unused, "pop_rejected_client_addresses", "pop_peers_that_rejected_our_auth"),
-                ignore,
-            ),
+            **dict.fromkeys((*unused, "pop_rejected_client_addresses", "pop_peers_that_rejected_our_auth"), ignore),
             poller=SimpleNamespace(register=ignore),
             traffic_counters=Counter(),
             is_sending_to_any_peer_failing=False,

@@ -58,16 +58,12 @@ class Scenario:
 class Simulation:
     """Two nodes and their users, from the boot until the last CDR."""
 
-    def __init__(
-        self, scenario: Scenario, machine: Machine, directory: Path, is_tracing: bool = False
-    ) -> None:
+    def __init__(self, scenario: Scenario, machine: Machine, directory: Path, is_tracing: bool = False) -> None:
         machine.reset(scenario.seed)
         self.scenario, self._machine = scenario, machine
         self.network = network = Network(machine, scenario.seed, is_tracing)
         network.nodes = [
-            SimulatedNode(
-                node_ip, directory / str(node_ip), network, scenario.is_anycast, scenario.workers
-            )
+            SimulatedNode(node_ip, directory / str(node_ip), network, scenario.is_anycast, scenario.workers)
             for node_ip in setup.NODE_IPS
         ]
         self.faults = Faults(network, scenario.is_anycast)
@@ -130,9 +126,7 @@ class Simulation:
     def _audit_calls(self) -> audit.AuditResult:
         files = [node.directory / setup.CDR_FILE for node in self.network.nodes]
         traffic = self.network.traffic
-        return audit.audit_traffic(
-            traffic, files, self._had_unreplicated_changes, self._alternated_in_split_brain
-        )
+        return audit.audit_traffic(traffic, files, self._had_unreplicated_changes, self._alternated_in_split_brain)
 
     def _trace_cdrs(self) -> None:
         for node in self.network.nodes:
@@ -166,9 +160,7 @@ class Simulation:
             if stuck := _count_dialogs(node):
                 yield Violation(f"stuck dialogs: {stuck} on node {node.number}")
             for key in keys:
-                if calls := node.tables.dialog_profiles.member_count(
-                    key, int(self._machine.time())
-                ):
+                if calls := node.tables.dialog_profiles.member_count(key, int(self._machine.time())):
                     yield Violation(f"stuck count: {calls} for {key!r} on node {node.number}")
             yield from (Violation(f"error logged: node {node.number}: {x}") for x in node.errors)
 

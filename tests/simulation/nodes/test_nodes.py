@@ -38,10 +38,7 @@ def test_ledger_agrees_with_the_nodes(seeds):
 
 
 def test_seed_gives_same_trace_regardless_of_earlier_seeds():
-    alone, later = (
-        simulate(*seeds, "--short", "--trace").stdout.splitlines()[:-1]
-        for seeds in (["3"], ["0", "3"])
-    )
+    alone, later = (simulate(*seeds, "--short", "--trace").stdout.splitlines()[:-1] for seeds in (["3"], ["0", "3"]))
     assert len(alone) > 50
     assert later[-len(alone) :] == alone
 

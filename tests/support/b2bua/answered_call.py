@@ -31,9 +31,7 @@ class Call:
             "alice@example.com", from_address
         )  # the From address that Alice uses in this dialog
 
-    def refer(
-        self, to: str, cseq: int, credentials: str = "", by_callee: bool = False
-    ) -> list[Sent]:
+    def refer(self, to: str, cseq: int, credentials: str = "", by_callee: bool = False) -> list[Sent]:
         """Send an in-dialog REFER and return what the proxy sends."""
         phone = self.carrier if by_callee else self.alice
         lines = f"Refer-To: <{to}>|{credentials}"
@@ -48,7 +46,4 @@ class Call:
     def records(self) -> list[DialogRecord]:
         """Return the dialog records in order of creation."""
         rows = self.kit.world.dialog_table.scan(0, 100)[0]
-        return sorted(
-            (decode_dialog_record(*row) for row in rows),
-            key=lambda record: record.dialog_id_serial_number,
-        )
+        return sorted((decode_dialog_record(*row) for row in rows), key=lambda record: record.dialog_id_serial_number)

@@ -11,25 +11,15 @@ class AutoAnswerTransfer(BlindTransfer):
     """A transfer scenario in which every phone responds on its own, unless it has hung up."""
 
     def refer(self, refer_to: str = "sip:103@example.com") -> None:
-        self.handled_branches = {
-            message.branch for phone in self.phones.values() for message in phone.received
-        }
-        self.send(
-            self.transferor, self.transferor.in_dialog("REFER", headers=f"Refer-To: <{refer_to}>")
-        )
+        self.handled_branches = {message.branch for phone in self.phones.values() for message in phone.received}
+        self.send(self.transferor, self.transferor.in_dialog("REFER", headers=f"Refer-To: <{refer_to}>"))
 
     def respond_to_pending(self, count: int, skip=None) -> None:
         """Respond to the next `count` pending INVITE or BYE requests, skipping phone `skip`."""
-        sdp_by_phone = {
-            self.target: TARGET_SDP,
-            self.carrier: build_sdp(4002, "0"),
-            self.transferor: build_sdp(5000),
-        }
+        sdp_by_phone = {self.target: TARGET_SDP, self.carrier: build_sdp(4002, "0"), self.transferor: build_sdp(5000)}
         for _ in range(count):
             for phone, sdp in sdp_by_phone.items():
-                messages = [
-                    message for message in phone.received if message.method in ("INVITE", "BYE")
-                ]
+                messages = [message for message in phone.received if message.method in ("INVITE", "BYE")]
                 messages = [
                     message
                     for message in messages

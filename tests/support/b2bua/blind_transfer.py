@@ -18,10 +18,7 @@ def build_sdp(port: int, codecs: str = "0 8", more: str = "", host: str = "198.5
     return "\r\n".join([*lines, f"m=audio {port} RTP/AVP {codecs}", *more.split(), ""])
 
 
-RENEGOTIATING_POLICY, HOLDING_POLICY = (
-    with_registrar(transfer_renegotiate),
-    with_registrar(transfer_on_hold),
-)
+RENEGOTIATING_POLICY, HOLDING_POLICY = (with_registrar(transfer_renegotiate), with_registrar(transfer_on_hold))
 CARRIER_SDP = build_sdp(4000)
 TARGET_SDP = build_sdp(6000, "0", host="192.0.2.3")
 
@@ -52,10 +49,7 @@ class BlindTransfer(Harness):
 
     def refer(self) -> None:
         """Send the REFER from 102."""
-        self.send(
-            self.transferor,
-            self.transferor.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"),
-        )
+        self.send(self.transferor, self.transferor.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"))
 
     def answer(self, phone, sdp: str = "", status: int = 200) -> None:
         """Respond to the last INVITE that `phone` received."""
@@ -66,9 +60,7 @@ class BlindTransfer(Harness):
         """Return the methods `phone` received since the last check, without retransmissions."""
         messages = phone.received[self.received_counts[phone.name] :]
         self.received_counts[phone.name] = len(phone.received)
-        return list(
-            {message.data: message.method for message in messages if message.is_request}.values()
-        )
+        return list({message.data: message.method for message in messages if message.is_request}.values())
 
 
 def assert_reconnected(harness) -> None:
@@ -89,9 +81,7 @@ def assert_resumed_after_crash(harness, phone) -> list[str]:
     pending_invite = phone.last("INVITE")
     harness.new_methods(phone)
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-        transferred_call_key(harness)
-    )
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
     harness.deliver(harness.world.collect_sent_messages())
     methods = harness.new_methods(phone)
     assert methods[-1] == "INVITE"

@@ -22,9 +22,7 @@ class ParkRetrieval(Harness):
         self.call(self.carrier, carrier_sdp)
         ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
         # the call keeps counting against its gateway
-        assert self.world.bridged_calls.load_dialog(key).join_profile(
-            GATEWAY_CALLS_PROFILE, b"carrier", 0
-        )
+        assert self.world.bridged_calls.load_dialog(key).join_profile(GATEWAY_CALLS_PROFILE, b"carrier", 0)
         self.call(self.desk, desk_sdp)
 
     def call(self, phone, sdp: str) -> None:
@@ -40,8 +38,4 @@ class ParkRetrieval(Harness):
 
     def received_methods(self, phone) -> list[str]:
         """Return the methods of the requests that `phone` received, without retransmissions."""
-        return list(
-            {
-                message.data: message.method for message in phone.received if message.is_request
-            }.values()
-        )
+        return list({message.data: message.method for message in phone.received if message.is_request}.values())

@@ -16,12 +16,7 @@ from tests.support.features.blf_harness import DeskPhone, Harness
 from tests.support.features.fake_media_relay import FakeRelaySet
 
 PORT = re.compile(r"m=audio (\d+)")
-SDP_BY_PARTY = {
-    "carrier": CARRIER_SDP,
-    "102": build_sdp(5000),
-    "103": TARGET_SDP,
-    "moh": build_sdp(7000, "0"),
-}
+SDP_BY_PARTY = {"carrier": CARRIER_SDP, "102": build_sdp(5000), "103": TARGET_SDP, "moh": build_sdp(7000, "0")}
 # "line" is the second line of 102
 SDP_BY_PARTY |= {"line": build_sdp(5002), "101": build_sdp(4500)}
 RESPONDED_METHODS = ("INVITE", "UPDATE", "BYE", "CANCEL")
@@ -61,11 +56,7 @@ class RandomTransfer(BlindTransfer):
     def pending_methods(self, name: str) -> list[str]:
         """Return the methods of the requests that phone `name` has not responded to yet."""
         messages = [message for message in self.phones[name].received if message.is_request]
-        messages = [
-            message
-            for message in messages
-            if (message.branch, message.method) not in self.responded
-        ]
+        messages = [message for message in messages if (message.branch, message.method) not in self.responded]
         return [message.method for message in messages if message.method in RESPONDED_METHODS]
 
     def respond(self, name: str, status: int = 200, sdp: str | None = None) -> None:
@@ -115,10 +106,7 @@ class RandomTransfer(BlindTransfer):
         """Perform a random event and return its description."""
         rng = self.rng
         name, event = rng.choice(("carrier", "102", "103")), rng.choice(EVENTS)
-        phone, pending = (
-            self.phones[name],
-            [other for other in self.phones if self.pending_methods(other)],
-        )
+        phone, pending = (self.phones[name], [other for other in self.phones if self.pending_methods(other)])
         if event == "a worker dies":
             (self.relays.restart if self.relays else self.world.start_worker)()
             return event
@@ -168,10 +156,10 @@ class RandomTransfer(BlindTransfer):
     def assert_nothing_is_left(self) -> None:
         """Assert that the worker holds no transfer state and has logged no error."""
         world = self.world
-        assert (
-            world.bridged_calls.transfers,
-            world.bridged_calls.channel_to_own_policy.handlers_by_via_branch,
-        ) == ({}, {})
+        assert (world.bridged_calls.transfers, world.bridged_calls.channel_to_own_policy.handlers_by_via_branch) == (
+            {},
+            {},
+        )
         assert world.transaction_and_timer_counts() == (0, 0, 0)
         assert not [event for event in world.log.events if event[0] == "error"]
 
@@ -180,9 +168,7 @@ class RandomTransfer(BlindTransfer):
         info = self.phones[name].in_dialog("INFO")
         sent = self.world.deliver(info, self.phones[name].at)
         destinations = [datagram.to for datagram in sent if datagram.message.is_request]
-        return next(
-            (other for other, phone in self.phones.items() if [phone.at] == destinations), ""
-        )
+        return next((other for other, phone in self.phones.items() if [phone.at] == destinations), "")
 
 
 class RandomAttendedTransfer(RandomTransfer, AttendedTransfer):

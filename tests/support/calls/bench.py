@@ -118,9 +118,7 @@ def overload(world: World, refreshes: bool = True) -> None:
     shedder.shed_request_count = 0
     shedder.observe_queue_delay(0.0, 0.0, world.now)
     assert shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE) == 65_536
-    assert shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) == (
-        65_536 if refreshes else 0
-    )
+    assert shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) == (65_536 if refreshes else 0)
 
 
 def raising_policy(error: BaseException) -> Callable[[Request], object]:

@@ -103,13 +103,7 @@ OMITTED_FIELDS = {
     "media_relay_state",
 }
 # fields with name/value pairs
-PAIR_LIST_FIELDS = {
-    "topology_hiding",
-    "bridge_state",
-    "parking_state",
-    "transfer_state",
-    "session_timer_state",
-}
+PAIR_LIST_FIELDS = {"topology_hiding", "bridge_state", "parking_state", "transfer_state", "session_timer_state"}
 BINARY_PAIR_NAMES = {b"refer", b"source"}  # a whole message, and a sockaddr
 
 
@@ -125,9 +119,7 @@ class CollectingSweep(DialogSweep):
 
     def clean_up_ended_dialog(self, dialog: Dialog) -> None:
         store = self.dialog_tracker.store
-        if is_dialog_removable(
-            dialog.encoded_record, store.wall, store.rules.ended_dialog_retention_s
-        ):
+        if is_dialog_removable(dialog.encoded_record, store.wall, store.rules.ended_dialog_retention_s):
             super().clean_up_ended_dialog(dialog)
         else:
             self.due_keys.append(dialog.key)
@@ -216,9 +208,7 @@ class Flow:
         if did:
             self.placeholders["{did}"] = did[1].decode()
 
-    def deliver(
-        self, phone: ScriptedPhone, data: bytes, source: str = "", swap: str = ""
-    ) -> list[str]:
+    def deliver(self, phone: ScriptedPhone, data: bytes, source: str = "", swap: str = "") -> list[str]:
         if swap:
             old, _, new = swap.partition(" -> ")
             data, times = re.subn(old.encode(), new.replace("|", "\r\n").encode(), data, count=1)
@@ -312,9 +302,7 @@ class Flow:
             self.listener_of[name] = same_family.index(True)
         return []
 
-    def registered(
-        self, name: str, at: str, user: str = "", to: str = "", q: str = "", headers: str = ""
-    ) -> list[str]:
+    def registered(self, name: str, at: str, user: str = "", to: str = "", q: str = "", headers: str = "") -> list[str]:
         self.phone(name, at, user, to)
         contact = f"<{self.phones[name].contact}>" + (f";q={q}" if q else "")
         output = self.register(name, contact=contact, headers=headers)
@@ -330,13 +318,8 @@ class Flow:
         if phone.at.flow:
             self.connections.mark_connection_closed(slot)
         at = address(phone.address)
-        flow = self.connections.add_connection(
-            slot, FIRST_STREAM_LISTENER_ID, TCP, False, 0, at.sockaddr
-        )
-        phone.at, self.listener_of[name] = (
-            address_with_transport(at, TCP, flow),
-            FIRST_STREAM_LISTENER_ID,
-        )
+        flow = self.connections.add_connection(slot, FIRST_STREAM_LISTENER_ID, TCP, False, 0, at.sockaddr)
+        phone.at, self.listener_of[name] = (address_with_transport(at, TCP, flow), FIRST_STREAM_LISTENER_ID)
         self.world.worker.open_connection_tables = FlowTables([self.connections])
         return []
 
@@ -375,9 +358,7 @@ class Flow:
             assert table.commit(key, cas_token, None, 0, 0)
         for key, payload in self.replicated_dialogs:
             units = packed_early_and_active_count(payload[STATE_OFFSET])
-            assert table.commit(
-                key, 0, payload, get_u32(payload, NEXT_TIMER_CHECK_AT_S_OFFSET), units
-            )
+            assert table.commit(key, 0, payload, get_u32(payload, NEXT_TIMER_CHECK_AT_S_OFFSET), units)
         self.world.node_id += 1
         self.world.start_worker()
         return []
@@ -424,26 +405,20 @@ class Flow:
             record = decode_dialog_record(key, payload)
             lines.append(f"{record.call_id.decode()}: {format_fields(record, start_ms)}")
             for leg in (record.caller, *record.callees):
-                lines.append(
-                    f"{record.call_id.decode()} {leg.tag.decode()}: {format_fields(leg, start_ms)}"
-                )
+                lines.append(f"{record.call_id.decode()} {leg.tag.decode()}: {format_fields(leg, start_ms)}")
         return sorted(lines)
 
     def profile(self, name: str, value: str = "") -> list[str]:
         tracker = self.world.worker.dialog_tracker
         assert tracker is not None
-        size = tracker.store.profiles.count_dialogs(
-            name.encode(), value.encode(), tracker.store.wall
-        )
+        size = tracker.store.profiles.count_dialogs(name.encode(), value.encode(), tracker.store.wall)
         return [f"{name} {value}".rstrip() + f": {size}"]
 
     def tag(self, name: str, state: str) -> list[str]:
         """Set the state of a sharing tag, as the clusterer would."""
         assert self.cluster_state is not None
         self.cluster_state.set_sharing_tag_state(
-            name.encode(),
-            self.cluster_state.version_of_sharing_tag(name.encode()) + 1,
-            state == "active",
+            name.encode(), self.cluster_state.version_of_sharing_tag(name.encode()) + 1, state == "active"
         )
         return []
 
@@ -456,10 +431,7 @@ class Flow:
         for key in sweep.due_keys:
             sender.send_due_requests_for_dialog(key)
         removed = sweep.remove_stale_profile_members()
-        return [
-            f"due {due}, members removed {removed}",
-            *self.describe(self.world.collect_sent_messages()),
-        ]
+        return [f"due {due}, members removed {removed}", *self.describe(self.world.collect_sent_messages())]
 
     def end(self, call_id: str) -> list[str]:
         """Mark a call as ended by an operator, without notifying the worker yet."""
@@ -478,15 +450,11 @@ class Flow:
         phone = self.phones[name]
         return self.deliver(phone, phone.register(**options), source, swap)
 
-    def request(
-        self, name: str, method: str, uri: str, source: str = "", swap: str = "", **options: str
-    ) -> list[str]:
+    def request(self, name: str, method: str, uri: str, source: str = "", swap: str = "", **options: str) -> list[str]:
         phone = self.phones[name]
         return self.deliver(phone, phone.request(method, uri, **options), source, swap)
 
-    def dialog(
-        self, name: str, method: str, source: str = "", swap: str = "", **options: str
-    ) -> list[str]:
+    def dialog(self, name: str, method: str, source: str = "", swap: str = "", **options: str) -> list[str]:
         phone = self.phones[name]
         return self.deliver(phone, phone.in_dialog(method, **options), source, swap)
 
@@ -494,13 +462,7 @@ class Flow:
         return self.request(name, "INVITE", f"sip:{user}@example.com", **options)
 
     def reply(
-        self,
-        name: str,
-        status: str,
-        method: str = "INVITE",
-        source: str = "",
-        swap: str = "",
-        **options: str,
+        self, name: str, status: str, method: str = "INVITE", source: str = "", swap: str = "", **options: str
     ) -> list[str]:
         phone = self.phones[name]
         return self.deliver(phone, phone.reply(int(status), method, **options), source, swap)
@@ -541,9 +503,7 @@ def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
         elif spec.name in ("timeout_at", "next_check_at"):
             value -= start_ms // 1000
         elif spec.name in PAIR_LIST_FIELDS:
-            pairs = [
-                (name, text) for name, text in decode_pairs(value) if name not in BINARY_PAIR_NAMES
-            ]
+            pairs = [(name, text) for name, text in decode_pairs(value) if name not in BINARY_PAIR_NAMES]
             value = " ".join(f"{readable(name)}={readable(text)}" for name, text in pairs)
             value = f"({value})"
         elif isinstance(value, bytes):
@@ -564,9 +524,7 @@ def dialog_settings(options: dict[str, str]) -> settings.DialogSettings | None:
         setting: tuple(filter(None, options.pop(name, "").split(",")))
         for name, setting in (("profiles", "profiles"), ("no_value", "profiles_no_value"))
     }
-    overrides = {
-        name: options.pop(name) for name in ("when_full", "sharing_tag") if name in options
-    }
+    overrides = {name: options.pop(name) for name in ("when_full", "sharing_tag") if name in options}
     automatic = options.pop("automatic", "yes") == "yes"
     if "dialogs" not in options:
         return None

@@ -324,9 +324,7 @@ async def hide_transfers(request: Request) -> None:
 
 async def hide_transfer_music(request: Request, policy: Policy = hide_topology) -> None:
     """Perform transfers with music on hold from a media server, with topology hiding."""
-    call = (
-        await request.transfer(music="sip:moh@192.0.2.9") if request.method == "REFER" else request
-    )
+    call = await request.transfer(music="sip:moh@192.0.2.9") if request.method == "REFER" else request
     if call is not None:
         await policy(call)
 
@@ -360,15 +358,11 @@ async def b2bua_to_user(user: bytes, request: Request) -> None:
     await relay_all(request)
 
 
-async def transfer_music(
-    request: Request, notify: str = "progress", renegotiate: bool = False
-) -> None:
+async def transfer_music(request: Request, notify: str = "progress", renegotiate: bool = False) -> None:
     """Perform transfers with music on hold from a media server."""
     call: Request | None = request
     if request.method == "REFER" and request.in_dialog:
-        call = await request.transfer(
-            notify=notify, music="sip:moh@192.0.2.9", renegotiate=renegotiate
-        )
+        call = await request.transfer(notify=notify, music="sip:moh@192.0.2.9", renegotiate=renegotiate)
     if call is not None:
         await record_all(call)
 

@@ -15,8 +15,7 @@ def leaked_cycle_types() -> list[str]:
         types = [
             f"{type(obj).__module__}.{type(obj).__qualname__}"
             for obj in gc.garbage
-            if type(obj).__module__.startswith(SIPHERD_MODULE_PREFIXES)
-            or type(obj).__name__ == "coroutine"
+            if type(obj).__module__.startswith(SIPHERD_MODULE_PREFIXES) or type(obj).__name__ == "coroutine"
         ]
     finally:
         gc.garbage.clear()

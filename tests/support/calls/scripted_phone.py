@@ -74,9 +74,7 @@ class ScriptedPhone:
         options.setdefault("call_id", f"reg-{self.name}")
         options.setdefault("to", f"<{self.aor}>")
         domain = self.aor.rpartition("@")[2]
-        return self.request(
-            "REGISTER", f"sip:{domain}", **{**options, "contact": "", "headers": lines}
-        )
+        return self.request("REGISTER", f"sip:{domain}", **{**options, "contact": "", "headers": lines})
 
     def ack(self, response: Message) -> bytes:
         """Build the ACK for a final response: hop-by-hop for a failure, in-dialog for a 2xx."""
@@ -116,12 +114,7 @@ class ScriptedPhone:
         return self.request(
             method,
             options.pop("uri", self.peer),
-            **{
-                "from": self.local,
-                "to": self.remote,
-                "call_id": self.call_id,
-                **options,
-            },
+            **{"from": self.local, "to": self.remote, "call_id": self.call_id, **options},
         )
 
     def last(self, method: str) -> Message:
@@ -132,13 +125,7 @@ class ScriptedPhone:
         raise LookupError(f"{self.name} received no {method}")
 
     def reply(
-        self,
-        status: int,
-        method: str,
-        headers: str = "",
-        tag: str = "",
-        contact: str = "",
-        body: str = "",
+        self, status: int, method: str, headers: str = "", tag: str = "", contact: str = "", body: str = ""
     ) -> bytes:
         """Build a response to the last received request of a method."""
         request = self.last(method)

@@ -87,9 +87,7 @@ class Transcript:
         settings = tomllib.loads((EXAMPLES / f"{script}.toml").read_text())
         gateways = settings.get("gateways")
         path = self.policies / f"{script}.py"
-        self.kits.append(
-            PolicyKit(path, users=passwords, profiles=profile_names, gateways=gateways)
-        )
+        self.kits.append(PolicyKit(path, users=passwords, profiles=profile_names, gateways=gateways))
         return []
 
     def do_register(self, user: str, contact: str, source: str = "", q: str = "") -> list[str]:

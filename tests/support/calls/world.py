@@ -7,13 +7,7 @@ from typing import Any
 
 from proxy.api.request import Policy
 from workers.settings.policy_script import RoutingScript, load_policy
-from workers.testing.fake_worker import (
-    SIGNING_SECRET,
-    START_UNIX_TIME_MS,
-    FakeWorker,
-    Sent,
-    address,
-)
+from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, Sent, address
 
 __all__ = ["SIGNING_SECRET", "START_UNIX_TIME_MS", "Sent", "World", "address", "policy_from"]
 
@@ -30,17 +24,13 @@ def script_of(policy: Policy, on_reply: Any = None) -> RoutingScript:
     functions = (policy, *getattr(policy, "__globals__", {}).values())
     codes = [getattr(function, "__code__", None) for function in functions]
     identifiers = frozenset(name for code in codes for name in getattr(code, "co_names", ()))
-    return RoutingScript(
-        policy, on_reply, referenced_identifiers=identifiers - {"hide", "stand_between"}
-    )
+    return RoutingScript(policy, on_reply, referenced_identifiers=identifiers - {"hide", "stand_between"})
 
 
 class World(FakeWorker):
     """A fake worker that runs a policy function from the tests, or the shipped policy."""
 
-    def __init__(
-        self, directory: Path, policy: Policy | RoutingScript | None = None, **options: Any
-    ) -> None:
+    def __init__(self, directory: Path, policy: Policy | RoutingScript | None = None, **options: Any) -> None:
         if not isinstance(policy, RoutingScript):
             policy = script_of(policy) if policy else load_policy(DEFAULT_POLICY)
         super().__init__(directory, policy, **options)

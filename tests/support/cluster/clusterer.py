@@ -19,11 +19,7 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.settings.sections import Config
 
 WALL = 1_700_000_000_000
-SECOND_CLUSTER = {
-    "id": 2,
-    "contents": ["limits"],
-    "peers": {2: "tcp://127.0.0.2", 3: "tcp://127.0.0.3"},
-}
+SECOND_CLUSTER = {"id": 2, "contents": ["limits"], "peers": {2: "tcp://127.0.0.2", 3: "tcp://127.0.0.3"}}
 
 
 @pytest.fixture
@@ -60,9 +56,7 @@ class Clusterer:
         self.provisioning_relay = message_relays.DatabaseSyncRelay(self.topology)
         self.history_event_relay = message_relays.HistoryEventForwarder(self.topology)
         self.activated: list[tuple[Any, str]] = []
-        self.commands = ClusterCommandExecutor(
-            self.topology, lambda *tag: self.activated.append(tag), lambda: None
-        )
+        self.commands = ClusterCommandExecutor(self.topology, lambda *tag: self.activated.append(tag), lambda: None)
         self.topology.set_nodes(configured_nodes(context.config))
         self.commands.replay_saved_commands()
 
@@ -74,19 +68,13 @@ class Clusterer:
     @property
     def nodes(self) -> dict[int, set[int]]:
         """Peer node IDs, by cluster."""
-        return {
-            number: set(cluster.link_by_peer) for number, cluster in self.topology.clusters.items()
-        }
+        return {number: set(cluster.link_by_peer) for number, cluster in self.topology.clusters.items()}
 
     def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
         """Return the destination and body of each outgoing frame of this kind."""
-        outgoing = [
-            item for cluster in self.topology.clusters.values() for item in cluster.drain_outbox()
-        ]
+        outgoing = [item for cluster in self.topology.clusters.values() for item in cluster.drain_outbox()]
         frames = [decode_frame(data) for _, _, data in outgoing]
-        return sorted(
-            (frame.destination_node_id, frame.body) for frame in frames if frame.kind == kind
-        )
+        return sorted((frame.destination_node_id, frame.body) for frame in frames if frame.kind == kind)
 
     def run_command(self, name: str, **arguments: object) -> str:
         self.number = getattr(self, "number", 0) + 1

@@ -31,9 +31,7 @@ class Node:
 
     def __init__(self, directory: Path, number: int, lead_ms: int = 0) -> None:
         self.number = number
-        self.table = DialogTable.create(
-            str(directory / f"dialogs-{number}.table"), 64, seed=number * 7_919
-        )
+        self.table = DialogTable.create(str(directory / f"dialogs-{number}.table"), 64, seed=number * 7_919)
         self.table.reseed_dialog_id_generator(WALL_MS // 1000)
         self.members = DialogProfileTable.create(None, 64, 256, hash_seed=number)
         self.process_table = ProcessTable.create(None, 2, counter_ids.COUNTER_COUNT)
@@ -43,9 +41,7 @@ class Node:
         self.store = DialogStore(self.table, profiles, rules, HybridClock(), counters)
         self.store.set_time(WALL_MS + lead_ms)
         self.tracker = DialogTracker(self.store)
-        self.adapter = DialogReplicationAdapter(
-            self.table, profiles, self.process_table.counters(1)
-        )
+        self.adapter = DialogReplicationAdapter(self.table, profiles, self.process_table.counters(1))
 
     def pass_time(self, ms: int) -> None:
         self.store.set_time(self.store.wall_ms + ms)
@@ -59,9 +55,7 @@ class Node:
         cutoffs = RecordExpiryCutoffs(self.number, self.store.wall, 5, tombstone_cutoff)
         payload, cas_token = self.table.read_with_cas_token(key)
         merged = merge_peer_record(self.adapter.codec, payload, body, cutoffs)
-        return merged is not None and self.adapter.write_merged_record(
-            key, cas_token, payload, merged
-        )
+        return merged is not None and self.adapter.write_merged_record(key, cas_token, payload, merged)
 
     def replicate_from(self, other: Node, key: bytes = KEY) -> bool:
         body = other.body(key)

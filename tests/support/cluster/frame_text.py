@@ -31,18 +31,13 @@ def describe_frame(frame: ClusterFrame) -> str:
             )
         case FrameKind.WELCOME:
             welcome = WelcomeMessage.decode(frame.body)
-            return (
-                f"{name} {welcome.change_stream_start_position}"
-                + " resumed" * welcome.is_replication_resumed
-            )
+            return f"{name} {welcome.change_stream_start_position}" + " resumed" * welcome.is_replication_resumed
         case FrameKind.DATA | FrameKind.SNAPSHOT:
             return f"{name} {len(decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size))}"
         case FrameKind.ACK:
             ack = ReplicationAck.decode(frame.body)
             return (
-                f"{name} {frame.sequence}"
-                + " gap" * ack.has_missing_changes
-                + " whole" * ack.has_all_changes_up_to_ack
+                f"{name} {frame.sequence}" + " gap" * ack.has_missing_changes + " whole" * ack.has_all_changes_up_to_ack
             )
         case FrameKind.SNAPSHOT_ACK:
             return name + " gap" * SnapshotAck.decode(frame.body).has_missing_frames
@@ -51,16 +46,12 @@ def describe_frame(frame: ClusterFrame) -> str:
             return f"{name} {' '.join(str(count) for _, _, count in counts)}"
         case FrameKind.QUOTA_REPORT:
             report = QuotaReportMessage.decode(frame.body)
-            quotas = {
-                each.gateway_name: each.channel_demand.quota for each in report.gateway_reports
-            }
+            quotas = {each.gateway_name: each.channel_demand.quota for each in report.gateway_reports}
             total = f" among {report.gateway_count}" if report.gateway_count else ""
             return f"{name} of {report.leader_node_id} {format_quotas(quotas)}".strip() + total
         case FrameKind.BYE:
             return name + " idle" * (frame.body == b"\1")
         case FrameKind.QUOTA_ASSIGNMENT:
             assignments = QuotaAssignmentMessage.decode(frame.body).assignments
-            return (
-                f"{name} {format_quotas({item.gateway_name: item.quota for item in assignments})}"
-            )
+            return f"{name} {format_quotas({item.gateway_name: item.quota for item in assignments})}"
     return name

@@ -5,10 +5,7 @@ from __future__ import annotations
 from workers.settings.gateways import GatewaySetSettings
 
 LOCAL_NODE = 7
-MEMBERS = {
-    "north": {"uri": "sip:192.0.2.50", "calls": 30},
-    "south": {"uri": "sip:192.0.2.51"},
-}
+MEMBERS = {"north": {"uri": "sip:192.0.2.50", "calls": 30}, "south": {"uri": "sip:192.0.2.51"}}
 SETS = {"carriers": GatewaySetSettings.model_validate({"members": MEMBERS})}
 
 

@@ -51,9 +51,7 @@ class ManualCluster:
         )
         store = self.stores[number]
         quotas = self.quotas.get(number)
-        self.clusters[number] = Cluster(
-            settings, store, HybridClock(), self.epochs[number], False, quotas
-        )
+        self.clusters[number] = Cluster(settings, store, HybridClock(), self.epochs[number], False, quotas)
         return self.clusters[number]
 
     def leave(self, number: int, idle: bool = False) -> None:
@@ -78,9 +76,7 @@ class ManualCluster:
             self.frames.append((source, target, frame))
             self.clusters[target].on_frame(data, self.now, self.wall(target))
 
-    def inject_frame(
-        self, kind: FrameKind, source: int, target: int, body: bytes, sequence: int = 0
-    ) -> None:
+    def inject_frame(self, kind: FrameKind, source: int, target: int, body: bytes, sequence: int = 0) -> None:
         """Inject a frame into `target` as if `source` had sent it."""
         frame = ClusterFrame(kind, 1, source, target, self.epochs[source], sequence, body)
         self.clusters[target].on_frame(encode_frame(frame), self.now, self.wall(target))

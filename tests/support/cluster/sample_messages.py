@@ -16,12 +16,7 @@ from proxy.cluster.messages import (
     WelcomeMessage,
 )
 from proxy.cluster.quota_division import NodeChannelUsage
-from proxy.cluster.quota_messages import (
-    GatewayQuotaReport,
-    QuotaAssignment,
-    QuotaAssignmentMessage,
-    QuotaReportMessage,
-)
+from proxy.cluster.quota_messages import GatewayQuotaReport, QuotaAssignment, QuotaAssignmentMessage, QuotaReportMessage
 
 HEARTBEAT = ClusterHeartbeat(
     17, 11, 2**64 - 1, 5, True, False, 2, True, ((2, True), (3, False)), (("vip", 1 << 60, 3),)
@@ -35,8 +30,6 @@ MESSAGES: list[Any] = [
     SnapshotAck(1, True),
     HEARTBEAT,
     CallAndRateCountsMessage(((1, b"trunk", 3), (2, b"", 2**40))),
-    QuotaReportMessage(
-        1, 2**60, 3, 2, (GatewayQuotaReport(b"north", 4, 30, NodeChannelUsage(15, 14, 2), 1),)
-    ),
+    QuotaReportMessage(1, 2**60, 3, 2, (GatewayQuotaReport(b"north", 4, 30, NodeChannelUsage(15, 14, 2), 1),)),
     QuotaAssignmentMessage(3, (QuotaAssignment(b"north", 5, 16), QuotaAssignment(b"south", 1, 0))),
 ]

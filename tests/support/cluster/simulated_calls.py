@@ -44,11 +44,7 @@ def next_record(before: bytes | None, choice: float, version: int, node: int, di
         if choice < 0.1:
             return _ringing(before, version, node, did)
         is_cdr_started = get_u32(before, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
-        draft = (
-            _cdr_started(before)
-            if choice < 0.4 and not is_cdr_started
-            else make_dialog_tombstone(before)
-        )
+        draft = _cdr_started(before) if choice < 0.4 and not is_cdr_started else make_dialog_tombstone(before)
     elif state == DialogState.EARLY and choice < 0.4:
         draft = _answered(before, version >> 16)
     elif choice < 0.6:

@@ -74,9 +74,7 @@ class MemoryStore:
     def prefetch_into_cpu_cache(self, records: list[ReplicatedRecord]) -> int:
         return 0
 
-    def merge_peer_record(
-        self, table: int, key: bytes, body: bytes, cutoffs: RecordExpiryCutoffs
-    ) -> bytes | None:
+    def merge_peer_record(self, table: int, key: bytes, body: bytes, cutoffs: RecordExpiryCutoffs) -> bytes | None:
         self.record_body_before_last_merge = self.records.get((table, key))
         merged = merge_peer_record(
             self.record_codec_by_table_id[table], self.record_body_before_last_merge, body, cutoffs

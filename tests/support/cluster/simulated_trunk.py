@@ -22,12 +22,7 @@ class SimulatedQuotas:
     def active_calls_by_gateway(self, lost_nodes: frozenset[int]) -> dict[bytes, GatewayUsage]:
         rejected, self.rejected = self.rejected, Counter()
         return {
-            name: GatewayUsage(
-                limit,
-                self.calls[name],
-                rejected[name],
-                self.orphaned_calls[name] if lost_nodes else 0,
-            )
+            name: GatewayUsage(limit, self.calls[name], rejected[name], self.orphaned_calls[name] if lost_nodes else 0)
             for name, limit in self.limits.items()
         }
 

@@ -49,11 +49,7 @@ def condensed_output(directory: Path, title: str, lines: str, width: int = WIDTH
     policy = made.output_text_by_file_name["routing.py"]
     compile(policy, "routing.py", "exec")
     policy = policy[policy.index("import sipherd\n") + 15 :]
-    policy = re.sub(
-        r"(?m)^(?:(?:IS|HAS)_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request.*)\n",
-        "",
-        policy,
-    )
+    policy = re.sub(r"(?m)^(?:(?:IS|HAS)_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request.*)\n", "", policy)
     for text in (*BOILERPLATE, METHOD_CHECK, REFUSAL, *SOURCE_BY_HELPER_FUNCTION.values()):
         settings, policy = settings.replace(text, ""), policy.replace(text.strip("\n"), "")
     policy = re.sub(r'async def on_request.*\n    """The main route."""\n', "", policy)
@@ -67,9 +63,7 @@ def section_of(text: str, width: int) -> str:
     """Return a settings section, on one line if it fits."""
     head, *rows = (re.sub("  +#", "  #", row) for row in text.strip("\n").split("\n"))
     whole = f"{head} {'; '.join(rows)}"
-    return (
-        whole if len(whole) <= width and "  #" not in whole[: -len(rows[-1])] else text.strip("\n")
-    )
+    return whole if len(whole) <= width and "  #" not in whole[: -len(rows[-1])] else text.strip("\n")
 
 
 def statements(policy: str) -> list[str]:

@@ -12,9 +12,7 @@ from workers.settings.script_lint import lint_script
 ROUTE = "route{{\n{}\n}}\n"
 
 
-def convert_text(
-    directory: Path, text: str | bytes, name: str = "opensips.cfg", **defined: str
-) -> ConversionResult:
+def convert_text(directory: Path, text: str | bytes, name: str = "opensips.cfg", **defined: str) -> ConversionResult:
     """Convert a script text, write the output files next to it and return the result."""
     script = directory / name
     script.write_bytes(text if isinstance(text, bytes) else text.encode())

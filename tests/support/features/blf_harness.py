@@ -54,10 +54,7 @@ class DeskPhone(ScriptedPhone):
         assert len(states) == 1, "a NOTIFY always has exactly one <dialog>"
         assert version is not None
         assert message.header(EVENT) == b"dialog"
-        sequence, last = (
-            (message.cseq, int(version[1])),
-            self.last_notify.get(message.call_id, (0, 0)),
-        )
+        sequence, last = ((message.cseq, int(version[1])), self.last_notify.get(message.call_id, (0, 0)))
         assert sequence >= last, "a phone would ignore this out-of-order NOTIFY"
         if sequence == last:  # retransmission
             return
@@ -78,16 +75,12 @@ class Harness:
 
     last: ClassVar[Harness | None] = None  # the most recently created instance
 
-    def __init__(
-        self, directory: Path, *names: str, shows_callers: bool = False, **options: Any
-    ) -> None:
+    def __init__(self, directory: Path, *names: str, shows_callers: bool = False, **options: Any) -> None:
         Harness.last = self
         self.shows_callers = shows_callers
         options.setdefault("dialogs", DialogSettings(enabled=True, capacity=100))
         self.world = World(directory, **options)
-        self.phones = {
-            name: DeskPhone(name, f"192.0.2.{n}:5060") for n, name in enumerate(names, 1)
-        }
+        self.phones = {name: DeskPhone(name, f"192.0.2.{n}:5060") for n, name in enumerate(names, 1)}
         for phone in self.phones.values():
             self.send(phone, phone.register())
         ring = ChangeLogRingBuffer.create(None, 4_096)
@@ -113,9 +106,7 @@ class Harness:
         for key, payload in self.world.dialog_table.scan(0, 1_000)[0]:
             self.notifier.on_call_change(calls.update_call(key, payload), self.world.now)
         for key, _ in self.world.subscription_table.scan(0, 1_000)[0]:
-            self.notifier.schedule_update_for_watched_user(
-                watched_aor(key), self.world.now, worker.wall
-            )
+            self.notifier.schedule_update_for_watched_user(watched_aor(key), self.world.now, worker.wall)
 
     def send_notify(self, notification: Notification) -> bool:
         if self.is_worker_running:
@@ -154,9 +145,7 @@ class Harness:
             for change in self.reader.read_next_changes(1_000, round(now * 1_000)):
                 if change.table == DIALOGS_TABLE_ID:
                     payload = self.world.dialog_table.read(change.key)
-                    self.notifier.on_call_change(
-                        self.notifier.calls_by_user.update_call(change.key, payload), now
-                    )
+                    self.notifier.on_call_change(self.notifier.calls_by_user.update_call(change.key, payload), now)
                 elif change.table == LOCATION_TABLE_ID:
                     self.notifier.on_registration_change(change.key, now, self.world.worker.wall)
                 else:

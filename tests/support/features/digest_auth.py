@@ -12,11 +12,7 @@ from proxy.features.auth.authentication import Authentication, AuthenticationRul
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import (
-    ALIAS_QUERY_KIND,
-    ALLOWED_URIS_QUERY_KIND,
-    SUBSCRIBER_QUERY_KIND,
-)
+from proxy.features.auth.user_queries import ALIAS_QUERY_KIND, ALLOWED_URIS_QUERY_KIND, SUBSCRIBER_QUERY_KIND
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.sip.digest_algorithms import MD5, SHA_256
@@ -27,11 +23,7 @@ from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS
 PHONE = address("203.0.113.7:5060")
 ATTACKER = address("198.51.100.66:5060")
 LIFETIME_MS = 300_000
-HASHES = {
-    b"MD5": hashlib.md5,
-    b"SHA-256": hashlib.sha256,
-    b"SHA-512-256": lambda data: hashlib.new("sha512_256", data),
-}
+HASHES = {b"MD5": hashlib.md5, b"SHA-256": hashlib.sha256, b"SHA-512-256": lambda data: hashlib.new("sha512_256", data)}
 
 
 class FakeQueryResult(NamedTuple):
@@ -101,23 +93,14 @@ class AuthWorld(World):
     """A test node with an [auth] section."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
-        self.auth_rules = {
-            "algorithms": (SHA_256, MD5),
-            "default_realm": b"example.com",
-            "calculate_ha1": True,
-        }
+        self.auth_rules = {"algorithms": (SHA_256, MD5), "default_realm": b"example.com", "calculate_ha1": True}
         self.auth_rules |= {
             name: options.pop(name)
-            for name in (
-                *("algorithms", "realm", "qop", "use_domain", "calculate_ha1", "check_uri"),
-                "allow_rfc2069",
-            )
+            for name in (*("algorithms", "realm", "qop", "use_domain", "calculate_ha1", "check_uri"), "allow_rfc2069")
             if name in options
         }
         self.nonces = DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS)
-        self.nonce_table = NonceTable.create(
-            None, 1000, LIFETIME_MS, START_UNIX_TIME_MS - 1_000_000
-        )
+        self.nonce_table = NonceTable.create(None, 1000, LIFETIME_MS, START_UNIX_TIME_MS - 1_000_000)
         self.table = QueryCacheTable.create(str(directory / "answers.table"), 1000)
         self.database = Database()
         self.notifications: list[bytes] = []
@@ -126,9 +109,7 @@ class AuthWorld(World):
     def start_worker(self) -> None:
         super().start_worker()
         user_cache = UserCache(self.table, ttl=600, negative_ttl=30, max_age_while_db_down_s=86_400)
-        user_lookup = UserLookup(
-            self.worker, user_cache, self.database.query, self.notifications.append
-        )
+        user_lookup = UserLookup(self.worker, user_cache, self.database.query, self.notifications.append)
         self.auth = Authentication(
             AuthenticationRules(**self.auth_rules),  # type: ignore[arg-type]
             self.nonces,
@@ -158,9 +139,7 @@ def challenges(message: Message) -> list[Challenge]:
             credentials_header = b"Authorization" if name[:1] == b"W" else b"Proxy-Authorization"
             stale = params.get(b"stale") == b"true"
             algorithm = params[b"algorithm"]
-            parsed.append(
-                Challenge(credentials_header, params[b"realm"], params[b"nonce"], algorithm, stale)
-            )
+            parsed.append(Challenge(credentials_header, params[b"realm"], params[b"nonce"], algorithm, stale))
     return parsed
 
 
@@ -217,9 +196,7 @@ class Phone:
         self.cseq = 0
         self.call_id = b"call-" + user.hex().encode()
 
-    def send(
-        self, method: bytes = b"REGISTER", headers: bytes = b"", **options: Any
-    ) -> list[Message]:
+    def send(self, method: bytes = b"REGISTER", headers: bytes = b"", **options: Any) -> list[Message]:
         """Send a request and return the messages sent back to this phone."""
         self.cseq += 1
         sent = self.world.deliver(self.build_request(method, headers, **options), self.source)
@@ -256,9 +233,7 @@ class Phone:
         assert response.status in (401, 407)
         return challenges(response)
 
-    def authorization(
-        self, challenge: Challenge, method: bytes = b"REGISTER", *, nc: int = 1, **changed: Any
-    ) -> bytes:
+    def authorization(self, challenge: Challenge, method: bytes = b"REGISTER", *, nc: int = 1, **changed: Any) -> bytes:
         """Return the authorization header line for a challenge."""
         uri = changed.pop("target", b"sip:example.com")
         return credentials(challenge, self.user, self.password, method, uri, nc=nc, **changed)

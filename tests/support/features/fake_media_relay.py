@@ -63,14 +63,8 @@ class FakeRelay:
         waiting, self.pending_commands = self.pending_commands, []
         for datagram in waiting:
             cookie, _, body = datagram.partition(b" ")
-            result = (
-                self.handle_command(bencode_loads(body))
-                if self.forced_result is None
-                else self.forced_result
-            )
-            self.world.worker.features[MediaAnchor].relay_client.on_datagram(
-                cookie + b" " + bencode_dumps(result)
-            )
+            result = self.handle_command(bencode_loads(body)) if self.forced_result is None else self.forced_result
+            self.world.worker.features[MediaAnchor].relay_client.on_datagram(cookie + b" " + bencode_dumps(result))
 
     def handle_command(self, command: dict) -> dict:
         self.commands.append(command)
@@ -87,11 +81,7 @@ class FakeRelay:
             self.calls.discard(call)
             return {"result": "ok", **self.delete_result}
         if kind.endswith(" media"):
-            return (
-                {"result": "ok"}
-                if self.can_play_media
-                else {"result": "error", "error-reason": "none"}
-            )
+            return {"result": "ok"} if self.can_play_media else {"result": "error", "error-reason": "none"}
         self.calls.add(call)
         assert port is not None
         rewritten = text.replace(b" %b " % port[1], b" %d " % (int(port[1]) + 10_000))
@@ -122,9 +112,7 @@ class FakeRelaySet:
         """Connect the current worker to the fake media relays."""
         by_name = {relay.name: relay for relay in self.relays}
         worker = self.world.worker
-        client = MediaRelayClient(
-            worker, self.table, lambda name, data: by_name[name].send(data), "t"
-        )
+        client = MediaRelayClient(worker, self.table, lambda name, data: by_name[name].send(data), "t")
         rows = {name: self.table.find_or_allocate_row(name.encode(), 1) for name in by_name}
         client.set_relays({0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]})
         install_media_anchoring(worker, MediaAnchor(worker, client))
@@ -138,13 +126,9 @@ class FakeRelaySet:
 class MediaProxy(FakeRelaySet):
     """A proxy that anchors the media of every call, with its media relays and phones."""
 
-    def __init__(
-        self, directory: Path, policy: object = None, relay_count: int = 1, **options: Any
-    ) -> None:
+    def __init__(self, directory: Path, policy: object = None, relay_count: int = 1, **options: Any) -> None:
         settings = DialogSettings(enabled=True)
-        super().__init__(
-            World(directory, policy or anchored, dialogs=settings, **options), relay_count
-        )
+        super().__init__(World(directory, policy or anchored, dialogs=settings, **options), relay_count)
         self.phones: dict[str, ScriptedPhone] = {}
 
     def phone(self, name: str, host: int | str) -> ScriptedPhone:

@@ -70,14 +70,10 @@ def digest_params(sent: Sent) -> dict[bytes, bytes]:
 def calls_on(kit: PolicyKit, name: str) -> int:
     tracker = kit.world.worker.dialog_tracker
     assert tracker is not None
-    return tracker.store.profiles.count_dialogs(
-        GATEWAY_CALLS_PROFILE, name.encode(), kit.world.worker.wall
-    )
+    return tracker.store.profiles.count_dialogs(GATEWAY_CALLS_PROFILE, name.encode(), kit.world.worker.wall)
 
 
-def callee_sends(
-    kit: PolicyKit, invite: Sent, method: str, cseq: int, more: str = ""
-) -> list[Sent]:
+def callee_sends(kit: PolicyKit, invite: Sent, method: str, cseq: int, more: str = "") -> list[Sent]:
     """Send an in-dialog request from the callee and return what the proxy sends."""
     message = invite.message
     target = parse_contacts(message.headers(CONTACT))[0].uri.decode()

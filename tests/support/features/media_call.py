@@ -33,12 +33,7 @@ class Call:
         self.request(self.alice, "INVITE", self.offer, uri=self.bob.aor, is_initial=True)
 
     def request(
-        self,
-        phone: ScriptedPhone,
-        method: str,
-        body: str = "",
-        uri: str = "",
-        is_initial: bool = False,
+        self, phone: ScriptedPhone, method: str, body: str = "", uri: str = "", is_initial: bool = False
     ) -> int:
         """Send a request; return the media port in the forwarded SDP, or 0 if there is none."""
         headers = SDP_CONTENT_TYPE if body else ""
@@ -48,19 +43,13 @@ class Call:
             data = phone.in_dialog(method, headers=headers, body=body)
         return self.forwarded_port(self.proxy.send(phone, data), method)
 
-    def reply(
-        self, phone: ScriptedPhone, status: int, method: str, body: str = "", **more: str
-    ) -> int:
+    def reply(self, phone: ScriptedPhone, status: int, method: str, body: str = "", **more: str) -> int:
         """Send a response; return the media port in the forwarded SDP, or 0 if there is none."""
         more.setdefault("headers", SDP_CONTENT_TYPE if body else "")
-        return self.forwarded_port(
-            self.proxy.send(phone, phone.reply(status, method, body=body, **more)), method
-        )
+        return self.forwarded_port(self.proxy.send(phone, phone.reply(status, method, body=body, **more)), method)
 
     def forwarded_port(self, sent: list, method: str) -> int:
-        ports = [
-            port_in(datagram.message) for datagram in sent if datagram.message.cseq_method == method
-        ]
+        ports = [port_in(datagram.message) for datagram in sent if datagram.message.cseq_method == method]
         return max(ports, default=0)
 
     def ack(self) -> None:
@@ -75,9 +64,7 @@ class Call:
 
     def transfer(self, transferor: ScriptedPhone, *answers: tuple[ScriptedPhone, int]) -> None:
         """Send a REFER to Carol; then each phone in `answers` responds 200 with its media port."""
-        self.proxy.send(
-            transferor, transferor.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>")
-        )
+        self.proxy.send(transferor, transferor.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
         self.proxy.wait(0)
         for phone, port in answers:
             self.reply(phone, 200, "INVITE", sdp(port))

@@ -40,9 +40,7 @@ class Phones:
         """Set up the worker's listeners, flows, stored requests and push support."""
         worker = self.kit.world.worker
         listener = address("192.0.2.100:5060")
-        worker.server_identity = ServerIdentity(
-            [listener], (b"example.com",), (address_with_transport(listener, TCP),)
-        )
+        worker.server_identity = ServerIdentity([listener], (b"example.com",), (address_with_transport(listener, TCP),))
         worker.registrar.rules = RegistrarRules(
             [b"example.com"], push=PushRules((b"apns",), 604_800), expires_jitter=0.0
         )
@@ -51,16 +49,12 @@ class Phones:
         worker.features[RequestStore] = RequestStore(worker, self.table, pid)
         worker.features[PushNotifier] = PushNotifier(worker, worker.features.get(RequestStore))
 
-    def register(
-        self, token: str = TOKEN, port: int = 0, connects: bool = True, outbound: str = ""
-    ) -> None:
+    def register(self, token: str = TOKEN, port: int = 0, connects: bool = True, outbound: str = "") -> None:
         """Connect the mobile phone from a new port and register it."""
         self.slot += 1
         if connects:
             source = address(f"203.0.113.9:{40_000 + self.slot}")
-            flow = self.flows.add_connection(
-                self.slot, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr
-            )
+            flow = self.flows.add_connection(self.slot, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr)
             self.mobile_address = address_with_transport(source, TCP, flow)
         text = f"""
             REGISTER sip:example.com SIP/2.0
@@ -76,9 +70,7 @@ class Phones:
             Content-Length: 0
             """
         data = "\r\n".join(line.strip() for line in text.strip().splitlines()) + "\r\n\r\n"
-        (response,) = self.kit.world.deliver(
-            data.encode(), self.mobile_address, FIRST_STREAM_LISTENER_ID
-        )
+        (response,) = self.kit.world.deliver(data.encode(), self.mobile_address, FIRST_STREAM_LISTENER_ID)
         assert response.message.status == 200
 
     def sleep(self) -> None:
@@ -93,17 +85,11 @@ class Phones:
     @property
     def pushes(self) -> list[dict[str, str]]:
         """The payloads sent to the push service."""
-        return [
-            json.loads(body or b"")
-            for url, body in self.kit.web.asked
-            if url == PUSH_NOTIFICATION_URL_MARKER
-        ]
+        return [json.loads(body or b"") for url, body in self.kit.web.asked if url == PUSH_NOTIFICATION_URL_MARKER]
 
     def sent_to_mobile(self, sent: list[Sent]) -> Sent:
         """Return the only message in `sent` that went to the mobile phone's current connection."""
-        (datagram,) = [
-            sent_message for sent_message in sent if sent_message.to == self.mobile_address
-        ]
+        (datagram,) = [sent_message for sent_message in sent if sent_message.to == self.mobile_address]
         return datagram
 
 

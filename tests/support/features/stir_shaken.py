@@ -94,22 +94,14 @@ class Provider:
     def now(self) -> int:
         return self.kit.world.worker.wall
 
-    def shaken(
-        self, signer: CertificateWithKey = THEIR_SIGNER, url: str = THEIR_URL, **changes: Any
-    ) -> str:
+    def shaken(self, signer: CertificateWithKey = THEIR_SIGNER, url: str = THEIR_URL, **changes: Any) -> str:
         """Return another provider's Identity value for the default call."""
-        return signer.sign_identity_header(
-            url, build_shaken_passport_claims(CALLER, CALLEE, self.now) | changes
-        )
+        return signer.sign_identity_header(url, build_shaken_passport_claims(CALLER, CALLEE, self.now) | changes)
 
-    def div(
-        self, old: str, new: str, signer: CertificateWithKey = THEIR_SIGNER, **changes: Any
-    ) -> str:
+    def div(self, old: str, new: str, signer: CertificateWithKey = THEIR_SIGNER, **changes: Any) -> str:
         """Return another provider's Identity value for forwarding the default call."""
         numbers = {"orig": {"tn": CALLER}, "div": {"tn": old}, "dest": {"tn": [new]}}
-        return signer.sign_identity_header(
-            THEIR_URL, {"iat": self.now, **numbers, **changes}, "div"
-        )
+        return signer.sign_identity_header(THEIR_URL, {"iat": self.now, **numbers, **changes}, "div")
 
     def call(
         self,

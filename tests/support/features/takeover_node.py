@@ -67,9 +67,7 @@ class Node(PolicyKit):
             self.world.worker.features[kind] = old[kind]
         core = self.world.core
         self.takeover = CallSetupFailover(core, pid)
-        self.takeover.dialog_store.rules = DialogTrackingSettings(
-            default_sharing_tag=b"vip", replicated=True
-        )
+        self.takeover.dialog_store.rules = DialogTrackingSettings(default_sharing_tag=b"vip", replicated=True)
         self.watcher = self.takeover.virtual_ip_watcher = VirtualIpWatcher(
             core, self.cluster, {b"vip": VIRTUAL_IP}, self.takeover.resume_orphaned_calls
         )
@@ -84,9 +82,7 @@ class Node(PolicyKit):
     def set_active(self, *states: bool) -> list[Sent]:
         """Move the virtual IP once per state before the worker notices; return what it sends."""
         for active in states:
-            self.cluster.set_sharing_tag_state(
-                b"vip", self.cluster.version_of_sharing_tag(b"vip") + 1, active
-            )
+            self.cluster.set_sharing_tag_state(b"vip", self.cluster.version_of_sharing_tag(b"vip") + 1, active)
         self.watcher.poll()
         return self.advance(0)
 

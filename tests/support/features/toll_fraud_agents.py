@@ -74,18 +74,14 @@ class Call:
         lines.append(f"Contact: <{contact or self.agent.contact}>")
         response = self._transact(method, lines)
         if response is not None and response.status in (401, 407) and self.agent.password:
-            authorization = credentials(
-                response, method, self.target, self.agent.user, self.agent.password
-            )
+            authorization = credentials(response, method, self.target, self.agent.user, self.agent.password)
             response = self._transact(method, [*lines, authorization])
         return 0 if response is None else response.status
 
     def refer(self, uri: str, replaces: Call | None = None) -> int:
         """Send a REFER, for an attended transfer if `replaces` is given."""
         if replaces is not None:
-            to_tag, from_tag = (
-                party.rpartition("=")[2] for party in (replaces.remote, replaces.local)
-            )
+            to_tag, from_tag = (party.rpartition("=")[2] for party in (replaces.remote, replaces.local))
             uri += "?Replaces=" + quote(f"{replaces.call_id};to-tag={to_tag};from-tag={from_tag}")
         return self.send("REFER", f"Refer-To: <{uri}>")
 
@@ -96,9 +92,7 @@ class Call:
         expected = 180 if agent.stops_at_ringing else 200
 
         def responses() -> list[Message]:
-            return [
-                m for m in agent.received if m.status >= expected and m.branch == branch.encode()
-            ]
+            return [m for m in agent.received if m.status >= expected and m.branch == branch.encode()]
 
         matching = agent.network.until(responses)
         response: Message | None = matching[-1] if matching else None
@@ -117,10 +111,7 @@ class Call:
 
     def _write(self, method: str, branch: str, to: str, lines: list[str]) -> None:
         agent = self.agent
-        head = [
-            f"{method} {self.target} SIP/2.0",
-            f"Via: SIP/2.0/UDP {agent.hostport};branch={branch}",
-        ]
+        head = [f"{method} {self.target} SIP/2.0", f"Via: SIP/2.0/UDP {agent.hostport};branch={branch}"]
         head += ["Max-Forwards: 70", f"From: {self.local}", f"To: {to}"]
         head += [f"Call-ID: {self.call_id}", f"CSeq: {self.cseq} {method}", *lines]
         agent.write(head, with_sdp=method == "INVITE")
@@ -129,9 +120,7 @@ class Call:
 class Agent:
     """A phone, a PBX or a carrier. It responds to a new call with `status` and accepts the rest."""
 
-    def __init__(
-        self, network: Network, host: str, user: str = "", domain: str = "", port: int = 5060
-    ) -> None:
+    def __init__(self, network: Network, host: str, user: str = "", domain: str = "", port: int = 5060) -> None:
         self.network, self.host, self.user, self.domain = network, host, user, domain
         self.hostport = f"{host}:{port}"
         self.aor = f"sip:{user or '+4940111111'}@{domain or 'elsewhere.example'}"
@@ -150,15 +139,11 @@ class Agent:
         call = Call(self, f"r{next(_serial)}", local, f"<{self.aor}>", f"sip:{self.domain}")
         return call.send("REGISTER", *headers, contact=contact)
 
-    def dial(
-        self, uri: str, *headers: str, caller: str = "", to: str = "", contact: str = ""
-    ) -> Call:
+    def dial(self, uri: str, *headers: str, caller: str = "", to: str = "", contact: str = "") -> Call:
         """Call a URI, or a number in example.com."""
         uri = uri if ":" in uri else f"sip:{uri}@example.com"
         serial = next(_serial)
-        call = Call(
-            self, f"c{serial}", f"<{caller or self.aor}>;tag=f{serial}", f"<{to or uri}>", uri
-        )
+        call = Call(self, f"c{serial}", f"<{caller or self.aor}>;tag=f{serial}", f"<{to or uri}>", uri)
         call.status = call.send("INVITE", *headers, contact=contact)
         return call
 
@@ -274,9 +259,7 @@ class Site:
 
     def billed(self, number: str) -> list[object]:
         """Return the billed account of each answered call to this number."""
-        return [
-            cdr["billed_to"] for cdr in self.cdrs() if cdr["number"] == number and cdr["answer"]
-        ]
+        return [cdr["billed_to"] for cdr in self.cdrs() if cdr["number"] == number and cdr["answer"]]
 
     def _records(self) -> Sequence[tuple[bytes, bytes]]:
         assert self.worker.dialog_tracker is not None

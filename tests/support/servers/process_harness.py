@@ -27,9 +27,7 @@ SOURCES = Path(workers.__file__).parent.parent
 class Server(PreloadedServer):
     """A server process tree whose workers can be replaced with stubs from `echo_server`."""
 
-    def __init__(
-        self, directory: Path, settings: str = "", worker: str = "echo", policy: str = ""
-    ) -> None:
+    def __init__(self, directory: Path, settings: str = "", worker: str = "echo", policy: str = "") -> None:
         if policy:
             settings += '\n[routing]\nscript = "policy.py"\n'
             (directory / "policy.py").write_text(policy)
@@ -45,9 +43,7 @@ class Server(PreloadedServer):
             self.process = shared_fork_server().start(arguments, self.log_path, environment)
             return self
         with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, *arguments], stderr=log, env=environment
-            )
+            self.process = subprocess.Popen([sys.executable, *arguments], stderr=log, env=environment)
         return self
 
     def children(self) -> dict[str, int]:

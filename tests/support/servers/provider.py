@@ -50,13 +50,7 @@ class Machine:
         self.address = address
         self.port = port
         self.cwd = SOURCES  # the reader's current directory
-        for name in (
-            "bin",
-            "etc/sipherd",
-            "etc/keepalived",
-            "opt/sipherd/share",
-            "var/lib/sipherd",
-        ):
+        for name in ("bin", "etc/sipherd", "etc/keepalived", "opt/sipherd/share", "var/lib/sipherd"):
             (directory / name).mkdir(parents=True)
         (directory / "opt/sipherd/share/sipherd").symlink_to(SOURCES / "conf" / "failover")
         for name, text in PROGRAMS.items():
@@ -95,11 +89,7 @@ class Machine:
             check=False,
         )
         log = self.directory / "log"
-        assert result.returncode == 0, (
-            result.stdout,
-            result.stderr,
-            log.exists() and log.read_text(),
-        )
+        assert result.returncode == 0, (result.stdout, result.stderr, log.exists() and log.read_text())
         self.cwd = Path((self.directory / "place").read_text().strip())
         return result.stdout
 
@@ -118,8 +108,6 @@ def section_steps(title: str) -> Iterator[tuple[str, str, str]]:
     section = re.search(rf"^## {title}\n(.*?)(?=^## |\Z)", GUIDE, re.MULTILINE | re.DOTALL)
     assert section, title
     matches = re.finditer(
-        r"^`([\w.]+)`:\n\n```\w+\n(.*?)^```|((?:^ {4}[^\n]*\n)+)",
-        section[1],
-        re.MULTILINE | re.DOTALL,
+        r"^`([\w.]+)`:\n\n```\w+\n(.*?)^```|((?:^ {4}[^\n]*\n)+)", section[1], re.MULTILINE | re.DOTALL
     )
     return ((match[1], match[2], textwrap.dedent(match[3] or "")) for match in matches)

@@ -19,9 +19,7 @@ class RtpEndpoint:
 
     def __init__(self, mark: bytes, host: str = "127.0.0.1") -> None:
         self.mark = mark
-        self.sock = socket.socket(
-            socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM
-        )
+        self.sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
         self.sock.bind((host, find_free_port()))
         self.sock.settimeout(0.05)
         self.sent = 0

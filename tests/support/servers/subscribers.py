@@ -9,9 +9,7 @@ from workers.storage.subscribers import add_user
 PASSWORD = "correct-horse"
 USERS = ("alice", "bob")
 # SIPp gives up on an algorithm that it does not know.
-SETTINGS = (
-    '[auth]\nenabled = true\nalgorithms = ["MD5"]\n[storage]\nurls = ["sqlite:///users.db"]\n'
-)
+SETTINGS = '[auth]\nenabled = true\nalgorithms = ["MD5"]\n[storage]\nurls = ["sqlite:///users.db"]\n'
 
 
 def add_users(server: Sipherd) -> None:

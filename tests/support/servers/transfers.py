@@ -34,11 +34,7 @@ def expect_bridged(server: Sipherd, party: AutoReplyUserAgent) -> None:
 
     def states() -> list[int]:
         sessions = server.ctl("b2b_list")["Tuples"]
-        return [
-            session["state"]
-            for session in sessions
-            if party.user in str(session["BRIDGE_ENTITIES"])
-        ]
+        return [session["state"] for session in sessions if party.user in str(session["BRIDGE_ENTITIES"])]
 
     assert wait_until(lambda: states() == [SESSION_STATE_BRIDGED], 20, 0.1), states()
 

@@ -58,10 +58,7 @@ def end(pid: int) -> None:
 def sum_in_parallel(count: int, action: Callable[[int], int]) -> int:
     """Run `action` in `count` concurrent processes and return the sum of their results."""
     read, write = os.pipe()
-    pids = [
-        spawn(lambda index=index: os.write(write, b"%d\n" % action(index)))
-        for index in range(count)
-    ]
+    pids = [spawn(lambda index=index: os.write(write, b"%d\n" % action(index))) for index in range(count)]
     assert [wait(pid) for pid in pids] == [0] * count
     os.close(write)
     with os.fdopen(read) as results:

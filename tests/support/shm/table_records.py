@@ -12,9 +12,7 @@ def put(table: LocationTable, key: bytes, payload: bytes | None, units: int = 1)
 
 
 def slot_of(table: LocationTable, key: bytes) -> int:
-    return (
-        table.read_with_cas_token(key)[1] & 0xFFFF_FFFF
-    ) << layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET
+    return (table.read_with_cas_token(key)[1] & 0xFFFF_FFFF) << layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET
 
 
 def restarted(table: LocationTable) -> LocationTable:

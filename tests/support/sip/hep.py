@@ -59,12 +59,7 @@ def read(packet: bytes) -> CapturedMessage:
     ]
     number = {kind: int.from_bytes(chunks[kind], "big") for kind in (2, 9, 10, 12)}
     return CapturedMessage(
-        " -> ".join(endpoints),
-        number[2],
-        number[9] + number[10] / 1e6,
-        number[12],
-        chunks[17].decode(),
-        chunks[15],
+        " -> ".join(endpoints), number[2], number[9] + number[10] / 1e6, number[12], chunks[17].decode(), chunks[15]
     )
 
 
@@ -99,9 +94,7 @@ class Collector:
             try:
                 data = self.sock.recv(65_535)
             except TimeoutError:
-                raise AssertionError(
-                    [f"{message.direction} {message.line}" for message in self.captured]
-                ) from None
+                raise AssertionError([f"{message.direction} {message.line}" for message in self.captured]) from None
             assert data, "the sender closed the connection"
             packets, self.rest = split(self.rest + data)
             self.captured += map(read, packets)

@@ -32,9 +32,7 @@ def with_lines(lines: str = "", body: bytes = b"") -> bytes:
 
 def without(line: str, lines: str = "", first: str = REQUEST_LINE) -> bytes:
     """Build the default message with the header named `line` replaced by `lines`."""
-    other_headers = [
-        header for header in HEADERS.splitlines(keepends=True) if not header.startswith(line + ":")
-    ]
+    other_headers = [header for header in HEADERS.splitlines(keepends=True) if not header.startswith(line + ":")]
     return wire(first + "".join(other_headers) + lines)
 
 
@@ -144,11 +142,7 @@ INPUTS = [
     Hostile("hdr_end_bare_lf", 0, wire(REQUEST_LINE + HEADERS)[:-2] + b"\n"),
     Hostile("cseq_method_1500", 400, without("CSeq", "CSeq: 7 " + "A" * 1500 + "\n")),
     Hostile(
-        "method_1500",
-        400,
-        without(
-            "CSeq", "CSeq: 7 " + "A" * 1500 + "\n", "A" * 1500 + " sip:b@example.com SIP/2.0\n"
-        ),
+        "method_1500", 400, without("CSeq", "CSeq: 7 " + "A" * 1500 + "\n", "A" * 1500 + " sip:b@example.com SIP/2.0\n")
     ),
     Hostile("cseq_2p31", 400, without("CSeq", "CSeq: 2147483648 OPTIONS\n")),
     Hostile("cseq_2p31_minus_1", 0, without("CSeq", "CSeq: 2147483647 OPTIONS\n")),
@@ -159,15 +153,9 @@ INPUTS = [
     Hostile("accept_x50", 0, with_lines(("Accept: " + "a/b, " * 60 + "c/d\n") * 50)),
     Hostile("headers_129", 400, with_lines("X-Many: 1\n" * 123)),
     Hostile("headers_128", 0, with_lines("X-Many: 1\n" * 122)),
+    Hostile("multipart_boundary_missing", 0, with_lines(MULTIPART.replace("{boundary}", ""), b"--x\r\n\r\n--x--")),
     Hostile(
-        "multipart_boundary_missing",
-        0,
-        with_lines(MULTIPART.replace("{boundary}", ""), b"--x\r\n\r\n--x--"),
-    ),
-    Hostile(
-        "multipart_empty_part",
-        0,
-        with_lines(MULTIPART.replace("{boundary}", ";boundary=++"), b"--++\r\n--++--\r\n"),
+        "multipart_empty_part", 0, with_lines(MULTIPART.replace("{boundary}", ";boundary=++"), b"--++\r\n--++--\r\n")
     ),
     Hostile("request_line_1024", 0, request_uri("sip:" + "a" * 240 + "@b;x=" + "y" * 750)),
     Hostile("request_line_8192", 414, request_uri("sip:a@b;x=" + "y" * 8_150)),
@@ -191,9 +179,7 @@ INPUTS = [
     Hostile("record_route_100", 400, with_lines("Record-Route: <sip:a@b;lr>\n" * 100)),
     Hostile("via_100", 483, with_lines("Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1\n" * 100)),
     Hostile(
-        "via_100_in_two_lines",
-        483,
-        with_lines("Via: " + ", ".join(["SIP/2.0/UDP 192.0.2.1;branch=z9"] * 100) + "\n"),
+        "via_100_in_two_lines", 483, with_lines("Via: " + ", ".join(["SIP/2.0/UDP 192.0.2.1;branch=z9"] * 100) + "\n")
     ),
     Hostile("via_no_host", 400, without("Via", "Via: SIP/2.0/UDP ;branch=z9hG4bK1\n")),
     Hostile("via_no_port", 0, without("Via", "Via: SIP/2.0/UDP h:;branch=z9hG4bK1\n")),

@@ -8,16 +8,8 @@ from collections.abc import Sequence
 
 from proxy.registrar.binding import Binding, encode_bindings
 from tests.support.storage.sharing import LOG
-from workers.storage.documents import (
-    compute_location_document_version,
-    encode_location_document,
-    read_document_version,
-)
-from workers.storage.record_store import (
-    ChangeFeedBatch,
-    ConditionalDocumentWrite,
-    KeyValueLocationStore,
-)
+from workers.storage.documents import compute_location_document_version, encode_location_document, read_document_version
+from workers.storage.record_store import ChangeFeedBatch, ConditionalDocumentWrite, KeyValueLocationStore
 
 ALICE = b"alice@example.com"
 
@@ -118,11 +110,7 @@ class MemoryStore(KeyValueLocationStore):
 def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
     """Return a binding that another node changed `age_s` seconds ago."""
     binding, now = Binding(b"sip:%b@192.0.2.7" % name, b"1"), int(time.time())
-    binding.replication_version, binding.origin_node, binding.flags = (
-        (now - age_s) * 65_536_000,
-        2,
-        flags,
-    )
+    binding.replication_version, binding.origin_node, binding.flags = ((now - age_s) * 65_536_000, 2, flags)
     binding.modified_at, binding.expires_at = now - age_s, now + left_s
     return binding
 

@@ -68,20 +68,14 @@ class Node:
         tables = SimpleNamespace(
             location=self.table,
             process_table=SimpleNamespace(
-                counters=lambda _: counters,
-                read_row=lambda _: SimpleNamespace(started_at=time.time()),
+                counters=lambda _: counters, read_row=lambda _: SimpleNamespace(started_at=time.time())
             ),
         )
-        heartbeats = {
-            name: partial(self.counts.update, [name])
-            for name in ("heartbeat", "heartbeat_without_reload")
-        }
+        heartbeats = {name: partial(self.counts.update, [name]) for name in ("heartbeat", "heartbeat_without_reload")}
         self.errors: list[tuple[str, dict[str, Any]]] = []
         error_hook = {"error": lambda event, **fields: self.errors.append((event, fields))}
         log = SimpleNamespace(**vars(LOG) | error_hook)
-        context = SimpleNamespace(
-            config=config, tables=tables, log=log, process_table_row=0, **heartbeats
-        )
+        context = SimpleNamespace(config=config, tables=tables, log=log, process_table_row=0, **heartbeats)
         self.database, self.mirror = self.connect(context)
         self.database.is_cut = is_cut
 
@@ -117,9 +111,7 @@ class Node:
 class Network:
     """Two nodes, their database, and the registration state confirmed to the phones."""
 
-    def __init__(
-        self, connect: Connect, directory: Path, rng: random.Random, is_write_through: bool
-    ) -> None:
+    def __init__(self, connect: Connect, directory: Path, rng: random.Random, is_write_through: bool) -> None:
         self.rng, self.is_write_through = rng, is_write_through
         self.nodes = [Node(number, connect, directory) for number in (1, 2)]
         self.clock, self.cseq = HybridClock(), 0
@@ -139,9 +131,7 @@ class Network:
     def register(self, node: Node, user: str, registers: bool, contact: str) -> None:
         """Send one REGISTER to `node` and record the acceptable outcome."""
         self.cseq += 1
-        request = REGISTER.format(
-            user=user, cseq=self.cseq, contact=contact, expires=3_600 if registers else 0
-        )
+        request = REGISTER.format(user=user, cseq=self.cseq, contact=contact, expires=3_600 if registers else 0)
         rules = RegistrarRules([b"example.com"], replicated=True, node=node.number)
         now_ms = time.time_ns() // 1_000_000
         source = Address.parse(b"192.0.2.7", 5060)

@@ -131,9 +131,7 @@ class Harness:
         self.mailbox = IpcMailbox.open(1 << 20)
         sock = open_listening_socket(transport, Endpoint(host, 0))
         self.port = sock.getsockname()[1]
-        listener = StreamListener(
-            FIRST_STREAM_LISTENER_ID, transport, Endpoint(host, self.port), sock
-        )
+        listener = StreamListener(FIRST_STREAM_LISTENER_ID, transport, Endpoint(host, self.port), sock)
         limits = ConnectionLimits(
             values.connections,
             values.per_source,

@@ -15,11 +15,6 @@ def certificate(
     stem = stem or f"{name.replace('*', 'any')}-{kind}"
     path, key = directory / f"{stem}.crt", directory / f"{stem}.key"
     command = ["openssl", "req", "-x509", "-newkey", *KINDS[kind], "-nodes", "-days", str(days)]
-    command += [
-        "-subj",
-        f"/CN={name}",
-        "-addext",
-        f"subjectAltName=DNS:{name},email:a@{name}{more}",
-    ]
+    command += ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{name},email:a@{name}{more}"]
     subprocess.run([*command, "-keyout", key, "-out", path], check=True, capture_output=True)
     return path, key

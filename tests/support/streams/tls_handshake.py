@@ -12,9 +12,7 @@ def phone_context() -> ssl.SSLContext:
     return context
 
 
-def handshake(
-    server: ssl.SSLContext, phone: ssl.SSLContext, session: ssl.SSLSession | None = None
-) -> ssl.SSLObject:
+def handshake(server: ssl.SSLContext, phone: ssl.SSLContext, session: ssl.SSLSession | None = None) -> ssl.SSLObject:
     """Run a TLS handshake in memory and return the phone's end."""
     to_server, to_phone = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [

@@ -10,10 +10,7 @@ from proxy.sip.message import Message
 from tests.support.sip.wire import wire
 from tests.support.torture.case import Case
 
-SDP = (
-    b"v=0\r\no=ann 7 7 IN IP4 192.0.2.61\r\ns=-\r\nc=IN IP4 192.0.2.61\r\nt=0 0\r\n"
-    b"m=audio 40000 RTP/AVP 0\r\n"
-)
+SDP = b"v=0\r\no=ann 7 7 IN IP4 192.0.2.61\r\ns=-\r\nc=IN IP4 192.0.2.61\r\nt=0 0\r\nm=audio 40000 RTP/AVP 0\r\n"
 DEFAULT_HEADERS = """\
 Via: SIP/2.0/UDP host7.example.net:5062;branch=z9hG4bK-{name}
 Max-Forwards: 70
@@ -25,9 +22,7 @@ Call-ID: {name}.own@host7.example.net
 
 def build_message(name: str, start_line: str, rest: str, body: bytes = b"") -> bytes:
     """Build a message with the default headers followed by `rest`."""
-    return wire(
-        start_line + "\n" + DEFAULT_HEADERS.replace("{name}", name) + rest.lstrip("\n"), body
-    )
+    return wire(start_line + "\n" + DEFAULT_HEADERS.replace("{name}", name) + rest.lstrip("\n"), body)
 
 
 def make_case(

@@ -100,9 +100,7 @@ CSeq: 8 REGISTER
 Contact: <sip:ann@host7.example.net>
 Content-Length: 0
 """,
-) + build_message(
-    "second", "INVITE sip:ben@example.com SIP/2.0", "CSeq: 1 INVITE\nContent-Length: 0\n"
-)
+) + build_message("second", "INVITE sip:ben@example.com SIP/2.0", "CSeq: 1 INVITE\nContent-Length: 0\n")
 MPART = (
     b"--zq7\r\nContent-Type: text/plain\r\n\r\nhello\r\n--zq7\r\n"
     b"Content-Type: application/octet-stream\r\nContent-Transfer-Encoding: binary\r\n\r\n"
@@ -151,9 +149,7 @@ Contact: <sip:c%61ller@host7.example.net;%6C%72;n%61me=v%61lue%25%34%31>
 Content-Length: 0
 """,
         check=lambda m: (
-            m.uri.user == b"sips%3Aben%40example.com"
-            and m.uri.host == b"example.net"
-            and not parse_uri(contact(m)).lr
+            m.uri.user == b"sips%3Aben%40example.com" and m.uri.host == b"example.net" and not parse_uri(contact(m)).lr
         ),
     ),
     make_case(
@@ -167,9 +163,7 @@ Contact: <sip:%00@host7.example.com>
 Contact: <sip:%00%00@host7.example.com>
 Content-Length: 0
 """,
-        check=lambda m: (
-            len({aor_key(parse_uri(c.uri)) for c in parse_contacts(m.headers(h.CONTACT))}) == 2
-        ),
+        check=lambda m: len({aor_key(parse_uri(c.uri)) for c in parse_contacts(m.headers(h.CONTACT))}) == 2,
     ),
     make_case(
         "esc02",
@@ -192,13 +186,7 @@ Content-Length: 0
         swap=("From: <sip:ann@example.net>", "From: caller<sip:ann@example.net>"),
         check=lambda m: m.from_addr.display == b"caller",
     ),
-    Case(
-        "longreq",
-        "3.1.1.7",
-        0,
-        LONGREQ,
-        check=lambda m: len(m.headers(h.VIA)) == 33 and len(m.from_tag) == 106,
-    ),
+    Case("longreq", "3.1.1.7", 0, LONGREQ, check=lambda m: len(m.headers(h.VIA)) == 33 and len(m.from_tag) == 106),
     Case(
         "dblreq",
         "3.1.1.8",

@@ -1,13 +1,6 @@
 """Original messages modelled on RFC 4475 §3.1.2: rejected, unless harmless to a proxy."""
 
-from tests.support.torture.message_builder import (
-    INVITE,
-    INVITE_CSEQ,
-    OPTIONS,
-    OPTIONS_CSEQ,
-    SDP,
-    make_case,
-)
+from tests.support.torture.message_builder import INVITE, INVITE_CSEQ, OPTIONS, OPTIONS_CSEQ, SDP, make_case
 
 INVALID = [
     make_case(
@@ -41,14 +34,7 @@ Content-Length: 0
         "CSeq: 9292394834772304023312 OPTIONS\nRetry-After: 949302838503028349304023988\n"
         'Warning: 1812 overture "In Progress"\nContent-Length: 0\n',
     ),
-    make_case(
-        "quotbal",
-        "3.1.2.6",
-        400,
-        INVITE,
-        INVITE_CSEQ,
-        swap=("To: <sip:ben", 'To: "Mr. Ben <sip:ben'),
-    ),
+    make_case("quotbal", "3.1.2.6", 400, INVITE, INVITE_CSEQ, swap=("To: <sip:ben", 'To: "Mr. Ben <sip:ben')),
     make_case("ltgtruri", "3.1.2.7", 400, "INVITE <sip:ben@example.com> SIP/2.0", INVITE_CSEQ),
     make_case("lwsruri", "3.1.2.8", 400, "INVITE sip:ben@example.com; lr SIP/2.0", INVITE_CSEQ),
     make_case("lwsstart", "3.1.2.9", 400, "INVITE  sip:ben@example.com  SIP/2.0", INVITE_CSEQ),
@@ -62,9 +48,7 @@ Content-Length: 0
         check=lambda m: m.request_uri == b"sip:ben@example.com" and m.uri.headers == b"",
     ),
     # A proxy does not interpret Date, so it is accepted and forwarded.
-    make_case(
-        "baddate", "3.1.2.12", 0, INVITE, "Date: Fri, 01 Jan 2010 16:00:00 EST\n" + INVITE_CSEQ
-    ),
+    make_case("baddate", "3.1.2.12", 0, INVITE, "Date: Fri, 01 Jan 2010 16:00:00 EST\n" + INVITE_CSEQ),
     make_case(
         "regbadct",
         "3.1.2.13",

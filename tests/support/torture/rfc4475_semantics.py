@@ -4,15 +4,7 @@ from proxy.sip import header_ids as h
 from proxy.sip.uri import parse_uri
 from tests.support.sip.wire import wire
 from tests.support.torture.case import Case
-from tests.support.torture.message_builder import (
-    INVITE,
-    INVITE_CSEQ,
-    OPTIONS,
-    OPTIONS_CSEQ,
-    SDP,
-    contact,
-    make_case,
-)
+from tests.support.torture.message_builder import INVITE, INVITE_CSEQ, OPTIONS, OPTIONS_CSEQ, SDP, contact, make_case
 
 SEMANTICS = [
     make_case(
@@ -28,10 +20,7 @@ SEMANTICS = [
         "insuf",
         "3.3.1",
         400,
-        wire(
-            "INVITE sip:ben@example.com SIP/2.0\nCSeq: 8 INVITE\n"
-            "Via: SIP/2.0/UDP h;branch=z9hG4bKi\nl: 0\n"
-        ),
+        wire("INVITE sip:ben@example.com SIP/2.0\nCSeq: 8 INVITE\nVia: SIP/2.0/UDP h;branch=z9hG4bKi\nl: 0\n"),
     ),
     make_case(
         "unkscm",
@@ -70,36 +59,19 @@ SEMANTICS = [
         check=lambda m: m.values(h.REQUIRE) == [b"nothingSupportsThis", b"norThis"],
     ),
     make_case(
-        "invut",
-        "3.3.6",
-        0,
-        INVITE,
-        "CSeq: 8 INVITE\nContent-Type: application/unknown\nl: {length}\n",
-        b"<audio/>\n",
+        "invut", "3.3.6", 0, INVITE, "CSeq: 8 INVITE\nContent-Type: application/unknown\nl: {length}\n", b"<audio/>\n"
     ),
     make_case(
         "regaut01",
         "3.3.7",
         0,
         "REGISTER sip:example.com SIP/2.0",
-        "CSeq: 8 REGISTER\nAuthorization: NoOneKnowsThisScheme opaque-data=here\n"
-        "Contact: <sip:a@h>\nl: 0\n",
+        "CSeq: 8 REGISTER\nAuthorization: NoOneKnowsThisScheme opaque-data=here\nContact: <sip:a@h>\nl: 0\n",
         response_status=401,
     ),
+    make_case("multi01", "3.3.8", 400, INVITE, "Call-ID: second@host7.example.net\nCSeq: 59 INVITE\n" + INVITE_CSEQ),
     make_case(
-        "multi01",
-        "3.3.8",
-        400,
-        INVITE,
-        "Call-ID: second@host7.example.net\nCSeq: 59 INVITE\n" + INVITE_CSEQ,
-    ),
-    make_case(
-        "mcl01",
-        "3.3.9",
-        400,
-        OPTIONS,
-        "Content-Length: 13\nCSeq: 8 OPTIONS\nContent-Length: 5\n",
-        b"Body of bytes",
+        "mcl01", "3.3.9", 400, OPTIONS, "Content-Length: 13\nCSeq: 8 OPTIONS\nContent-Length: 5\n", b"Body of bytes"
     ),
     make_case(
         "bcast",
@@ -148,8 +120,7 @@ SEMANTICS = [
         "3.3.15",
         0,
         INVITE,
-        "Accept: text/nobodyKnowsThis\n"
-        "CSeq: 8 INVITE\nContent-Type: application/sdp\nl: {length}\n",
+        "Accept: text/nobodyKnowsThis\nCSeq: 8 INVITE\nContent-Type: application/sdp\nl: {length}\n",
         SDP,
     ),
     Case(
@@ -169,8 +140,6 @@ Subject: an old conversation
 """,
             SDP,
         ),
-        check=lambda m: (
-            m.branch == b"" and m.from_tag == b"" and m.body == SDP and m.max_forwards == -1
-        ),
+        check=lambda m: m.branch == b"" and m.from_tag == b"" and m.body == SDP and m.max_forwards == -1,
     ),
 ]

@@ -8,10 +8,7 @@ from proxy.sip.uri import parse_uri
 from tests.support.sip.wire import wire
 from tests.support.torture.case import Case
 
-SDP6 = (
-    b"v=0\r\no=ann 7 7 IN IP6 2001:db8::61\r\ns=-\r\nc=IN IP6 2001:db8::61\r\nt=0 0\r\n"
-    b"m=audio 40000 RTP/AVP 0\r\n"
-)
+SDP6 = b"v=0\r\no=ann 7 7 IN IP6 2001:db8::61\r\ns=-\r\nc=IN IP6 2001:db8::61\r\nt=0 0\r\nm=audio 40000 RTP/AVP 0\r\n"
 SDP_BOTH = (
     b"v=0\r\no=ann 7 7 IN IP4 ann.example.net\r\ns=-\r\nt=0 0\r\n"
     b"m=audio 40000 RTP/AVP 0\r\nc=IN IP6 2001:db8::61\r\n"
@@ -39,10 +36,7 @@ CASES = [
         0,
         ipv6_message("REGISTER sip:[2001:db8::10] SIP/2.0", VIA, CONTACT),
         check=lambda m: (
-            m.uri.host == b"2001:db8::10"
-            and m.uri.host_is_v6
-            and m.via.host == b"2001:db8::61"
-            and m.via.port == 5062
+            m.uri.host == b"2001:db8::10" and m.uri.host_is_v6 and m.via.host == b"2001:db8::61" and m.via.port == 5062
         ),
     ),
     Case("ipv6-bad", "4.2", 400, ipv6_message("REGISTER sip:2001:db8::10 SIP/2.0", VIA, CONTACT)),
@@ -64,9 +58,7 @@ CASES = [
         "received-with-brackets",
         "4.5",
         0,
-        ipv6_message(
-            "BYE sip:[2001:db8::10] SIP/2.0", VIA + ";received=[2001:db8::9:255]", CONTACT
-        ),
+        ipv6_message("BYE sip:[2001:db8::10] SIP/2.0", VIA + ";received=[2001:db8::9:255]", CONTACT),
         check=lambda m: m.via.received == b"2001:db8::9:255",
     ),
     Case(
@@ -111,9 +103,7 @@ CASES = [
             "Via: SIP/2.0/UDP [::ffff:192.0.2.61]:5062;branch=z9hG4bK-six",
             '"Ann" <sip:ann@[::ffff:192.0.2.61]>',
         ),
-        check=lambda m: (
-            parse_uri(parse_contacts(m.headers(h.CONTACT))[0].uri).host == b"::ffff:192.0.2.61"
-        ),
+        check=lambda m: parse_uri(parse_contacts(m.headers(h.CONTACT))[0].uri).host == b"::ffff:192.0.2.61",
     ),
     Case(
         "three-colons",
@@ -129,16 +119,6 @@ CASES = [
         ipv6_message("OPTIONS sip:ben@[2001:db8::192.0.2.1] SIP/2.0", VIA, CONTACT),
         check=lambda m: m.uri.host == b"2001:db8::192.0.2.1",
     ),
-    Case(
-        "three-colons-elsewhere",
-        "4.10",
-        400,
-        ipv6_message("OPTIONS sip:ben@[2001:db8:::1] SIP/2.0", VIA, CONTACT),
-    ),
-    Case(
-        "zone-identifier",
-        "4.10",
-        400,
-        ipv6_message("OPTIONS sip:ben@[fe80::1%25eth0] SIP/2.0", VIA, CONTACT),
-    ),
+    Case("three-colons-elsewhere", "4.10", 400, ipv6_message("OPTIONS sip:ben@[2001:db8:::1] SIP/2.0", VIA, CONTACT)),
+    Case("zone-identifier", "4.10", 400, ipv6_message("OPTIONS sip:ben@[fe80::1%25eth0] SIP/2.0", VIA, CONTACT)),
 ]

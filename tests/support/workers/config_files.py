@@ -16,9 +16,7 @@ def config_errors(tmp_path: Path, text: str) -> list[str]:
     file.write_text(text)
     with pytest.raises(ConfigError) as caught:
         load_config(file)
-    assert all(
-        error.startswith(f"{file}:") and error.endswith(".") for error in caught.value.errors
-    )
+    assert all(error.startswith(f"{file}:") and error.endswith(".") for error in caught.value.errors)
     return [error.removeprefix(f"{file}:").removesuffix(".") for error in caught.value.errors]
 
 

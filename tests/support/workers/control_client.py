@@ -16,9 +16,7 @@ from workers.settings.value_types import Endpoint
 UNUSED_PID = 1 << 23  # no process has this PID
 
 
-def run_cli(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *arguments: str
-) -> Any:
+def run_cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *arguments: str) -> Any:
     monkeypatch.setattr("sys.argv", ["sipherd", *arguments])
     monkeypatch.setattr(
         "workers.cli.quick_commands.raise_priority", lambda: None

@@ -45,9 +45,7 @@ class ReleasedServer:
             "pid": os.getpid(),
             "lock": self.open("sipherd.toml"),
             "files": {name: self.open(name) for name in raw_state["files"]},
-            "sockets": {
-                name: [self.socket() for _ in fds] for name, fds in raw_state["sockets"].items()
-            },
+            "sockets": {name: [self.socket() for _ in fds] for name, fds in raw_state["sockets"].items()},
             "events": events,
             "pipes": {name: os.pipe2(os.O_NONBLOCK) for name in raw_state["pipes"]},
             "children": children,

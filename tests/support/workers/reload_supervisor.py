@@ -38,8 +38,7 @@ class World:
         self.log = SimpleNamespace(notice=record, warning=record, error=record)
         count = SimpleNamespace(add=lambda column: None)
         self.tables = SimpleNamespace(
-            reload_outcome=SharedByteString.create(),
-            process_table=SimpleNamespace(counters=lambda row: count),
+            reload_outcome=SharedByteString.create(), process_table=SimpleNamespace(counters=lambda row: count)
         )
         self.slots = [slot(1), slot(2)]
         self.children = [Process(self.config_reload_state, 1), Process(self.config_reload_state, 2)]
@@ -94,9 +93,7 @@ class World:
             child.poll()
         self.tick()
 
-    def request_reload(
-        self, revision: ConfigRevision | None, status: int = 0, output: bytes = b""
-    ) -> None:
+    def request_reload(self, revision: ConfigRevision | None, status: int = 0, output: bytes = b"") -> None:
         """Request a reload whose validation process ends with this result."""
         self.scheduler.queue_reload()
         self.tick()

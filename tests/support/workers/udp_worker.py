@@ -21,8 +21,7 @@ class Harness:
 
     def __init__(self, context: ChildProcessContext, stack: ExitStack, listeners: int = 1) -> None:
         self.phone, *listening = (
-            stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-            for _ in range(1 + listeners)
+            stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) for _ in range(1 + listeners)
         )
         for sock in (*listening, self.phone):
             sock.setblocking(False)
@@ -33,17 +32,12 @@ class Harness:
             3,
             getattr(context, "lookups_mailbox", None),
         )
-        context.sockets, context.other_worker_sockets_by_fd = (
-            [[sock.fileno()] for sock in listening],
-            [[]],
-        )
+        context.sockets, context.other_worker_sockets_by_fd = ([[sock.fileno()] for sock in listening], [[]])
         context.stop_fd, context.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
         context.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
         for fd in (context.stop_fd, context.supervisor_liveness_fd, context.inbox_eventfds[0]):
             stack.callback(os.close, fd)
-        context.listeners = [
-            Address.parse(b"127.0.0.1", sock.getsockname()[1]) for sock in listening
-        ]
+        context.listeners = [Address.parse(b"127.0.0.1", sock.getsockname()[1]) for sock in listening]
         context.policy_bytecode = compile_script(context.config.routing.script)
         self.context, self.worker_table = context, context.tables.worker_table
         self.worker = UdpWorker(context)
@@ -73,11 +67,7 @@ class Harness:
         """Advance one second and return all non-zero statistics."""
         self.worker.loop.run_timers(self.worker.worker_context.now + 1.0)
         totals = self.context.tables.process_table.counter_totals(counter_ids.COUNTER_COUNT)
-        return {
-            name: count
-            for name, count in zip(counter_ids.COUNTER_NAMES, totals, strict=True)
-            if count
-        }
+        return {name: count for name, count in zip(counter_ids.COUNTER_NAMES, totals, strict=True) if count}
 
     def count(self, column: int) -> int:
         return self.context.tables.process_table.counter_total(column)

@@ -69,36 +69,22 @@ def test_account_of_anonymous_caller(script):
 def test_account_of_rejected_anonymous_caller(tmp_path):
     kit = with_policy(tmp_path, "if await request.authorize(): request.reply(403)", users=ALICE)
     assert call_anonymously(kit).message.status == 403
-    assert [history_event.user for history_event in kit.world.worker.log.history_events] == [
-        b"alice@example.com"
-    ]
+    assert [history_event.user for history_event in kit.world.worker.log.history_events] == [b"alice@example.com"]
 
 
 def test_p_preferred_identity_takes_precedence_over_other_headers(tmp_path):
     kit = with_policy(tmp_path, "request.reply(480 if request.is_from_us else 403)")
-    headers = {
-        "Remote-Party-ID": "<sip:c@x.org>",
-        "P-Asserted-Identity": "<sip:b@x.org>",
-    } | PREFERRED
+    headers = {"Remote-Party-ID": "<sip:c@x.org>", "P-Asserted-Identity": "<sip:b@x.org>"} | PREFERRED
     (response,) = kit.request("INVITE", BOB, caller=WITHHELD, headers=headers)
     assert response.message.status == 480
 
 
 def test_account_is_set_if_dialog_is_created_before_authentication(tmp_path):
-    policy = (
-        "request.create_dialog()\nif await request.authorize(): request.relay(request.lookup())"
-    )
+    policy = "request.create_dialog()\nif await request.authorize(): request.relay(request.lookup())"
     kit = with_bob(with_policy(tmp_path, policy, profiles=[], users={"alice": "pw"}))
     kit.answer(call_anonymously(kit), 200)
-    dialog_records = [
-        decode_dialog_record(*row)
-        for row in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]
-    ]
-    (account,) = [
-        build_cdr(dialog_record)["account"]
-        for dialog_record in dialog_records
-        if dialog_record.answered_ms
-    ]
+    dialog_records = [decode_dialog_record(*row) for row in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]]
+    (account,) = [build_cdr(dialog_record)["account"] for dialog_record in dialog_records if dialog_record.answered_ms]
     assert account == "alice@example.com"
 
 
@@ -118,12 +104,7 @@ def test_in_dialog_authentication_does_not_change_account(tmp_path):
 
 @pytest.mark.parametrize(
     ("method", "www", "status"),
-    [
-        ("REGISTER", None, 401),
-        ("REGISTER", False, 407),
-        ("MESSAGE", None, 407),
-        ("MESSAGE", True, 401),
-    ],
+    [("REGISTER", None, 401), ("REGISTER", False, 407), ("MESSAGE", None, 407), ("MESSAGE", True, 401)],
 )
 def test_policy_chooses_401_or_407(tmp_path, method, www, status):
     kit = with_policy(tmp_path, f"await request.authorize(www={www})", users={"alice": "pw"})
@@ -136,9 +117,7 @@ def test_policy_may_allow_any_from_identity(tmp_path, own, status):
     kit = with_policy(tmp_path, policy, users={"alice": "pw"})
     (datagram,) = kit.request("MESSAGE", BOB, caller="sip:sales@example.com")
     line = credentials(datagram.message, "MESSAGE", BOB, "alice", "pw")
-    (response,) = kit.request(
-        "MESSAGE", BOB, caller="sip:sales@example.com", headers=dict([line.split(": ", 1)])
-    )
+    (response,) = kit.request("MESSAGE", BOB, caller="sip:sales@example.com", headers=dict([line.split(": ", 1)]))
     assert response.message.status == status
 
 

@@ -29,9 +29,7 @@ async def on_request(request):
         ("sip:carol@example.com", "secret", 200),
     ],
 )
-def test_only_authenticated_user_of_same_domain_may_retrieve(
-    tmp_path, caller, password, status
-) -> None:
+def test_only_authenticated_user_of_same_domain_may_retrieve(tmp_path, caller, password, status) -> None:
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(
         Path(tmp_path / "routing.py"),
@@ -54,9 +52,6 @@ def test_local_user_may_be_music_source_for_parked_call(tmp_path: Path) -> None:
     (tmp_path / "routing.py").write_text(policy)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     kit.register("sip:moh@example.com", "sip:moh@192.0.2.9:5060")
-    calls = [
-        kit.request("INVITE", "sip:park@example.com", source=f"198.51.100.{number}:5060")[-1]
-        for number in (7, 8)
-    ]
+    calls = [kit.request("INVITE", "sip:park@example.com", source=f"198.51.100.{number}:5060")[-1] for number in (7, 8)]
     expected = ["192.0.2.9:5060 INVITE sip:moh@192.0.2.9:5060", "198.51.100.8:5060 486 Busy Here"]
     assert [str(call) for call in calls] == expected

@@ -43,9 +43,7 @@ def kit(tmp_path):
 
 
 def authenticate(kit: PolicyKit, user: str, password: str = "secret") -> list[Sent]:
-    return kit.request(
-        "INVITE", "sip:1@example.com", caller=f"sip:{user}@example.com", password=password
-    )
+    return kit.request("INVITE", "sip:1@example.com", caller=f"sip:{user}@example.com", password=password)
 
 
 def status(sent: list[Sent]) -> int:
@@ -89,9 +87,7 @@ def test_unknown_user_is_challenged_like_wrong_password(kit):
     authenticate(kit, "alice", "guess")
     wrong = kit.advance(0.6)
     assert status(unknown_user_responses) == status(wrong) == 407
-    assert len(unknown_user_responses[-1].data) == len(wrong[-1].data) + len("nobody") - len(
-        "alice"
-    )
+    assert len(unknown_user_responses[-1].data) == len(wrong[-1].data) + len("nobody") - len("alice")
 
 
 def test_failing_password_source_uses_cache_or_yields_503(kit):
@@ -103,9 +99,7 @@ def test_failing_password_source_uses_cache_or_yields_503(kit):
     assert "'work': 'find_password'" in kit.log[-1]
     kit.advance(2)
     assert [status(authenticate(kit, name)) for name in ("carol", "dave")] == [503, 503]
-    assert kit.count("policy:asked") == 3, (
-        "the source is not queried for a moment after each failure"
-    )
+    assert kit.count("policy:asked") == 3, "the source is not queried for a moment after each failure"
 
 
 def test_slow_password_source_times_out_with_503(tmp_path):

@@ -65,15 +65,9 @@ def test_only_node_active_for_tag_runs_task(kit, tmp_path):
 
 
 def test_task_of_crashed_worker_is_rerun_until_removed_from_policy(kit, tmp_path):
-    worker, shared_integers, running_rows = (
-        kit.world.worker,
-        NamedSharedIntegers.create(None, 4),
-        {1, 2},
-    )
+    worker, shared_integers, running_rows = (kit.world.worker, NamedSharedIntegers.create(None, 4), {1, 2})
     both = [
-        PeriodicJobs(
-            worker, PeriodicTaskCoordinator(shared_integers, row), running_rows.__contains__, bool
-        )
+        PeriodicJobs(worker, PeriodicTaskCoordinator(shared_integers, row), running_rows.__contains__, bool)
         for row in (1, 2)
     ]
     for works in both:
@@ -91,9 +85,7 @@ def test_task_of_crashed_worker_is_rerun_until_removed_from_policy(kit, tmp_path
 
 def test_task_never_runs_concurrently(kit):
     kit.advance(80)
-    assert (
-        kit.world.worker.features[PolicyServices].tables["begun"].get("slow") == 4
-    )  # at 1, 26, 51 and 76
+    assert kit.world.worker.features[PolicyServices].tables["begun"].get("slow") == 4  # at 1, 26, 51 and 76
     assert kit.log[0].startswith("policy failed")
     assert "'work': 'slow'" in kit.log[0]
     assert kit.count("sipherd:timed_runs") == 5
@@ -110,9 +102,7 @@ def test_task_never_runs_concurrently(kit):
 )
 def test_invalid_task_definition_is_rejected(tmp_path, text, error):
     file = tmp_path / "policy.py"
-    file.write_text(
-        f"from proxy.routing.server import every\n{text}\nasync def on_request(request): pass\n"
-    )
+    file.write_text(f"from proxy.routing.server import every\n{text}\nasync def on_request(request): pass\n")
     with pytest.raises(ConfigError, match=error):
         load_policy(file)
 
@@ -143,13 +133,8 @@ def test_crash_at_any_memory_write_starts_run_atomically():
     while not survived:
         store += 1
         shared_integers = NamedSharedIntegers.create(None, 4)
-        dying, survivor = (
-            PeriodicTaskCoordinator(shared_integers, 1),
-            PeriodicTaskCoordinator(shared_integers, 2),
-        )
-        survived = not killed_at(
-            store, dying.try_begin_task_run, b"x", 1_000, 5_000, lambda row: True
-        )
+        dying, survivor = (PeriodicTaskCoordinator(shared_integers, 1), PeriodicTaskCoordinator(shared_integers, 2))
+        survived = not killed_at(store, dying.try_begin_task_run, b"x", 1_000, 5_000, lambda row: True)
         has_begun = not survivor.try_begin_task_run(b"x", 1_000, 5_001, lambda row: False)
         assert has_begun >= survived
         assert survivor.try_begin_task_run(b"x", 1_000, 7_000, lambda row: False)

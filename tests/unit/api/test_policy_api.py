@@ -102,12 +102,8 @@ HOSTILE = [b"a\r\nVia: x", b"a\nb", b"a\rb", b"a\0b", b"\x7f"]
         "request.reply(200, headers={})",
     ],
 )
-def test_control_characters_in_values_are_rejected(
-    kit: KitFactory, call: str, value: bytes
-) -> None:
-    harness = kit(
-        f"try:\n    {call.format(repr(value))}\nexcept ValueError:\n    request.reply(299)\n"
-    )
+def test_control_characters_in_values_are_rejected(kit: KitFactory, call: str, value: bytes) -> None:
+    harness = kit(f"try:\n    {call.format(repr(value))}\nexcept ValueError:\n    request.reply(299)\n")
     assert only_message(harness.receive(INVITE), "299")
 
 
@@ -124,9 +120,7 @@ def test_core_headers_cannot_be_added_or_removed(kit: KitFactory, name: str) -> 
 
 
 @pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "500")])
-def test_added_headers_are_limited_in_number_and_size(
-    kit: KitFactory, more: int, sent: str
-) -> None:
+def test_added_headers_are_limited_in_number_and_size(kit: KitFactory, more: int, sent: str) -> None:
     half = bounds.MAX_ADDED_HEADERS_BYTES // 2 - len("X: \r\n")
     for sizes in ([1] * (bounds.MAX_ADDED_HEADERS + more), [half, half + more]):
         harness = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
@@ -183,22 +177,15 @@ def test_from_and_to_are_restored_in_failure_response(kit: KitFactory) -> None:
     harness = kit(CHANGE_FROM_AND_TO)
     invite = only_message(harness.receive(INVITE), "INVITE")
     up = harness.answer(invite, 486)
-    assert (
-        only_message(up, "ACK").header("From")
-        == '"Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y'
-    )
+    assert only_message(up, "ACK").header("From") == '"Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y'
     assert only_message(up, "486").header("To") == "<sip:bob@example.com>;p=q;tag=callee-5060"
 
 
 def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: KitFactory) -> None:
     renamed = textwrap.indent(f"request.record_route()\n{RECORDED}{CHANGE_FROM_AND_TO}", "    ")
     harness = kit(f"if request.in_dialog:\n    request.relay()\nelse:\n{renamed}")
-    invite = only_message(
-        harness.answer(only_message(harness.receive(INVITE), "INVITE"), 404), "INVITE"
-    )
-    ack = only_message(
-        harness.follow_up(only_message(harness.answer(invite, 200), "200"), "ACK"), "ACK"
-    ).message
+    invite = only_message(harness.answer(only_message(harness.receive(INVITE), "INVITE"), 404), "INVITE")
+    ack = only_message(harness.follow_up(only_message(harness.answer(invite, 200), "200"), "ACK"), "ACK").message
     bye = only_message(callee_sends(harness, invite, "BYE", 1), "BYE")
     names = [(message.from_addr.uri, message.to_addr.uri) for message in (ack, bye.message)]
     assert names == [
@@ -269,9 +256,7 @@ def test_remove_identity_strips_asserted_identity_headers(kit: KitFactory, name:
         ("Call-Info: <http://x/a.png>;purpose=icon, <sip:x>;Intercom=true", "purpose=icon"),
     ],
 )
-def test_remove_auto_answer_strips_intercom_headers(
-    kit: KitFactory, line: str, left: str | None
-) -> None:
+def test_remove_auto_answer_strips_intercom_headers(kit: KitFactory, line: str, left: str | None) -> None:
     harness = kit("assert request.remove_auto_answer() == 2\n" + TO_BOB)
     lines = f"{line}\n    {line}\n    Alert-Info: <tone>,<bell>\n    X-Odd:"
     sent = only_message(harness.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
@@ -292,12 +277,7 @@ def test_remove_auto_answer_keeps_alert_info_set_by_policy(
     kit: KitFactory, change: str, removed: int, left: list
 ) -> None:
     harness = kit(f"request.{change}\nassert request.remove_auto_answer() == {removed}\n{TO_BOB}")
-    headers = (
-        "Alert-Info: <a>, <intercom>, <b>",
-        "Answer-Mode: Auto",
-        "P-Auto-Answer: 1",
-        "X-Odd:",
-    )
+    headers = ("Alert-Info: <a>, <intercom>, <b>", "Answer-Mode: Auto", "P-Auto-Answer: 1", "X-Odd:")
     invite = INVITE.replace("X-Odd:", "\n    ".join(headers), 1)
     assert only_message(harness.receive(invite), "INVITE").message.named(b"Alert-Info") == left
 
@@ -361,19 +341,13 @@ def test_outcome_includes_the_response(kit: KitFactory) -> None:
         "await request.relay([target_for(contact.strip(b'<>'))])\n"
     )
     invite = only_message(harness.receive(INVITE), "INVITE")
-    moved = only_message(
-        harness.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE"
-    )
+    moved = only_message(harness.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE")
     assert str(moved) == "192.0.2.30:5060 INVITE sip:bob@192.0.2.30"
-    assert only_message(harness.answer(moved, 486), "486"), (
-        "the redirect is not forwarded to the caller"
-    )
+    assert only_message(harness.answer(moved, 486), "486"), "the redirect is not forwarded to the caller"
 
 
 def test_first_2xx_wins_and_cancels_other_branches(kit: KitFactory) -> None:
-    harness = kit(
-        "await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51, 52)])\n"
-    )
+    harness = kit("await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51, 52)])\n")
     first, second, third = harness.receive(INVITE)[1:]
     for datagram in (first, second):
         harness.answer(datagram, 180)
@@ -416,9 +390,7 @@ def test_cancel_during_sleep_gets_487_immediately(kit: KitFactory, has_relayed: 
 
 
 @pytest.mark.parametrize(("end", "statuses"), [("reply(486)", [486]), ("drop()", [])])
-def test_policy_may_continue_after_reply_or_drop(
-    kit: KitFactory, end: str, statuses: list[int]
-) -> None:
+def test_policy_may_continue_after_reply_or_drop(kit: KitFactory, end: str, statuses: list[int]) -> None:
     harness = kit(f"request.{end}\nawait request.sleep(1)\nrequest.log('over')\n")
     assert [datagram.message.status for datagram in harness.receive(INVITE)] == statuses
     assert harness.world.transaction_and_timer_counts()[0] == 0
@@ -458,14 +430,8 @@ def test_policy_with_too_many_awaits_is_stopped(kit: KitFactory, work: str) -> N
     sent = harness.receive(INVITE) + harness.advance(60)
     assert "192.0.2.1:5060 500 Server Internal Error" in lines(sent)
     assert harness.count("sipherd:policy_errors") == 1
-    assert (
-        sum(datagram.line.startswith("INVITE") for datagram in sent)
-        < 10 * bounds.MAX_ASYNC_OPERATIONS_PER_REQUEST
-    )
-    assert len(harness.web.asked + harness.database.asked) in (
-        0,
-        bounds.MAX_ASYNC_OPERATIONS_PER_REQUEST,
-    )
+    assert sum(datagram.line.startswith("INVITE") for datagram in sent) < 10 * bounds.MAX_ASYNC_OPERATIONS_PER_REQUEST
+    assert len(harness.web.asked + harness.database.asked) in (0, bounds.MAX_ASYNC_OPERATIONS_PER_REQUEST)
 
 
 # -- bodies ---------------------------------------------------------------------------------------
@@ -486,15 +452,10 @@ G729
 
 
 def test_policy_reads_sdp_of_request(kit: KitFactory) -> None:
-    harness = kit(
-        "said = request.description\nrequest.reply(299, f'{said.codecs} {said.is_hold}')\n"
-    )
+    harness = kit("said = request.description\nrequest.reply(299, f'{said.codecs} {said.is_hold}')\n")
     streams = "m=audio 4 RTP/AVP 0\na=sendonly\nm=video 8 RTP/AVP 96"
     text = WITH_BODY.strip().replace("l: 4\n", "").replace("G729", streams)
-    assert (
-        only_message(harness.receive(text.replace("\n", "\r\n")), "299").line
-        == "299 ['PCMU', '96'] True"
-    )
+    assert only_message(harness.receive(text.replace("\n", "\r\n")), "299").line == "299 ['PCMU', '96'] True"
 
 
 @pytest.mark.parametrize(
@@ -503,26 +464,12 @@ def test_policy_reads_sdp_of_request(kit: KitFactory) -> None:
         ("b'G729a/8000'", "10", "application/sdp", b"G729a/8000"),
         ("'text', 'text/plain'", "4", "text/plain", b"text"),
         ("b''", "0", None, b""),
-        (
-            "b'x', 'a/b'); request.replace_body(''); request.replace_body('yy'",
-            "2",
-            "application/sdp",
-            b"yy",
-        ),
-        (
-            "b''); request.replace_header('Content-Type', 'a/b'); request.replace_body('y'",
-            "1",
-            "a/b",
-            b"y",
-        ),
+        ("b'x', 'a/b'); request.replace_body(''); request.replace_body('yy'", "2", "application/sdp", b"yy"),
+        ("b''); request.replace_header('Content-Type', 'a/b'); request.replace_body('y'", "1", "a/b", b"y"),
     ],
 )
-def test_replaced_body_is_forwarded(
-    kit: KitFactory, argument: str, length: str, kind: str, body: bytes
-) -> None:
-    harness = kit(
-        f"request.replace_body({argument})\nrequest.add_header('X-New', 'one')\n" + TO_BOB
-    )
+def test_replaced_body_is_forwarded(kit: KitFactory, argument: str, length: str, kind: str, body: bytes) -> None:
+    harness = kit(f"request.replace_body({argument})\nrequest.add_header('X-New', 'one')\n" + TO_BOB)
     sent = only_message(harness.receive(WITH_BODY.strip().replace("\n", "\r\n")), "INVITE")
     assert sent.message.body == body
     assert (sent.header("Content-Length"), sent.header("Content-Type")) == (length, kind)
@@ -533,14 +480,10 @@ def test_added_body_needs_content_type(kit: KitFactory) -> None:
     harness = kit("request.replace_body('hello', 'text/plain')\n" + TO_BOB)
     sent = only_message(harness.receive(INVITE), "INVITE")
     assert (sent.message.body, sent.header("Content-Type")) == (b"hello", "text/plain")
-    with_type = kit(
-        "request.add_header('Content-Type', 'a/b')\nrequest.replace_body('x')\n" + TO_BOB
-    )
+    with_type = kit("request.add_header('Content-Type', 'a/b')\nrequest.replace_body('x')\n" + TO_BOB)
     assert relayed(with_type).endswith(b"Length: 1\r\nContent-Type: a/b\r\n\r\nx")
     for empty_arguments in ("''", "'', 'a/b'"):
-        assert b"Content-Type" not in relayed(
-            kit(f"request.replace_body({empty_arguments})\n{TO_BOB}")
-        )
+        assert b"Content-Type" not in relayed(kit(f"request.replace_body({empty_arguments})\n{TO_BOB}"))
     refused = kit(
         "for given in (('x',), ('x', 'a\\r\\nb'), ('x' * 65400, 'a/b')):\n"
         "    try:\n        request.replace_body(*given)\n        raise SystemError\n"
@@ -575,16 +518,11 @@ def test_on_reply_changes_forwarded_responses(kit: KitFactory) -> None:
     )
     invite = only_message(harness.receive(INVITE), "INVITE")
     assert harness.answer(invite, 183) == []
-    assert only_message(harness.receive(INVITE), "100"), (
-        "a retransmitted INVITE gets the last forwarded response"
-    )
+    assert only_message(harness.receive(INVITE), "100"), "a retransmitted INVITE gets the last forwarded response"
     for status in (180, 200, 200):
         up = only_message(harness.answer(invite, status, headers={"Server": "x"}), str(status))
         assert (up.header("X-Via"), up.header("Server")) == ("example.com", None)
-        assert (up.header("X-Said"), up.header("X-From")) == (
-            "Answer to INVITE",
-            "sip:bob@192.0.2.2",
-        )
+        assert (up.header("X-Said"), up.header("X-From")) == ("Answer to INVITE", "sip:bob@192.0.2.2")
         assert up.header("Contact") == "<sip:Bob@192.0.2.99>"
 
 
@@ -593,9 +531,7 @@ def test_on_reply_replaces_body(kit: KitFactory, kind: str) -> None:
     """The Content-Type is kept unless the policy gives one."""
     harness = kit(RECORDED, on_reply_source(f"reply.replace_body('v=0'{kind})"))
     had = {} if kind else {"Content-Type": "application/sdp"}
-    up = only_message(
-        harness.answer(only_message(harness.receive(INVITE), "INVITE"), 200, headers=had), "200"
-    )
+    up = only_message(harness.answer(only_message(harness.receive(INVITE), "INVITE"), 200, headers=had), "200")
     assert (up.message.body, up.header("Content-Length")) == (b"v=0", "3")
     assert up.header("Content-Type") == "application/sdp"
 
@@ -604,15 +540,11 @@ def test_reliable_provisional_response_cannot_be_dropped(kit: KitFactory) -> Non
     harness = kit(RECORDED, on_reply_source("reply.drop()"))
     invite = only_message(harness.receive(INVITE), "INVITE")
     assert harness.answer(invite, 183) == []
-    assert only_message(
-        harness.answer(invite, 183, headers={"Require": "100Rel", "RSeq": "1"}), "183"
-    )
+    assert only_message(harness.answer(invite, 183, headers={"Require": "100Rel", "RSeq": "1"}), "183")
 
 
 @pytest.mark.parametrize("status", [200, 486])
-def test_final_response_reaches_on_reply_but_cannot_be_dropped(
-    kit: KitFactory, status: int
-) -> None:
+def test_final_response_reaches_on_reply_but_cannot_be_dropped(kit: KitFactory, status: int) -> None:
     harness = kit(RECORDED, on_reply_source("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
     invite = only_message(harness.receive(INVITE), "INVITE")
     up = only_message(harness.answer(invite, status), str(status))
@@ -648,18 +580,12 @@ def test_policy_without_response_yields_500_and_is_logged(kit: KitFactory) -> No
 
 
 def test_policy_error_logs_traceback_once_and_is_always_counted(kit: KitFactory) -> None:
-    harness = kit(
-        "if request.method == 'OPTIONS':\n    {}[0]\nraise KeyError(request.message.cseq)\n"
-    )
+    harness = kit("if request.method == 'OPTIONS':\n    {}[0]\nraise KeyError(request.message.cseq)\n")
     for _ in range(25):
         assert only_message(harness.request("MESSAGE", "sip:bob@example.com"), "500")
     assert only_message(harness.request("OPTIONS", "sip:bob@example.com"), "500")
     errors = [fields for _, event, fields in harness.world.log.events if event == "policy failed"]
-    assert [(fields["times"], bool(fields["trace"])) for fields in errors] == [
-        (1, True),
-        (10, False),
-        (1, True),
-    ]
+    assert [(fields["times"], bool(fields["trace"])) for fields in errors] == [(1, True), (10, False), (1, True)]
     assert "routing.py" in str(errors[0]["trace"])
     assert [*errors[0]][:2] == ["at", "error"]
     assert [str(fields["at"]).rpartition("/")[2] for fields in errors] == [
@@ -701,9 +627,7 @@ def test_slow_dns_lookup_counts_against_response_timeout(kit: KitFactory) -> Non
     assert lines(harness.receive(INVITE)) == ["192.0.2.1:5060 100 Trying"]
     assert harness.advance(5.1) == []
     harness.world.complete_dns_queries()
-    assert lines(harness.world.collect_sent_messages()) == [
-        "192.0.2.51:5060 INVITE sip:1@gw51.example.net"
-    ]
+    assert lines(harness.world.collect_sent_messages()) == ["192.0.2.51:5060 INVITE sip:1@gw51.example.net"]
 
 
 def test_message_is_not_sent_after_its_timeout(kit: KitFactory) -> None:
@@ -718,10 +642,7 @@ def test_message_is_not_sent_after_its_timeout(kit: KitFactory) -> None:
 
 def test_removed_proxy_require_is_not_enforced(kit: KitFactory) -> None:
     needs = {"Proxy-Require": "telepathy"}
-    for work, line in (
-        ("remove_header('Proxy-Require')", "MESSAGE"),
-        ("remove_header('X')", "420"),
-    ):
+    for work, line in (("remove_header('Proxy-Require')", "MESSAGE"), ("remove_header('X')", "420")):
         harness = kit(f"request.{work}\n{TO_BOB}")
         assert only_message(harness.request("MESSAGE", "sip:bob@example.com", headers=needs), line)
 
@@ -768,17 +689,11 @@ def test_each_resolved_address_has_its_own_response_timeout(kit: KitFactory) -> 
     assert only_message(harness.advance(0.2), "408")
 
 
-@pytest.mark.parametrize(
-    ("status", "hangs_up", "expected"), [(500, False, "500"), (503, True, "487")]
-)
-def test_only_503_fails_over_to_next_address(
-    kit: KitFactory, status: int, hangs_up: bool, expected: str
-) -> None:
+@pytest.mark.parametrize(("status", "hangs_up", "expected"), [(500, False, "500"), (503, True, "487")])
+def test_only_503_fails_over_to_next_address(kit: KitFactory, status: int, hangs_up: bool, expected: str) -> None:
     """Any other response shows that the server is up (RFC 3263 §4.3)."""
     harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')])\n")
-    harness.world.names = {
-        b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))
-    }
+    harness.world.names = {b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))}
     invite = only_message(harness.receive(INVITE), "INVITE")
     if hangs_up:
         harness.answer(invite, 180)
@@ -790,9 +705,7 @@ def test_only_503_fails_over_to_next_address(
 def test_second_address_may_ring_for_a_long_time(kit: KitFactory) -> None:
     """Its 200 is still forwarded after the first address's transaction has been removed."""
     harness = kit("request.relay([target_for('sip:1@gw.example.net')])\n")
-    harness.world.names = {
-        b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))
-    }
+    harness.world.names = {b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))}
     first = only_message(harness.receive(INVITE), "INVITE")
     second = only_message(harness.answer(first, 503), "INVITE")
     harness.answer(second, 180)
@@ -801,9 +714,7 @@ def test_second_address_may_ring_for_a_long_time(kit: KitFactory) -> None:
 
 
 def test_delivered_message_is_not_sent_to_name_resolved_later(kit: KitFactory) -> None:
-    harness = kit(
-        "request.relay([target_for(f'sip:1@{at}') for at in ('gw.example.net', '192.0.2.2')])"
-    )
+    harness = kit("request.relay([target_for(f'sip:1@{at}') for at in ('gw.example.net', '192.0.2.2')])")
     harness.world.names = {b"gw.example.net": (address("192.0.2.50:5060"),)}
     harness.world.is_dns_delayed = True
     harness.answer(only_message(harness.request("MESSAGE", "sip:1@example.com"), "MESSAGE"), 200)
@@ -875,20 +786,14 @@ def test_api_accepts_str_or_bytes(as_given: type, tmp_path: Path) -> None:
 
 def test_target_for_accepts_str(kit: KitFactory) -> None:
     harness = kit("request.relay([target_for('sip:1@example.net', next_hop='sip:192.0.2.7')])\n")
-    assert (
-        str(only_message(harness.receive(INVITE), "INVITE"))
-        == "192.0.2.7:5060 INVITE sip:1@example.net"
-    )
+    assert str(only_message(harness.receive(INVITE), "INVITE")) == "192.0.2.7:5060 INVITE sip:1@example.net"
 
 
 def test_policy_may_use_every_status_and_log_level(kit: KitFactory) -> None:
     levels = ("debug", "info", "warning", "error")
     logs = "".join(f"request.log('Said', '{level}', method='own')\n" for level in levels)
     harness = kit(logs + "for status in (100, 199, 699):\n    request.reply(status)\n")
-    sent = [
-        (datagram.message.status, bool(datagram.message.to_tag))
-        for datagram in harness.receive(INVITE)
-    ]
+    sent = [(datagram.message.status, bool(datagram.message.to_tag)) for datagram in harness.receive(INVITE)]
     assert sent == [(100, False), (199, True), (699, True)]
     fields = {"call_id": b"one", "method": "own"}
     assert harness.world.log.events == [(level, "Said", fields) for level in levels]
@@ -897,9 +802,7 @@ def test_policy_may_use_every_status_and_log_level(kit: KitFactory) -> None:
 @pytest.mark.parametrize("text", ["'{}'", "b'{}'"])
 def test_reply_accepts_str_or_bytes(kit: KitFactory, text: str) -> None:
     arguments = [text.format(argument) for argument in ("Too many", "X: Y\\r\\n", " Why\\n")]
-    response = only_message(
-        kit("request.reply(486, {}, {}, {})\n".format(*arguments)).receive(INVITE), "486"
-    )
+    response = only_message(kit("request.reply(486, {}, {}, {})\n".format(*arguments)).receive(INVITE), "486")
     assert response.line == "486 Too many"
     assert response.header("X") == "Y"
     assert response.message.body == b" Why\n"
@@ -917,9 +820,7 @@ ALICE, EVE, UNKNOWN_USER = "alice@example.com", "eve@example.net", "anonymous@an
 BOB, EXTERNAL_URI, AT_BOB = "sip:bob@example.com", "sip:carol@192.0.2.9", "is_for_us is_registered"
 LOCAL_CALLER_PREDICATES = "is_from_us must_authenticate"
 PREFERRED_IDENTITY = "P-Preferred-Identity: <sip:{}>"
-CREDENTIALS_HEADER = (
-    'Proxy-Authorization: Digest username="a", realm="{}", nonce="1", uri="x", response=""'
-)
+CREDENTIALS_HEADER = 'Proxy-Authorization: Digest username="a", realm="{}", nonce="1", uri="x", response=""'
 
 
 @pytest.mark.parametrize(
@@ -927,12 +828,7 @@ CREDENTIALS_HEADER = (
     [
         (ALICE, BOB, "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague"),
         (ALICE, EXTERNAL_URI, "", LOCAL_CALLER_PREDICATES),
-        (
-            "alice@192.0.2.100",
-            "sip:bob@192.0.2.100",
-            "",
-            f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague",
-        ),
+        ("alice@192.0.2.100", "sip:bob@192.0.2.100", "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague"),
         ("alice@192.0.2.100:9", "sip:bob@192.0.2.100", "", AT_BOB),  # not a local port
         (EVE, BOB, "", AT_BOB),
         ("eve@notexample.com", BOB, "", AT_BOB),
@@ -955,12 +851,7 @@ CREDENTIALS_HEADER = (
             CREDENTIALS_HEADER.format("example.com"),
             f"{LOCAL_CALLER_PREDICATES} is_anonymous",
         ),
-        (
-            UNKNOWN_USER,
-            EXTERNAL_URI,
-            CREDENTIALS_HEADER.format("office"),
-            f"{LOCAL_CALLER_PREDICATES} is_anonymous",
-        ),
+        (UNKNOWN_USER, EXTERNAL_URI, CREDENTIALS_HEADER.format("office"), f"{LOCAL_CALLER_PREDICATES} is_anonymous"),
         (UNKNOWN_USER, EXTERNAL_URI, CREDENTIALS_HEADER.format("example.net"), "is_anonymous"),
         (EVE, EXTERNAL_URI, CREDENTIALS_HEADER.format("example.com"), ""),
         (EVE, "sip:112@192.0.2.9", "", "is_emergency"),
@@ -977,9 +868,7 @@ def test_request_predicates_for_caller_and_callee(tmp_path, caller, uri, header,
     name, _, value = header.partition(": ")
     headers = {name: value} if name else {}
     for use_domain in ("true", "false"):
-        settings.write_text(
-            f'[auth]\nenabled = true\nrealm = "office"\nuse_domain = {use_domain}\n'
-        )
+        settings.write_text(f'[auth]\nenabled = true\nrealm = "office"\nuse_domain = {use_domain}\n')
         harness = with_policy(tmp_path, PREDICATES_POLICY, settings=settings, **options)
         harness.register(BOB, "sip:bob@192.0.2.2:5060")
         (response,) = harness.request("INVITE", uri, caller=f"sip:{caller}", headers=headers)
@@ -1010,9 +899,7 @@ def test_register_is_not_topology_hidden(kit: KitFactory) -> None:
 def test_address_entry_matches_transport_and_pattern(
     kit: KitFactory, transport: int, pattern: str, matches: bool
 ) -> None:
-    harness = kit(
-        f"request.reply(299, str(request.check_source_address(1, {pattern!r}) is not None))"
-    )
+    harness = kit(f"request.reply(299, str(request.check_source_address(1, {pattern!r}) is not None))")
     row = [b"1", b"192.0.2.1", b"32", b"0", b"tls", b"alice*", b""]
     harness.world.worker.features[AddressGroups].replace_entries([row])
     source = address("192.0.2.1:5061")
@@ -1047,9 +934,7 @@ def test_sql_execute_returns_number_of_changed_rows(kit: KitFactory) -> None:
     assert harness.count("sipherd:sql_query_failures") == 1
 
 
-@pytest.mark.parametrize(
-    ("names", "certificate_names"), [(b"a.test,b.test", ("a.test", "b.test")), (b"", ())]
-)
+@pytest.mark.parametrize(("names", "certificate_names"), [(b"a.test,b.test", ("a.test", "b.test")), (b"", ())])
 def test_peer_names_come_from_tls_certificate(
     kit: KitFactory, names: bytes, certificate_names: tuple[str, ...]
 ) -> None:
@@ -1085,9 +970,7 @@ def test_rejected_or_dropped_call_leaves_its_profile(tmp_path: Path, end: str) -
 
 @pytest.mark.parametrize("hangs_up", [False, True])
 @pytest.mark.parametrize("end", ["pass", "request.drop()", "request.reply(486)"])
-def test_call_joining_profile_after_last_relay_leaves_it(
-    tmp_path: Path, end: str, hangs_up: bool
-) -> None:
+def test_call_joining_profile_after_last_relay_leaves_it(tmp_path: Path, end: str, hangs_up: bool) -> None:
     body = f"""
         request.log('size', calls=request.profile_size('caller'))
         await request.relay([target_for(b'sip:bob@nowhere.example')])
@@ -1117,7 +1000,4 @@ def test_validate_dialog_returns_no_dialog_with_or_without_tracking(tmp_path, pr
     """Covers an initial request and an in-dialog request for an unknown call."""
     expression = "request.validate_dialog().name, request.fix_route()"
     kit = with_policy(tmp_path, f"request.reply(299, str(({expression})))", profiles=profiles)
-    assert (
-        only_message(kit.receive(INVITE.replace("p=q", to)), "299").line
-        == "299 ('NO_DIALOG', False)"
-    )
+    assert only_message(kit.receive(INVITE.replace("p=q", to)), "299").line == "299 ('NO_DIALOG', False)"

@@ -14,9 +14,7 @@ ALICE = address("192.0.2.1:5060")
 
 async def fork_to_two(request: Request) -> None:
     """Fork to two servers, with different next hops and headers."""
-    target = target_for(
-        b"sip:100@example.net", next_hop=b"sip:192.0.2.7", socket=b"192.0.2.101:5060"
-    )
+    target = target_for(b"sip:100@example.net", next_hop=b"sip:192.0.2.7", socket=b"192.0.2.101:5060")
     two = target_for(b"sip:100@192.0.2.8")
     for name in (b"X-Way", b"X-Other"):
         request.add_header(name, b"1", target)
@@ -26,13 +24,9 @@ async def fork_to_two(request: Request) -> None:
 
 def test_each_target_has_its_own_next_hop_listener_and_headers(tmp_path: Path) -> None:
     world = World(tmp_path, fork_to_two, listeners=("192.0.2.100:5060", "192.0.2.101:5060"))
-    sent = world.deliver(
-        ScriptedPhone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE
-    )
+    sent = world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE)
     names = ("X-Way", "X-Other")
-    options_by_target = {
-        str(datagram): (datagram.listener, *map(datagram.header, names)) for datagram in sent[1:]
-    }
+    options_by_target = {str(datagram): (datagram.listener, *map(datagram.header, names)) for datagram in sent[1:]}
     assert options_by_target == {
         "192.0.2.7:5060 INVITE sip:100@example.net": (1, "1", "1"),
         "192.0.2.8:5060 INVITE sip:100@192.0.2.8": (0, None, None),
@@ -63,11 +57,7 @@ def test_is_unsupported_when_no_contact_allows_method(tmp_path: Path) -> None:
 
     world, alice = World(tmp_path, on_request), ScriptedPhone("alice", ALICE)
     world.deliver(alice.register(headers="Allow: INVITE, ACK, BYE"), ALICE)
-    for method, name, status in (
-        ("INVITE", "alice", 480),
-        ("MESSAGE", "alice", 405),
-        ("MESSAGE", "bob", 404),
-    ):
+    for method, name, status in (("INVITE", "alice", 480), ("MESSAGE", "alice", 405), ("MESSAGE", "bob", 404)):
         sent = world.deliver(alice.request(method, f"sip:{name}@example.com"), ALICE)
         assert sent[-1].message.status == status
 
@@ -77,8 +67,6 @@ def test_unknown_listener_yields_500(tmp_path: Path) -> None:
         request.relay([target_for(b"sip:192.0.2.8", socket=b"192.0.2.99:5060")])
 
     world = World(tmp_path, on_request)
-    sent = world.deliver(
-        ScriptedPhone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE
-    )
+    sent = world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE)
     assert str(sent[-1]) == "192.0.2.1:5060 500 Server Internal Error"
     assert "is not one of the listeners: 192.0.2.100:5060" in str(world.log.events)

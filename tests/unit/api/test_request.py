@@ -41,9 +41,7 @@ def test_response_is_sent_only_to_source_host(tmp_path):
 
 def test_only_first_final_response_is_sent(tmp_path):
     node = world(tmp_path)
-    received = policy_request(
-        node, headers="Record-Route: <sip:192.0.2.60;lr>|Timestamp: 54|Subject: x"
-    )
+    received = policy_request(node, headers="Record-Route: <sip:192.0.2.60;lr>|Timestamp: 54|Subject: x")
     received.reply(180)
     received.reply(404, "Nobody", b"X-Why: because\r\n", b"a body")
     received.reply(200)
@@ -169,9 +167,7 @@ def test_is_from_colleague_implies_is_from_us(tmp_path, caller, expected):
     ],
 )
 def test_response_for_single_policy_call(tmp_path, step, expected):
-    kit = with_policy(
-        tmp_path, f"request.save() if request.method == 'REGISTER' else request.{step}"
-    )
+    kit = with_policy(tmp_path, f"request.save() if request.method == 'REGISTER' else request.{step}")
     for user, methods in (("bob", "MESSAGE"), ("deaf", "INVITE")):
         phone = {"Contact": "<sip:x@192.0.2.2>", "Allow": methods}
         kit.request("REGISTER", "sip:example.com", to=f"sip:{user}@example.com", headers=phone)
@@ -179,15 +175,10 @@ def test_response_for_single_policy_call(tmp_path, step, expected):
     assert kit.request("MESSAGE", "sip:x@example.com", headers=names)[-1].line.startswith(expected)
 
 
-@pytest.mark.parametrize(
-    ("method", "www", "status"), [("OPTIONS", True, 401), ("REGISTER", False, 407)]
-)
+@pytest.mark.parametrize(("method", "www", "status"), [("OPTIONS", True, 401), ("REGISTER", False, 407)])
 def test_www_argument_selects_401_or_407(tmp_path, method, www, status):
     kit = with_policy(tmp_path, f"await request.authorize(www={www})", users={"alice": "x"})
-    assert (
-        kit.request(method, "sip:example.com", to="sip:alice@example.com")[-1].message.status
-        == status
-    )
+    assert kit.request(method, "sip:example.com", to="sip:alice@example.com")[-1].message.status == status
 
 
 def test_peer_names_lists_all_certificate_names(tmp_path):
@@ -195,9 +186,7 @@ def test_peer_names_lists_all_certificate_names(tmp_path):
     assert Request(world(tmp_path).worker, request(), source, 0).peer_names == ("a", "b", "c")
 
 
-TWO_GATEWAYS = {
-    "c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n in ("50", "51")}}
-}
+TWO_GATEWAYS = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n in ("50", "51")}}}
 
 
 @pytest.mark.parametrize(
@@ -214,9 +203,7 @@ def test_relay_to_options_control_failover(tmp_path, option, status, expected):
     kit = with_policy(tmp_path, f"await request.relay_to(b'c', {option})", gateways=TWO_GATEWAYS)
     invite = kit.request("INVITE", "sip:1@example.com")[-1]
     sent = (kit.answer(invite, status) if status else []) + kit.advance(0.4)
-    assert [str(datagram)[:22] for datagram in sent if datagram.line[:6] in ("INVITE", "CANCEL")][
-        :1
-    ] == expected
+    assert [str(datagram)[:22] for datagram in sent if datagram.line[:6] in ("INVITE", "CANCEL")][:1] == expected
 
 
 def test_routes_use_number_changed_by_policy(tmp_path):
@@ -234,6 +221,4 @@ def test_from_with_local_host_but_other_port_is_not_local(tmp_path):
 
 def test_relay_after_unawaited_call_yields_500(tmp_path):
     kit = with_policy(tmp_path, "request.sleep(1)\nrequest.relay()")
-    assert [
-        datagram.message.status for datagram in kit.request("MESSAGE", "sip:bob@192.0.2.2")
-    ] == [500]
+    assert [datagram.message.status for datagram in kit.request("MESSAGE", "sip:bob@192.0.2.2")] == [500]

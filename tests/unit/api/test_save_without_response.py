@@ -34,8 +34,6 @@ def test_handler_decides_on_the_response(tmp_path, headers, sent, call):
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(tmp_path / "routing.py")
     headers = {"Contact": "<sip:alice@192.0.2.1>", **headers}
-    (only,) = kit.request(
-        "REGISTER", "sip:example.com", to="sip:alice@example.com", headers=headers
-    )
+    (only,) = kit.request("REGISTER", "sip:example.com", to="sip:alice@example.com", headers=headers)
     assert only.line.startswith(sent)
     assert kit.request("INVITE", "sip:alice@example.com")[-1].line.startswith(call)

@@ -139,7 +139,5 @@ def test_task_errors_are_logged(kit):
     assert run(kit, wrong) == []
     first, second = kit.log
     assert "missing await for sleep()" in first
-    assert f"'at': '{__file__}:" in second, (
-        "the error names the task's location, not where it was detected"
-    )
+    assert f"'at': '{__file__}:" in second, "the error names the task's location, not where it was detected"
     assert kit.count("sipherd:policy_errors") == 2

@@ -18,9 +18,7 @@ def with_extra_fields(data: bytes) -> bytes:
     fields = list(FRAME_HEADER_STRUCT.unpack_from(data))
     body = data[FRAME_HEADER_BYTES:]
     if fields[2] in (FrameKind.DATA, FrameKind.SNAPSHOT):
-        body = body[: CHANGE_BATCH_HEADER_STRUCT.size] + longer_records(
-            body, CHANGE_BATCH_HEADER_STRUCT.size
-        )
+        body = body[: CHANGE_BATCH_HEADER_STRUCT.size] + longer_records(body, CHANGE_BATCH_HEADER_STRUCT.size)
     body += EXTRA_BYTES
     fields[1] = PROTOCOL_VERSION + 1
     fields[3] = FRAME_HEADER_BYTES + len(EXTRA_HEADER_BYTES)
@@ -37,11 +35,7 @@ def longer_records(body: bytes, at: int) -> bytes:
     at += 4
     for _ in range(count):
         (length,) = struct.unpack_from("<I", body, at)
-        pieces += [
-            struct.pack("<I", length + len(EXTRA_BYTES)),
-            body[at + 4 : at + length],
-            EXTRA_BYTES,
-        ]
+        pieces += [struct.pack("<I", length + len(EXTRA_BYTES)), body[at + 4 : at + length], EXTRA_BYTES]
         at += length
     return b"".join(pieces)
 

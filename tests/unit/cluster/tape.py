@@ -22,13 +22,7 @@ from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.simulated_calls import next_record
-from tests.support.cluster.simulated_store import (
-    CODECS,
-    DESTINATIONS,
-    DIALOGS,
-    LOCATION,
-    MemoryStore,
-)
+from tests.support.cluster.simulated_store import CODECS, DESTINATIONS, DIALOGS, LOCATION, MemoryStore
 from tests.unit.cluster.future_frames import future_variants
 
 PROGRAM_DIRECTORY = Path(__file__).parent / "streams"
@@ -54,23 +48,12 @@ class Recorder(ManualCluster):
 
     def phone(self, user: bytes, contact: bytes, flags: int = 0, flow: int = 0) -> None:
         binding = Binding(contact, b"" if flags else b"call-" + user, 0 if flags else 3)
-        binding.replication_version, binding.origin_node, binding.flags = (
-            (WALL + self.now) << 16,
-            1,
-            flags,
-        )
+        binding.replication_version, binding.origin_node, binding.flags = ((WALL + self.now) << 16, 1, flags)
         binding.expires_at = 1 if flags else WALL // 1000 + 3_600
         if flow:
-            binding.instance, binding.reg_id = (
-                b"<urn:uuid:00000000-0000-1000-8000-AABBCCDDEEFF>",
-                flow,
-            )
+            binding.instance, binding.reg_id = (b"<urn:uuid:00000000-0000-1000-8000-AABBCCDDEEFF>", flow)
         if not flags:
-            binding.user_agent, binding.path, binding.q = (
-                b"phone/1.0",
-                b"<sip:edge.example.com;lr>",
-                500,
-            )
+            binding.user_agent, binding.path, binding.q = (b"phone/1.0", b"<sip:edge.example.com;lr>", 500)
         self.commit(LOCATION, user + b"@example.com", encode_bindings([binding]))
 
     def call(self, key: bytes, choices: tuple[float, ...]) -> None:
@@ -107,9 +90,7 @@ def record() -> tuple[list[bytes], str]:
     pair.run(1_000)
     cluster = pair.clusters[1]
     cluster.activate_sharing_tag("vip", pair.now, WALL + pair.now)
-    cluster.profile_and_rate_limit_counts.set_local_count(
-        COUNT_KIND_DIALOG_PROFILE, b"trunk\0alice", 4
-    )
+    cluster.profile_and_rate_limit_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk\0alice", 4)
     pair.run(400)
     cluster.announce_shutdown()
     pair.run(20)
@@ -149,11 +130,7 @@ class Player:
 
     def __init__(self) -> None:
         settings = ClusterProtocolSettings(
-            node=2,
-            peers=(1,),
-            tables=tuple(CODECS),
-            tags=("vip",),
-            secret_fingerprint=SECRET_FINGERPRINT,
+            node=2, peers=(1,), tables=tuple(CODECS), tags=("vip",), secret_fingerprint=SECRET_FINGERPRINT
         )
         self.store = MemoryStore(1_000)
         self.cluster = Cluster(settings, self.store, HybridClock(), 1)
@@ -207,9 +184,7 @@ class Player:
         """Return the frame with its request ID replaced by that of the current request."""
         if data[3] not in RESPONSE_KINDS:
             return data
-        request_id = self.request_ids[
-            FrameKind.HELLO if data[3] == FrameKind.WELCOME else FrameKind.SNAPSHOT_REQUEST
-        ]
+        request_id = self.request_ids[FrameKind.HELLO if data[3] == FrameKind.WELCOME else FrameKind.SNAPSHOT_REQUEST]
         at = int.from_bytes(data[4:6], "little")
         body = request_id + data[at + CHANGE_BATCH_HEADER_STRUCT.size :]
         head = data[:36] + zlib.crc32(body).to_bytes(4, "little")

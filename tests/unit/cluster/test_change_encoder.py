@@ -21,9 +21,7 @@ def key_of(number: int) -> bytes:
     return b"sip:gateway%d" % number
 
 
-def encoder_with(
-    states: list[tuple[int, bytes, bytes | None]], start: int = 2**40
-) -> ChangeEncoder:
+def encoder_with(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40) -> ChangeEncoder:
     """Return an encoder that has been given `states` in one iteration."""
     encoder = ChangeEncoder(AntiEntropyDigests(), CODECS, set())
     take(encoder, states, start)
@@ -67,20 +65,14 @@ def test_new_changes_are_encoded_in_order_and_logged():
     changes = encoder.finish_collecting_changes()
     assert encoded_records(encoder) == states
     assert encoder.change_count == 4
-    assert decode_backlog_entries(changes, 0, 9) == [
-        (DESTINATIONS, key_of(number)) for number in range(4)
-    ]
+    assert decode_backlog_entries(changes, 0, 9) == [(DESTINATIONS, key_of(number)) for number in range(4)]
     assert decode_backlog_entries(changes, 2, 1) == [(DESTINATIONS, key_of(2))]
 
 
 def test_purged_record_is_not_replicated():
     encoder = encoder_with([(DESTINATIONS, key_of(1), encode_non_tombstone_record(5, 1, b"state"))])
     take(encoder, [(DESTINATIONS, key_of(1), None)], 8)
-    assert (encoder.finish_collecting_changes(), encoder.change_count, encoder.batches) == (
-        b"",
-        0,
-        {},
-    )
+    assert (encoder.finish_collecting_changes(), encoder.change_count, encoder.batches) == (b"", 0, {})
     assert encoder.anti_entropy_digests.root_digest == 0
 
 
@@ -91,9 +83,7 @@ def test_batch_is_limited_to_batch_records():
     ]
     encoder = encoder_with(list(states))
     encoder.finish_collecting_changes()
-    ends = [
-        batch[0] - encoder.backlog_position_of_first_change for batch in encoder.batches.values()
-    ]
+    ends = [batch[0] - encoder.backlog_position_of_first_change for batch in encoder.batches.values()]
     assert ends == [bounds.MAX_REPLICATION_BATCH_RECORDS, bounds.MAX_REPLICATION_BATCH_RECORDS + 1]
     assert encoded_records(encoder) == states
 
@@ -102,9 +92,7 @@ def test_a_batch_ends_with_the_record_that_fills_it():
     overhead = 12 + len(key_of(1)) + len(encode_non_tombstone_record(1, 1, b""))
     # two records fill a batch exactly
     large = bytes((bounds.MAX_REPLICATION_BATCH_BYTES - 12) // 2 - overhead)
-    states = [
-        (DESTINATIONS, key_of(n), encode_non_tombstone_record(n, 1, large)) for n in range(1, 6)
-    ]
+    states = [(DESTINATIONS, key_of(n), encode_non_tombstone_record(n, 1, large)) for n in range(1, 6)]
     encoder = encoder_with(list(states))
     encoder.finish_collecting_changes()
     assert [batch[3] for batch in encoder.batches.values()] == [2, 2, 1]
@@ -127,22 +115,16 @@ def test_refresh_is_a_delta_once_its_strings_were_sent():
     alice = b"alice@example.com"
     encoder = encoder_with([(LOCATION, alice, phone(5))])
     encoder.finish_collecting_changes()
-    assert [
-        body[0] == FORMAT_VERSION_WITHOUT_STRINGS for _, _, body in encoded_records(encoder)
-    ] == [False]
+    assert [body[0] == FORMAT_VERSION_WITHOUT_STRINGS for _, _, body in encoded_records(encoder)] == [False]
     for version, call_id, is_delta in ((6, b"c", True), (7, b"d", False), (8, b"d", True)):
         take(encoder, [(LOCATION, alice, phone(version, call_id))], version)
         encoder.finish_collecting_changes()
-        assert [
-            body[0] == FORMAT_VERSION_WITHOUT_STRINGS for _, _, body in encoded_records(encoder)
-        ] == [is_delta]
+        assert [body[0] == FORMAT_VERSION_WITHOUT_STRINGS for _, _, body in encoded_records(encoder)] == [is_delta]
         assert [batch[4] for batch in encoder.batches.values()] == [is_delta]
 
 
 def test_delta_record_is_counted_with_the_batch_that_it_fills():
-    users = [
-        b"%d@example.com" % number for number in range(bounds.MAX_REPLICATION_BATCH_RECORDS + 1)
-    ]
+    users = [b"%d@example.com" % number for number in range(bounds.MAX_REPLICATION_BATCH_RECORDS + 1)]
     disabled: set[int] = set()
     encoder, counted = ChangeEncoder(AntiEntropyDigests(), CODECS, disabled), []
     for version in (5, 6, 7):
@@ -159,9 +141,7 @@ def test_delta_record_is_counted_with_the_batch_that_it_fills():
 ALICE, BOB = b"alice@example.com", b"bob@example.com"
 
 
-def refresh(
-    pair: ManualCluster, node: int = 1, user: bytes = ALICE, call_id: bytes = b"c"
-) -> bytes:
+def refresh(pair: ManualCluster, node: int = 1, user: bytes = ALICE, call_id: bytes = b"c") -> bytes:
     """Simulate a REGISTER at `node` and return the resulting record."""
     binding = Binding(b"sip:%b@192.0.2.1" % user, call_id, pair.now + 1)
     binding.replication_version, binding.origin_node = pair.wall(node) << 16, node
@@ -252,9 +232,7 @@ def test_retransmitted_record_is_sent_in_full(pair):
 
 def test_unsynced_peer_gets_full_records(pair):
     refresh(pair)
-    pair.frame_filter = lambda s, t, frame: (
-        frame.kind not in (FrameKind.SNAPSHOT_REQUEST, FrameKind.SNAPSHOT)
-    )
+    pair.frame_filter = lambda s, t, frame: frame.kind not in (FrameKind.SNAPSHOT_REQUEST, FrameKind.SNAPSHOT)
     pair.boot(2)
     pair.run(1_000)
     record = refresh(pair)
@@ -279,10 +257,5 @@ def test_delta_record_in_a_snapshot_is_rejected(pair):
     codec = pair.stores[1].record_codec_by_table_id[LOCATION]
     whole = stored_record(pair, 1)
     delta = codec.encode_delta(whole, codec.hash_static_fields(whole))
-    assert (
-        cluster.replication.apply_records(
-            link, [(LOCATION, b"bob@example.com", delta)], pair.wall(2)
-        )
-        < 0
-    )
+    assert cluster.replication.apply_records(link, [(LOCATION, b"bob@example.com", delta)], pair.wall(2)) < 0
     assert (LOCATION, b"bob@example.com") not in pair.stores[2].records

@@ -12,18 +12,9 @@ import pytest
 
 from proxy.cluster.frames import ClusterFrame, decode_frame, encode_frame
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.quota_division import (
-    NodeChannelUsage,
-    compute_desired_quotas,
-    divide_available_channels_among_nodes,
-)
+from proxy.cluster.quota_division import NodeChannelUsage, compute_desired_quotas, divide_available_channels_among_nodes
 from proxy.cluster.quota_leader import PeerQuotaState
-from proxy.cluster.quota_messages import (
-    GatewayQuotaReport,
-    QuotaAssignment,
-    QuotaAssignmentMessage,
-    QuotaReportMessage,
-)
+from proxy.cluster.quota_messages import GatewayQuotaReport, QuotaAssignment, QuotaAssignmentMessage, QuotaReportMessage
 from proxy.cluster.settings import ClusterTimers
 from proxy.limits.bounds import MAX_CLUSTER_COUNTERS_PER_FRAME, MAX_GATEWAYS
 from tests.support.cluster.manual_cluster import ManualCluster, deliver_all
@@ -82,23 +73,18 @@ def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, m
     cluster.run(SOON_MS, 50)
     cluster.frame_filter = deliver_all
     cluster.run(ClusterTimers().gateway_quota_report_interval_ms, 50)
-    assert [each.quota_by_gateway for each in cluster.quotas.values()] == [
-        {NORTH: 1, b"south": 2}
-    ] * 3
+    assert [each.quota_by_gateway for each in cluster.quotas.values()] == [{NORTH: 1, b"south": 2}] * 3
 
 
 def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
     cluster = Nodes()
     cluster.run(SOON_MS, 50)
-    entries = tuple(
-        GatewayQuotaReport(name, 0, 4, NodeChannelUsage(0, 0), 0) for name in (b"new", b"newer")
-    )
+    entries = tuple(GatewayQuotaReport(name, 0, 4, NodeChannelUsage(0, 0), 0) for name in (b"new", b"newer"))
     session = cluster.clusters[2].quota_coordinator._session_id_with_leader
     report = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
     cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, report.encode())
     (assignment,) = (
-        QuotaAssignmentMessage.decode(decode_frame(data).body)
-        for _, _, data in cluster.clusters[1].drain_outbox()
+        QuotaAssignmentMessage.decode(decode_frame(data).body) for _, _, data in cluster.clusters[1].drain_outbox()
     )
     assert assignment == QuotaAssignmentMessage(
         session, (QuotaAssignment(b"new", 1, 4), QuotaAssignment(b"newer", 1, 4))
@@ -152,8 +138,7 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
     for frame in old_assignments:
         allotting = QuotaAssignmentMessage.decode(frame.body)
         assignments = tuple(
-            assignment._replace(serial_number=99, quota=CHANNELS)
-            for assignment in allotting.assignments
+            assignment._replace(serial_number=99, quota=CHANNELS) for assignment in allotting.assignments
         )
         frame.body = allotting._replace(assignments=assignments).encode()
         cluster.clusters[2].on_frame(encode_frame(frame), cluster.now, cluster.wall(2))
@@ -182,11 +167,7 @@ def test_lowest_of_three_leaders_is_followed_at_once():
         report = QuotaReportMessage(number, cluster.epochs[number], 1, 0, ())
         cluster.inject_frame(FrameKind.QUOTA_REPORT, number, 3, report.encode())
     cluster.run(100, 50)
-    followed = [
-        detail
-        for event, detail in third.drain_log_events()
-        if event == "gateway quota leader changed"
-    ]
+    followed = [detail for event, detail in third.drain_log_events() if event == "gateway quota leader changed"]
     assert followed == ["node 3 assigns the quotas", "node 1 assigns the quotas"]
 
 
@@ -196,9 +177,7 @@ def test_quota_of_an_unreachable_node_is_reserved_until_its_lease_expires():
     cluster.run(SOON_MS)
     before = cluster.north_quotas()[1]
     for unreachable in ({1}, {1, 3}):
-        cluster.frame_filter = lambda source, target, frame, unreachable=unreachable: (
-            not unreachable & {source, target}
-        )
+        cluster.frame_filter = lambda source, target, frame, unreachable=unreachable: not unreachable & {source, target}
         cluster.run(LEASE_MS // 2 + 2 * SOON_MS, 100)
     assert cluster.north_quotas()[1] == before
     cluster.run(LEASE_MS // 2, 100)
@@ -211,9 +190,7 @@ def test_quotas_of_several_unreachable_nodes_add_up():
     cluster.frame_filter = drop_all
     cluster.run(3 * SOON_MS, 100)
     assert sum(cluster.north_quotas()) == CHANNELS
-    assert ("gateway quota leader changed", "node 1 assigns the quotas") in cluster.clusters[
-        3
-    ].drain_log_events()
+    assert ("gateway quota leader changed", "node 1 assigns the quotas") in cluster.clusters[3].drain_log_events()
 
 
 def test_calls_of_a_removed_leader_keep_their_channels():
@@ -236,42 +213,26 @@ def test_calls_of_a_node_never_seen_keep_their_channels():
 def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
     cluster = Nodes()
     cluster.run(SOON_MS, 50)
-    session, quotas = (
-        cluster.clusters[2].quota_coordinator._session_id_with_leader,
-        cluster.quotas[2],
-    )
+    session, quotas = (cluster.clusters[2].quota_coordinator._session_id_with_leader, cluster.quotas[2])
     assert quotas.call(NORTH)
     cluster.inject_frame(
-        FrameKind.QUOTA_ASSIGNMENT,
-        1,
-        2,
-        QuotaAssignmentMessage(session, (QuotaAssignment(NORTH, 99, 0),)).encode(),
+        FrameKind.QUOTA_ASSIGNMENT, 1, 2, QuotaAssignmentMessage(session, (QuotaAssignment(NORTH, 99, 0),)).encode()
     )
     (report,) = (
-        QuotaReportMessage.decode(decode_frame(data).body)
-        for _, _, data in cluster.clusters[2].drain_outbox()
+        QuotaReportMessage.decode(decode_frame(data).body) for _, _, data in cluster.clusters[2].drain_outbox()
     )
-    assert [gateway.channel_demand for gateway in report.gateway_reports] == [
-        NodeChannelUsage(0, 1)
-    ]
+    assert [gateway.channel_demand for gateway in report.gateway_reports] == [NodeChannelUsage(0, 1)]
 
 
 def test_report_of_the_latest_session_wins():
     cluster = Nodes()
     cluster.run(SOON_MS, 50)
     for session, calls in ((9, 5), (8, 0)):
-        entry = GatewayQuotaReport(
-            NORTH, 90 - 10 * session, CHANNELS, NodeChannelUsage(calls, calls), 0
-        )
+        entry = GatewayQuotaReport(NORTH, 90 - 10 * session, CHANNELS, NodeChannelUsage(calls, calls), 0)
         report = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
         cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, report.encode())
         assert cluster.north_quotas()[0] <= CHANNELS - 5
-    assert (
-        cluster.clusters[1]
-        .quota_coordinator.allocator.quota_state_by_peer[2]
-        .reserved_channels(NORTH)
-        >= 5
-    )
+    assert cluster.clusters[1].quota_coordinator.allocator.quota_state_by_peer[2].reserved_channels(NORTH) >= 5
 
 
 def test_only_the_leader_assigns_quotas_and_only_for_this_session():
@@ -282,9 +243,7 @@ def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     assignments = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, CHANNELS)
     for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
         body = QuotaAssignmentMessage(session - ago, assignments).encode()
-        frame = ClusterFrame(
-            FrameKind.QUOTA_ASSIGNMENT, 1, sender, 2, cluster.epochs[sender], 0, body
-        )
+        frame = ClusterFrame(FrameKind.QUOTA_ASSIGNMENT, 1, sender, 2, cluster.epochs[sender], 0, body)
         cluster.clusters[2].on_frame(encode_frame(frame), cluster.now, cluster.wall(2))
         assert (cluster.north_quotas() != shares) == is_taken
 
@@ -328,9 +287,7 @@ def test_restarted_node_keeps_the_channels_of_its_calls(number):
     for _ in range(3):
         assert cluster.quotas[number].call(NORTH)
     cluster.restart(number)
-    assert not cluster.quotas[number].call(NORTH), (
-        "the restarted node does not know its peers' quotas yet"
-    )
+    assert not cluster.quotas[number].call(NORTH), "the restarted node does not know its peers' quotas yet"
     cluster.run(2 * SOON_MS)
     assert sum(cluster.north_quotas()) == CHANNELS
     assert cluster.quotas[number].call(NORTH)
@@ -381,9 +338,7 @@ def test_leader_removed_and_readded_at_once_is_followed_again():
     follower = cluster.clusters[2]
     follower.set_peers((), {})
     follower.set_peers((1,), {})
-    follower.on_frame(
-        encode_frame(cluster.sent(FrameKind.HEARTBEAT, 1)[-1]), cluster.now, cluster.wall(2)
-    )
+    follower.on_frame(encode_frame(cluster.sent(FrameKind.HEARTBEAT, 1)[-1]), cluster.now, cluster.wall(2))
     cluster.frame_filter = lose(FrameKind.QUOTA_REPORT)
     cluster.run(100)
     cluster.frame_filter = deliver_all
@@ -405,12 +360,7 @@ def test_isolated_node_starts_with_an_equal_share(alone, part):
     cluster.clusters = {alone: cluster.clusters[alone]}
     cluster.now = 10 * LEASE_MS
     timeout_ms = ClusterTimers().peer_failure_timeout_ms
-    for ms, share in (
-        (timeout_ms, 0),
-        (100, part),
-        (LEASE_MS - timeout_ms - 100, part),
-        (100, CHANNELS),
-    ):
+    for ms, share in ((timeout_ms, 0), (100, part), (LEASE_MS - timeout_ms - 100, part), (100, CHANNELS)):
         cluster.run(ms, 100)  # its first tick comes after 100 ms
         assert cluster.north_quotas() == [share]
 
@@ -422,11 +372,7 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
     peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one,)))  # stale report
     assert not peer.follows_leader(1, 7)
     peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(gateway_name=b"south"),)))
-    assert [peer.follows_leader(*sender) for sender in ((1, 7), (1, 8), (2, 7))] == [
-        True,
-        False,
-        False,
-    ]
+    assert [peer.follows_leader(*sender) for sender in ((1, 7), (1, 8), (2, 7))] == [True, False, False]
     peer.assignment_by_gateway[NORTH] = QuotaAssignment(NORTH, 4, 9)
     assert (peer.has_unconfirmed_quota(NORTH), peer.reserved_channels(NORTH)) == (True, 9)
     # stale report
@@ -434,21 +380,13 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
     assert peer.report_by_gateway[NORTH].last_assignment_serial == 3
     peer.on_report(
         QuotaReportMessage(
-            1,
-            7,
-            1,
-            1,
-            (one._replace(last_assignment_serial=4, channel_demand=NodeChannelUsage(9, 4, 0)),),
+            1, 7, 1, 1, (one._replace(last_assignment_serial=4, channel_demand=NodeChannelUsage(9, 4, 0)),)
         )
     )
     assert (peer.has_unconfirmed_quota(NORTH), peer.reserved_channels(NORTH)) == (False, 9)
     peer.on_report(
         QuotaReportMessage(
-            1,
-            7,
-            1,
-            1,
-            (one._replace(last_assignment_serial=5, channel_demand=NodeChannelUsage(2, 4, 0)),),
+            1, 7, 1, 1, (one._replace(last_assignment_serial=5, channel_demand=NodeChannelUsage(2, 4, 0)),)
         )
     )
     assert peer.reserved_channels(NORTH) == 4, "only its calls count, not a completed assignment"
@@ -458,15 +396,9 @@ def test_gateways_per_peer_are_limited():
     peer, one = PeerQuotaState(1), GatewayQuotaReport(b"0", 3, 30, NodeChannelUsage(5, 4, 0), 0)
     many = [one._replace(gateway_name=b"%d" % number) for number in range(MAX_GATEWAYS + 1)]
     peer.on_report(
-        QuotaReportMessage(
-            1, 7, 1, len(many), (*many, one._replace(channel_demand=NodeChannelUsage(6, 4, 0)))
-        )
+        QuotaReportMessage(1, 7, 1, len(many), (*many, one._replace(channel_demand=NodeChannelUsage(6, 4, 0))))
     )
-    assert (
-        len(peer.report_by_gateway),
-        peer.reserved_channels(b"0"),
-        peer.follows_leader(1, 7),
-    ) == (
+    assert (len(peer.report_by_gateway), peer.reserved_channels(b"0"), peer.follows_leader(1, 7)) == (
         MAX_GATEWAYS,
         6,
         True,
@@ -474,16 +406,11 @@ def test_gateways_per_peer_are_limited():
 
 
 def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
-    cluster, limits = (
-        Nodes(),
-        {b"%d" % number: 2 for number in range(MAX_CLUSTER_COUNTERS_PER_FRAME + 1)},
-    )
+    cluster, limits = (Nodes(), {b"%d" % number: 2 for number in range(MAX_CLUSTER_COUNTERS_PER_FRAME + 1)})
     for quotas in cluster.quotas.values():
         quotas.limits = limits
     cluster.run(900, 100)
-    assert [each.quota_by_gateway for each in cluster.quotas.values()] == [
-        dict.fromkeys(limits, 1)
-    ] * 2
+    assert [each.quota_by_gateway for each in cluster.quotas.values()] == [dict.fromkeys(limits, 1)] * 2
     assert not any(each.outbox.counters["bad_frames"] for each in cluster.clusters.values())
 
 
@@ -513,11 +440,7 @@ def test_node_without_gateways_takes_no_part(number):
     ("channels", "needs", "shares"),
     [
         (30, [NodeChannelUsage(0, 0), NodeChannelUsage(0, 0)], [15, 15]),
-        (
-            31,
-            [NodeChannelUsage(0, 0), NodeChannelUsage(16, 0), NodeChannelUsage(0, 0)],
-            [10, 11, 10],
-        ),
+        (31, [NodeChannelUsage(0, 0), NodeChannelUsage(16, 0), NodeChannelUsage(0, 0)], [10, 11, 10]),
         # good enough: 16 and 14 would be even
         (30, [NodeChannelUsage(15, 12), NodeChannelUsage(15, 9)], [15, 15]),
         (30, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 1)], [22, 8]),
@@ -548,32 +471,16 @@ def test_channels_are_divided_by_demand(channels, needs, shares):
 
 
 def test_channels_still_held_by_others_are_not_assigned():
-    assert divide_available_channels_among_nodes(
-        30, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 1)]
-    ) == [
-        15,
-        8,
-    ]
-    assert divide_available_channels_among_nodes(
-        30, [NodeChannelUsage(15, 15), NodeChannelUsage(8, 1)]
-    ) == [
-        22,
-        8,
-    ]
-    assert divide_available_channels_among_nodes(
-        10, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 5)]
-    ) == [
-        7,
-        2,
-    ]
+    assert divide_available_channels_among_nodes(30, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 1)]) == [15, 8]
+    assert divide_available_channels_among_nodes(30, [NodeChannelUsage(15, 15), NodeChannelUsage(8, 1)]) == [22, 8]
+    assert divide_available_channels_among_nodes(10, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 5)]) == [7, 2]
 
 
 def test_quotas_never_exceed_the_limit_for_random_demand():
     rng = random.Random(5)
     for _ in range(3_000):
         needs = [
-            NodeChannelUsage(rng.randrange(12), rng.randrange(12), rng.randrange(3))
-            for _ in range(rng.randint(1, 5))
+            NodeChannelUsage(rng.randrange(12), rng.randrange(12), rng.randrange(3)) for _ in range(rng.randint(1, 5))
         ]
         channels = rng.randrange(50)
         shares, quotas = (
@@ -585,8 +492,5 @@ def test_quotas_never_exceed_the_limit_for_random_demand():
             assert sum(map(max, shares, calls)) == channels
         assert sum(shares) <= channels
         reserved = sum(need.reserved_channels for need in needs)
-        more = sum(
-            max(0, share - need.reserved_channels)
-            for share, need in zip(quotas, needs, strict=True)
-        )
+        more = sum(max(0, share - need.reserved_channels) for share, need in zip(quotas, needs, strict=True))
         assert reserved + more <= max(reserved, channels)

@@ -11,13 +11,7 @@ import pytest
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.digests import BUCKET_CHECKSUM_ARRAY_BYTES
-from proxy.cluster.frames import (
-    ClusterFrame,
-    decode_frame,
-    decode_records,
-    encode_frame,
-    encode_records,
-)
+from proxy.cluster.frames import ClusterFrame, decode_frame, decode_records, encode_frame, encode_records
 from proxy.cluster.link import ReplicationLinkState
 from proxy.cluster.merge import encode_non_tombstone_record
 from proxy.cluster.messages import (
@@ -63,15 +57,9 @@ def test_tombstone_retention_horizon():
     replication.is_low_on_table_space = True
     assert replication.tombstone_cutoff_version(wall) == settled
     replication.is_low_on_table_space = False
-    assert replication.tombstone_cutoff_version(wall + 2_000_000) == settled, (
-        "no later version has been replicated"
-    )
+    assert replication.tombstone_cutoff_version(wall + 2_000_000) == settled, "no later version has been replicated"
     wall += 100_000_000
-    left = (
-        wall
-        - 1_000 * (pace.max_replicated_record_lifetime_s + pace.replica_expiry_grace_s)
-        - 2 * lead
-    )
+    left = wall - 1_000 * (pace.max_replicated_record_lifetime_s + pace.replica_expiry_grace_s) - 2 * lead
     assert replication.tombstone_cutoff_version(wall) == left << 16
     # with 0, records may live forever
     for_ever = ManualCluster(timers=ClusterTimers(max_replicated_record_lifetime_s=0)).clusters[1]
@@ -89,9 +77,7 @@ def test_change_is_acknowledged_after_the_commit(pair):
 
 
 def test_short_peer_timeout_keeps_the_heartbeat_rate_when_idle():
-    pair = ManualCluster(
-        timers=ClusterTimers(heartbeat_interval_ms=250, peer_failure_timeout_ms=750)
-    )
+    pair = ManualCluster(timers=ClusterTimers(heartbeat_interval_ms=250, peer_failure_timeout_ms=750))
     pair.run(7000)
     pair.frames.clear()
     pair.run(5000)
@@ -116,13 +102,8 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     pair.run(1000)
     assert pair.has_record(2, b"call")
     assert not joiner.anti_entropy.is_synced()
-    assert joiner.outbox.counters["snapshots_failed"] in (1, 2), (
-        "it backs off before the next request"
-    )
-    reason = (
-        "the snapshot of node 1 was aborted: "
-        "its record count or digest does not match the received data"
-    )
+    assert joiner.outbox.counters["snapshots_failed"] in (1, 2), "it backs off before the next request"
+    reason = "the snapshot of node 1 was aborted: its record count or digest does not match the received data"
     assert joiner.anti_entropy.describe_sync_state() == f"not synced: {reason}"
     joiner._frame_handlers[FrameKind.SNAPSHOT_END] = genuine
     pair.run(1500)
@@ -142,20 +123,11 @@ def drop_every_third(trio: ManualCluster) -> None:
         lambda trio, donor: trio.boot(donor, keep_tables=True),
         lambda trio, donor: trio.clusters.pop(donor),
         lambda trio, donor: trio.clusters[2].set_peers((4 - donor,), {}),
-        lambda trio, donor: [
-            trio.clusters[each].set_peers((4 - donor,), {}) for each in (donor, 2)
-        ],
+        lambda trio, donor: [trio.clusters[each].set_peers((4 - donor,), {}) for each in (donor, 2)],
         lambda trio, donor: trio.boot(2),
         lambda trio, donor: drop_every_third(trio),
     ],
-    ids=[
-        "donor restarts",
-        "donor crashes",
-        "donor removed",
-        "both removed",
-        "joiner restarts",
-        "losses",
-    ],
+    ids=["donor restarts", "donor crashes", "donor removed", "both removed", "joiner restarts", "losses"],
 )
 def test_interrupted_snapshot_still_completes(happens):
     trio = ManualCluster(3)
@@ -164,17 +136,11 @@ def test_interrupted_snapshot_still_completes(happens):
         trio.put(1, b"call%d" % number, bytes(1000))
     trio.run(6000, 50)
     joiner = trio.boot(2)
-    while (
-        joiner.anti_entropy.incoming_snapshot is None
-        or not joiner.anti_entropy.incoming_snapshot.record_count
-    ):
+    while joiner.anti_entropy.incoming_snapshot is None or not joiner.anti_entropy.incoming_snapshot.record_count:
         trio.run(2, 2)
     donor = joiner.anti_entropy.incoming_snapshot.source_node
     count = joiner.anti_entropy.incoming_snapshot.record_count
-    assert (
-        joiner.anti_entropy.describe_sync_state()
-        == f"a snapshot of node {donor} is coming: {count} records"
-    )
+    assert joiner.anti_entropy.describe_sync_state() == f"a snapshot of node {donor} is coming: {count} records"
     happens(trio, donor)
     trio.run(15_000, 50)
     assert trio.clusters[2].anti_entropy.is_synced()
@@ -183,10 +149,7 @@ def test_interrupted_snapshot_still_completes(happens):
         assert (
             cluster.anti_entropy.incoming_snapshot,
             cluster.anti_entropy.count_peers_awaiting_snapshot(trio.now),
-        ) == (
-            None,
-            0,
-        )
+        ) == (None, 0)
 
 
 @pytest.mark.parametrize("has_requested", [False, True])
@@ -247,9 +210,7 @@ def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
 def test_frames_for_an_earlier_sync_request_are_ignored():
     pair, donor, joiner = start_node_with_large_snapshot()
     while (
-        donor.outgoing_snapshot is None
-        or joiner.incoming_snapshot is None
-        or not joiner.incoming_snapshot.record_count
+        donor.outgoing_snapshot is None or joiner.incoming_snapshot is None or not joiner.incoming_snapshot.record_count
     ):
         pair.run(2, 2)
     pull, serving = joiner.incoming_snapshot, donor.outgoing_snapshot
@@ -261,14 +222,9 @@ def test_frames_for_an_earlier_sync_request_are_ignored():
     end = SnapshotEnd(old, pull.record_count, pull.records_checksum)
     pair.inject_frame(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.next_frame_number)
     pair.inject_frame(
-        FrameKind.SNAPSHOT_REQUEST,
-        2,
-        1,
-        SnapshotRequest(old, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
+        FrameKind.SNAPSHOT_REQUEST, 2, 1, SnapshotRequest(old, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode()
     )
-    pair.inject_frame(
-        FrameKind.SNAPSHOT_ACK, 2, 1, SnapshotAck(old, False).encode(), serving.next_frame_number
-    )
+    pair.inject_frame(FrameKind.SNAPSHOT_ACK, 2, 1, SnapshotAck(old, False).encode(), serving.next_frame_number)
     assert joiner.incoming_snapshot is pull
     assert donor.outgoing_snapshot is serving
     assert (pull, serving.next_frame_number, len(serving.frames_in_flight)) == before
@@ -307,18 +263,13 @@ def test_lost_snapshot_frames_are_resent_but_not_for_every_nack():
     for wait_ms, has in ((99, 3), (1, 3), (99, 5), (1, 5)):
         pair.now += wait_ms
         pair.inject_frame(FrameKind.SNAPSHOT_ACK, 2, 1, nack, has)
-        again.append(
-            [decode_frame(data).sequence for _, _, data in pair.clusters[1].drain_outbox()]
-        )
+        again.append([decode_frame(data).sequence for _, _, data in pair.clusters[1].drain_outbox()])
     assert again == [[], [*range(3, 16)], [], [*range(5, 16)]]
 
 
 def test_removed_peer_gets_no_snapshot(pair):
     pair.inject_frame(
-        FrameKind.SNAPSHOT_REQUEST,
-        2,
-        1,
-        SnapshotRequest(1 << 60, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
+        FrameKind.SNAPSHOT_REQUEST, 2, 1, SnapshotRequest(1 << 60, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode()
     )
     pair.clusters[1].set_peers((), {})
     pair.run(100)
@@ -333,13 +284,9 @@ def test_peer_behind_the_backlog_must_resync(has, response_kind):
     for key in (b"a", b"b", b"c"):
         pair.put(1, key)
         pair.run(10)
-    pair.inject_frame(
-        FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, True, False).encode(), has
-    )
+    pair.inject_frame(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, True, False).encode(), has)
     pair.clusters[1].replication.process_local_changes(pair.now, pair.wall(1))
-    assert [decode_frame(data).kind for _, _, data in pair.clusters[1].drain_outbox()] == [
-        response_kind
-    ]
+    assert [decode_frame(data).kind for _, _, data in pair.clusters[1].drain_outbox()] == [response_kind]
 
 
 @pytest.mark.parametrize("lost", [FrameKind.WELCOME, FrameKind.ACK])
@@ -356,9 +303,7 @@ def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, cause, lost):
     pair.frame_filter = lambda source, target, frame: frame.kind != lost
     pair.run(2_500, 50)
     # a stale ACK
-    pair.inject_frame(
-        FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 0
-    )
+    pair.inject_frame(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 0)
     assert describe_peer_status(one, one.link_by_peer[2], pair.now) == "compares, catching up"
     pair.frame_filter = deliver_all
     pair.run(1_500, 50)
@@ -389,8 +334,7 @@ def test_disabled_table_stays_disabled_and_other_tables_replicate(pair):
 def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     """Otherwise that node would resurrect the record."""
     pair = ManualCluster(
-        max_clock_lead_ms=100,
-        timers=ClusterTimers(seed_node_snapshot_wait_ms=0, min_tombstone_age_s=0),
+        max_clock_lead_ms=100, timers=ClusterTimers(seed_node_snapshot_wait_ms=0, min_tombstone_age_s=0)
     )
 
     def may_forget() -> list[bool]:
@@ -403,9 +347,7 @@ def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     pair.clusters[2].set_table_replication(DESTINATIONS, False, pair.now)
     removed = pair.put(remover, b"call", None)
     assert may_forget() == [False, False]
-    pair.frame_filter = lambda source, target, frame: (
-        (frame.kind, target) != (FrameKind.SNAPSHOT_REQUEST, remover)
-    )
+    pair.frame_filter = lambda source, target, frame: (frame.kind, target) != (FrameKind.SNAPSHOT_REQUEST, remover)
     pair.clusters[2].set_table_replication(DESTINATIONS, True, pair.now)
     assert may_forget() == [False, False], "the peer has not compared the table yet"
     pair.frame_filter = deliver_all
@@ -422,10 +364,7 @@ def test_only_the_welcome_for_the_latest_hello_is_accepted():
     receiver = pair.clusters[2].link_by_peer[1].receiver
     last = receiver.last_hello_id
     assert last > 1
-    for greeting, state in (
-        (last - 1, ReplicationLinkState.GREETING),
-        (last, ReplicationLinkState.CATCHING_UP),
-    ):
+    for greeting, state in ((last - 1, ReplicationLinkState.GREETING), (last, ReplicationLinkState.CATCHING_UP)):
         pair.inject_frame(FrameKind.WELCOME, 1, 2, WelcomeMessage(greeting, 0, False).encode())
         assert receiver.state == state
     pair.inject_frame(FrameKind.WELCOME, 1, 2, WelcomeMessage(last, 9, False).encode())
@@ -456,23 +395,12 @@ def test_concurrent_changes_on_two_nodes_both_reach_the_third():
         (FrameKind.COUNTS, 1, 9, 0, False),
     ],
 )
-def test_frames_are_accepted_relayed_or_rejected_by_their_header(
-    kind, cluster, target, hops, is_taken
-):
+def test_frames_are_accepted_relayed_or_rejected_by_their_header(kind, cluster, target, hops, is_taken):
     trio = ManualCluster(3)
     trio.run(1_000, 50)
     node = trio.clusters[1]
     bad, relayed = (node.outbox.counters[name] for name in ("bad_frames", "relayed"))
-    frame = ClusterFrame(
-        kind,
-        cluster,
-        2,
-        target,
-        trio.epochs[2],
-        10**6,
-        CallAndRateCountsMessage(()).encode(),
-        hops,
-    )
+    frame = ClusterFrame(kind, cluster, 2, target, trio.epochs[2], 10**6, CallAndRateCountsMessage(()).encode(), hops)
     node.on_frame(encode_frame(frame), trio.now, trio.wall(1))
     passed = [
         decode_frame(data).relay_hop_count
@@ -531,9 +459,7 @@ def test_long_search_for_differences_does_not_time_out(pair):
     """With few loop iterations, as on a busy node, the search outlasts the timeout."""
     for number in range(7_000):
         for node in (1, 2):
-            pair.stores[node].records[DESTINATIONS, b"%d" % number] = encode_non_tombstone_record(
-                1, 1, b""
-            )
+            pair.stores[node].records[DESTINATIONS, b"%d" % number] = encode_non_tombstone_record(1, 1, b"")
     pair.put(1, b"call")
     pair.run(20)
     pair.stores[2].commit(DESTINATIONS, b"call", None, "lost")
@@ -542,9 +468,7 @@ def test_long_search_for_differences_does_not_time_out(pair):
     assert pair.has_record(2, b"call")
     assert pair.clusters[2].anti_entropy.is_synced()
     assert not pair.clusters[2].outbox.counters["snapshots_failed"]
-    assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, (
-        "a progress frame after each second of searching"
-    )
+    assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, "a progress frame after each second of searching"
 
 
 def test_snapshot_completes_under_continuous_writes():
@@ -613,9 +537,7 @@ def test_frames_are_not_relayed_through_a_disabled_node():
     assert trio.clusters[1].link_by_peer[2].next_hop_node_id == 4
     assert trio.has_record(2, b"call")
     assert not trio.has_record(3, b"call")
-    assert trio.clusters[3].membership.is_peer_alive(1, trio.now), (
-        "the disabled node still tracks its peers"
-    )
+    assert trio.clusters[3].membership.is_peer_alive(1, trio.now), "the disabled node still tracks its peers"
 
 
 def test_quarantine_ends_when_its_records_arrive_by_another_path():
@@ -628,9 +550,7 @@ def test_quarantine_ends_when_its_records_arrive_by_another_path():
     cluster = trio.clusters[2]
     receiver = cluster.link_by_peer[3].receiver
     sent = [(DESTINATIONS, b"call", trio.stores[3].records[DESTINATIONS, b"call"])]
-    assert (
-        cluster.replication.apply_records(cluster.link_by_peer[3], sent, WALL - 2 * 3_600_000) == 0
-    )
+    assert cluster.replication.apply_records(cluster.link_by_peer[3], sent, WALL - 2 * 3_600_000) == 0
     assert receiver.rejected_future_record_version
     assert not cluster.anti_entropy.is_synced()
     assert cluster.replication.apply_records(cluster.link_by_peer[1], sent, WALL) == 2
@@ -654,38 +574,26 @@ def test_version_hours_ahead_is_quarantined_until_the_clock_catches_up(pair):
     assert (link.receiver.rejected_future_record_version, link.replication_stall_reason) == (0, "")
     pair.run(6_000, 100)
     assert pair.clusters[2].anti_entropy.is_synced()
-    assert (
-        describe_peer_status(pair.clusters[2], pair.clusters[2].link_by_peer[1], pair.now)
-        == "has everything"
-    )
+    assert describe_peer_status(pair.clusters[2], pair.clusters[2].link_by_peer[1], pair.now) == "has everything"
 
 
 @pytest.mark.parametrize(
-    ("lead_ms", "origin", "counted"),
-    [(3_600_000, 1, "applied"), (3_600_001, 1, "clock_leads"), (0, 0, "bad_frames")],
+    ("lead_ms", "origin", "counted"), [(3_600_000, 1, "applied"), (3_600_001, 1, "clock_leads"), (0, 0, "bad_frames")]
 )
 def test_batch_is_applied_only_if_its_last_record_is_valid_too(lead_ms, origin, counted):
     pair = ManualCluster()
     pair.run(1_000, 50)
     records = [
         (DESTINATIONS, b"first", encode_non_tombstone_record(pair.wall(2) << 16, 1, b"")),
-        (
-            DESTINATIONS,
-            b"last",
-            encode_non_tombstone_record(pair.wall(2) + lead_ms << 16, origin, b""),
-        ),
+        (DESTINATIONS, b"last", encode_non_tombstone_record(pair.wall(2) + lead_ms << 16, origin, b"")),
     ]
-    pair.inject_frame(
-        FrameKind.DATA, 1, 2, encode_records(CHANGE_BATCH_HEADER_STRUCT.pack(0), records), 2
-    )
+    pair.inject_frame(FrameKind.DATA, 1, 2, encode_records(CHANGE_BATCH_HEADER_STRUCT.pack(0), records), 2)
     assert pair.clusters[2].outbox.counters[counted]
     assert len(pair.stores[2].records) == 2 * (counted == "applied")
 
 
 def test_operations_apply_to_every_tag_and_peer():
-    trio = ManualCluster(
-        3, tags=("vip", "other"), timers=ClusterTimers(seed_node_snapshot_wait_ms=0)
-    )
+    trio = ManualCluster(3, tags=("vip", "other"), timers=ClusterTimers(seed_node_snapshot_wait_ms=0))
     one = trio.clusters[1]
     for tag, node in (("vip", 2), ("other", 3)):
         trio.clusters[node].activate_sharing_tag(tag, trio.now, trio.wall(node))
@@ -700,9 +608,7 @@ def test_operations_apply_to_every_tag_and_peer():
 
 def test_rejected_peer_is_logged_once_a_minute():
     one, logged = ManualCluster().clusters[1], []
-    hello = encode_frame(
-        ClusterFrame(FrameKind.HELLO, 1, 2, 1, 1, 0, HelloMessage(1, 0, 0, 0, (1,)).encode())
-    )
+    hello = encode_frame(ClusterFrame(FrameKind.HELLO, 1, 2, 1, 1, 0, HelloMessage(1, 0, 0, 0, (1,)).encode()))
     for now in (0, 59_999, 60_000):
         one.on_frame(hello, now, WALL + now)
         logged.append([event for event, _ in one.drain_log_events()])
@@ -768,16 +674,11 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
 
     def hold(number: int, key: bytes) -> None:
         trio.stores[number].commit(
-            NEWER_TABLE,
-            key,
-            encode_non_tombstone_record(WALL + trio.now << 16, number, b"x"),
-            "edge",
+            NEWER_TABLE, key, encode_non_tombstone_record(WALL + trio.now << 16, number, b"x"), "edge"
         )
 
     def holders(key: bytes) -> list[int]:
-        return [
-            number for number, store in trio.stores.items() if (NEWER_TABLE, key) in store.records
-        ]
+        return [number for number, store in trio.stores.items() if (NEWER_TABLE, key) in store.records]
 
     def is_listed() -> bool:
         status: Any = replicated_tables_report(trio.clusters[1])["Capabilities"]
@@ -820,9 +721,7 @@ def test_changes_missed_while_a_table_was_hidden_are_fetched_later():
     for cluster in (trio.clusters[2], trio.boot(3)):
         cluster.set_peers((1,), {})
     trio.run(7_000, 50)
-    trio.stores[2].commit(
-        NEWER_TABLE, b"key", encode_non_tombstone_record(trio.wall(2) << 16, 2, b"x"), "edge"
-    )
+    trio.stores[2].commit(NEWER_TABLE, b"key", encode_non_tombstone_record(trio.wall(2) << 16, 2, b"x"), "edge")
     trio.put(2, b"call")
     trio.run(100)
     assert [*trio.stores[1].records] == [(DESTINATIONS, b"call")]
@@ -850,10 +749,7 @@ def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
     trio.put(1, b"call")
     one.tick(trio.now + 500, WALL)
     one.announce_shutdown()
-    left = {
-        (FrameKind(decode_frame(data).kind).name, channel)
-        for _, channel, data in one.drain_outbox()
-    }
+    left = {(FrameKind(decode_frame(data).kind).name, channel) for _, channel, data in one.drain_outbox()}
     assert left == {("COUNTS", 0), ("DATA", 0), ("HEARTBEAT", 1), ("BYE", 1)}
     assert {frame.cluster_id for _, _, frame in trio.frames} == {7}
     beats = [frame.sequence for frame in trio.sent(FrameKind.HEARTBEAT, 2)]
@@ -866,18 +762,8 @@ def test_disabled_node_neither_accepts_nor_relays_frames():
     one, report = trio.clusters[1], CallAndRateCountsMessage(((1, b"trunk", 4),)).encode()
     one.set_enabled(False)
     for target in (1, 3):
-        one.on_frame(
-            encode_frame(ClusterFrame(FrameKind.COUNTS, 1, 2, target, 1, 99, report)),
-            trio.now,
-            WALL,
-        )
-    assert (
-        one.drain_outbox(),
-        one.profile_and_rate_limit_counts.sum_over_all_nodes(1, b"trunk", trio.now),
-    ) == (
-        [],
-        0,
-    )
+        one.on_frame(encode_frame(ClusterFrame(FrameKind.COUNTS, 1, 2, target, 1, 99, report)), trio.now, WALL)
+    assert (one.drain_outbox(), one.profile_and_rate_limit_counts.sum_over_all_nodes(1, b"trunk", trio.now)) == ([], 0)
 
 
 def test_cluster_honours_its_settings():
@@ -887,9 +773,10 @@ def test_cluster_honours_its_settings():
     trio.clusters[2].activate_sharing_tag("vip", trio.now, trio.wall(2))
     trio.run(900, 50)
     one = trio.clusters[1]
-    assert [
-        (link.next_hop_node_id, link.replication_stall_reason) for link in one.link_by_peer.values()
-    ] == [(2, ""), (0, "")]
+    assert [(link.next_hop_node_id, link.replication_stall_reason) for link in one.link_by_peer.values()] == [
+        (2, ""),
+        (0, ""),
+    ]
     assert HelloMessage.decode(trio.sent(FrameKind.HELLO)[0].body).replicated_tables == (1, 3)
     assert one.sharing_tags.get("vip").active_node == 0
     trio.skew_ms[2] = 300
@@ -897,9 +784,7 @@ def test_cluster_honours_its_settings():
     assert one.sharing_tags.get("vip").active_node == 2, "its clock skew is within the limit now"
 
 
-@pytest.mark.parametrize(
-    ("epoch", "position"), [(2, 0), (1, 2)], ids=["other epoch", "future position"]
-)
+@pytest.mark.parametrize(("epoch", "position"), [(2, 0), (1, 2)], ids=["other epoch", "future position"])
 def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, position):
     pair.put(1, b"call")
     pair.run(20)
@@ -947,9 +832,7 @@ def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
     for key in (b"first", b"second"):
         versions.append(pair.put(1, key))
         pair.run(20)
-    pair.inject_frame(
-        FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 1
-    )
+    pair.inject_frame(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 1)
     pair.run(10)
     assert versions[0] < pair.clusters[1].replication.fully_replicated_until_ms << 16 <= versions[1]
 
@@ -988,9 +871,7 @@ def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
     pair.inject_frame(FrameKind.WELCOME, 1, 2, WelcomeMessage(0, 9, False).encode())
     assert receiver.applied_change_position == 0, "no WELCOME has been accepted"
     cluster.set_table_replication(DESTINATIONS, True, pair.now)
-    pair.inject_frame(
-        FrameKind.WELCOME, 1, 2, WelcomeMessage(receiver.last_hello_id, 0, True).encode()
-    )
+    pair.inject_frame(FrameKind.WELCOME, 1, 2, WelcomeMessage(receiver.last_hello_id, 0, True).encode())
     assert receiver.state == ReplicationLinkState.CATCHING_UP
 
 

@@ -14,9 +14,7 @@ from proxy.cluster.digests import CHECKSUM_BUCKET_COUNT, AntiEntropyDigests
 from proxy.shm.hash_functions import fnv1a, fnv1a_slice, mix64
 
 STAMPS = st.integers(0, 2**64 - 1)
-CHANGES = st.lists(
-    st.tuples(st.integers(1, 2), st.sampled_from([b"a", b"b", b"c"]), STAMPS, STAMPS), max_size=30
-)
+CHANGES = st.lists(st.tuples(st.integers(1, 2), st.sampled_from([b"a", b"b", b"c"]), STAMPS, STAMPS), max_size=30)
 
 
 def test_key_hash_matches_the_fnv1a_test_vectors():
@@ -38,9 +36,7 @@ def test_digests_depend_only_on_the_current_records(changes):
     walked = digests_of(changes)
     direct = digests_of(list(last.values())[::-1])
     assert walked.bucket_checksums == direct.bucket_checksums
-    assert (
-        walked.root_digest == direct.root_digest == sum(array("Q", walked.bucket_checksums)) % 2**64
-    )
+    assert walked.root_digest == direct.root_digest == sum(array("Q", walked.bucket_checksums)) % 2**64
     assert walked.live_record_count == sum(live != 0 for _, _, live, _ in last.values())
     assert walked.tombstone_record_count == sum(dead != 0 for _, _, _, dead in last.values())
 
@@ -50,10 +46,7 @@ def test_known_fingerprints_are_not_reported_as_a_change():
     assert digests.update_record_hashes(1, b"a", 5, 0)
     assert not digests.update_record_hashes(1, b"a", 5, 0)
     assert digests.update_record_hashes(1, b"a", 5, 6)
-    unchanged = [
-        digests.is_record_unchanged(1, b"a", *fingerprints)
-        for fingerprints in ((5, 6), (5, 0), (4, 6))
-    ]
+    unchanged = [digests.is_record_unchanged(1, b"a", *fingerprints) for fingerprints in ((5, 6), (5, 0), (4, 6))]
     assert unchanged == [True, False, False]
     assert digests.update_record_hashes(1, b"a", 0, 6)
     assert digests.update_record_hashes(1, b"a", 0, 0)
@@ -105,8 +98,7 @@ def test_digests_of_the_wrong_size_are_rejected():
 
 def test_keys_spread_over_the_buckets():
     filled = {
-        digests.digest_bucket_index(1, b"user%06d@example.com" % number)
-        for number in range(4 * CHECKSUM_BUCKET_COUNT)
+        digests.digest_bucket_index(1, b"user%06d@example.com" % number) for number in range(4 * CHECKSUM_BUCKET_COUNT)
     }
     assert len(filled) > 0.95 * CHECKSUM_BUCKET_COUNT
 
@@ -143,9 +135,7 @@ def test_clear_resets_all_digests():
 LAST = 2**64 - 1
 # Few slots are used, so that keys collide, including across the end of the table.
 NAMES = st.builds(
-    lambda low, high: (high << 40 | low) & LAST,
-    st.sampled_from([0, 1, 2, 61, 62, 63]),
-    st.integers(0, 9),
+    lambda low, high: (high << 40 | low) & LAST, st.sampled_from([0, 1, 2, 61, 62, 63]), st.integers(0, 9)
 )
 
 

@@ -25,12 +25,7 @@ from proxy.cluster.messages import (
     decode_snapshot_request_id,
 )
 from proxy.cluster.quota_division import NodeChannelUsage
-from proxy.cluster.quota_messages import (
-    GatewayQuotaReport,
-    QuotaAssignment,
-    QuotaAssignmentMessage,
-    QuotaReportMessage,
-)
+from proxy.cluster.quota_messages import GatewayQuotaReport, QuotaAssignment, QuotaAssignmentMessage, QuotaReportMessage
 from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
 from tests.support.cluster.sample_messages import HEARTBEAT, MESSAGES
@@ -46,9 +41,7 @@ FIELDS = (
     "body",
     "relay_hop_count",
 )
-RECORDS = st.lists(
-    st.tuples(st.integers(0, 255), st.binary(max_size=40), st.binary(max_size=200)), max_size=20
-)
+RECORDS = st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=40), st.binary(max_size=200)), max_size=20)
 
 
 def values(frame: ClusterFrame) -> list[object]:
@@ -98,8 +91,7 @@ def test_frame_with_the_wrong_length_is_rejected():
 def test_oversized_frame_is_rejected():
     max_body_bytes = bounds.MAX_CLUSTER_FRAME_BYTES - FRAME_HEADER_BYTES
     assert (
-        len(decode_frame(encode_frame(ClusterFrame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes)))).body)
-        == max_body_bytes
+        len(decode_frame(encode_frame(ClusterFrame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes)))).body) == max_body_bytes
     )
     with pytest.raises(BadClusterFrame, match="invalid frame"):
         decode_frame(encode_frame(ClusterFrame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes + 1))))
@@ -110,10 +102,7 @@ def test_a_longer_header_of_a_later_version_is_skipped():
     data[2] = 2
     data[4] = FRAME_HEADER_BYTES + 8
     later = with_checksum(data)
-    assert (
-        decode_frame(later[:FRAME_HEADER_BYTES] + b"12345678" + later[FRAME_HEADER_BYTES:]).body
-        == b"body"
-    )
+    assert decode_frame(later[:FRAME_HEADER_BYTES] + b"12345678" + later[FRAME_HEADER_BYTES:]).body == b"body"
 
 
 @pytest.mark.parametrize(("sender", "epoch"), [(0, 9), (1, 0)])
@@ -153,9 +142,7 @@ def test_extra_fields_after_a_record_are_skipped():
 def test_records_over_the_limits_are_rejected(count, key, body):
     data = bytearray(4 + RECORD_HEAD)
     pack_into("<IIBBHI", data, 0, count, RECORD_HEAD + key + body, 1, 0, key, body)
-    with pytest.raises(
-        BadClusterFrame, match=rf"record count: {count}|key size {key}, body size {body}"
-    ):
+    with pytest.raises(BadClusterFrame, match=rf"record count: {count}|key size {key}, body size {body}"):
         decode_records(bytes(data) + bytes(key + body), 0)
 
 
@@ -188,12 +175,7 @@ def test_message_round_trips_and_ignores_extra_fields(message):
 def test_truncated_message_is_rejected(message):
     body = message.encode()
     for end in range(0, len(body), 1 + len(body) // 200):
-        if isinstance(message, HelloMessage) and len(body) - end in (
-            len(message.node_secret_fingerprint) + 3,
-            3,
-            2,
-            1,
-        ):
+        if isinstance(message, HelloMessage) and len(body) - end in (len(message.node_secret_fingerprint) + 3, 3, 2, 1):
             continue  # a valid HELLO of an earlier version
         if isinstance(message, ClusterHeartbeat) and len(body) - end <= 8:
             assert ClusterHeartbeat.decode(body[:end]) == message._replace(steady_clock_ms=0)
@@ -211,20 +193,10 @@ def test_hello_capabilities_default_to_off_for_earlier_versions():
     hello = HelloMessage(1, 2, 3, 4, (1, 2), b"mark of a secret")
     assert HelloMessage.decode(hello.encode()).supports_opensips_dialog_ids
     assert not HelloMessage.decode(hello.encode()[:-3]).supports_opensips_dialog_ids
-    assert HelloMessage.decode(
-        hello._replace(supports_gateway_quotas=True).encode()
-    ).supports_gateway_quotas
-    assert not HelloMessage.decode(
-        hello._replace(supports_gateway_quotas=True).encode()[:-2]
-    ).supports_gateway_quotas
-    assert HelloMessage.decode(hello._replace(optional_tables=(4, 5)).encode()).optional_tables == (
-        4,
-        5,
-    )
-    assert (
-        HelloMessage.decode(hello._replace(optional_tables=(4, 5)).encode()[:-3]).optional_tables
-        == ()
-    )
+    assert HelloMessage.decode(hello._replace(supports_gateway_quotas=True).encode()).supports_gateway_quotas
+    assert not HelloMessage.decode(hello._replace(supports_gateway_quotas=True).encode()[:-2]).supports_gateway_quotas
+    assert HelloMessage.decode(hello._replace(optional_tables=(4, 5)).encode()).optional_tables == (4, 5)
+    assert HelloMessage.decode(hello._replace(optional_tables=(4, 5)).encode()[:-3]).optional_tables == ()
 
 
 def test_sync_request_with_another_bucket_count_is_rejected():
@@ -257,37 +229,24 @@ def test_tag_name_with_invalid_utf8_is_rejected():
 
 
 def test_counts_frame_size_limit():
-    largest = tuple(
-        (1, b"%d" % number, 1) for number in range(bounds.MAX_CLUSTER_COUNTERS_PER_FRAME)
-    )
+    largest = tuple((1, b"%d" % number, 1) for number in range(bounds.MAX_CLUSTER_COUNTERS_PER_FRAME))
     assert (
-        CallAndRateCountsMessage.decode(
-            CallAndRateCountsMessage(largest).encode()
-        ).profile_and_rate_counts
-        == largest
+        CallAndRateCountsMessage.decode(CallAndRateCountsMessage(largest).encode()).profile_and_rate_counts == largest
     )
     with pytest.raises(BadClusterFrame):
-        CallAndRateCountsMessage.decode(
-            CallAndRateCountsMessage((*largest, (1, b"one more", 1))).encode()
-        )
+        CallAndRateCountsMessage.decode(CallAndRateCountsMessage((*largest, (1, b"one more", 1))).encode())
 
 
 def test_channel_quota_frame_size_limits():
     one = GatewayQuotaReport(b"north", 4, 30, NodeChannelUsage(15, 14, 2), 1)
     largest = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.MAX_CLUSTER_COUNTERS_PER_FRAME)
-    assignments = QuotaAssignmentMessage(
-        3, (QuotaAssignment(b"north", 5, 16),) * bounds.MAX_CLUSTER_COUNTERS_PER_FRAME
-    )
+    assignments = QuotaAssignmentMessage(3, (QuotaAssignment(b"north", 5, 16),) * bounds.MAX_CLUSTER_COUNTERS_PER_FRAME)
     assert QuotaReportMessage.decode(largest.encode()) == largest
     assert QuotaAssignmentMessage.decode(assignments.encode()) == assignments
     with pytest.raises(BadClusterFrame):
-        QuotaReportMessage.decode(
-            largest._replace(gateway_reports=(*largest.gateway_reports, one)).encode()
-        )
+        QuotaReportMessage.decode(largest._replace(gateway_reports=(*largest.gateway_reports, one)).encode())
     with pytest.raises(BadClusterFrame):
-        QuotaAssignmentMessage.decode(
-            assignments._replace(assignments=assignments.assignments * 2).encode()
-        )
+        QuotaAssignmentMessage.decode(assignments._replace(assignments=assignments.assignments * 2).encode())
 
 
 def test_request_id_is_read_from_a_snapshot_frame():

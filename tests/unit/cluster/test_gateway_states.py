@@ -75,11 +75,7 @@ def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
     assert not one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW + 1)
     record = one.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH)
     assert record is not None
-    assert (record.gateway_or_node_key, record.payload, record.writer_node) == (
-        (b"berlin", b"north"),
-        DOWN,
-        1,
-    )
+    assert (record.gateway_or_node_key, record.payload, record.writer_node) == ((b"berlin", b"north"), DOWN, 1)
     assert version_timestamp_ms(record.version) == NOW
     assert list(one.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)) == [record]
     assert (
@@ -97,15 +93,11 @@ def test_last_writer_wins_on_both_nodes(pair):
     two.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW + 5)
     assert one.replicate_to(two) == 0
     assert two.replicate_to(one) == 1
-    assert one.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH) == two.states.get(
-        RECORD_KIND_GATEWAY_HEALTH, NORTH
-    )
+    assert one.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH) == two.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH)
     # the clock is behind
     assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW - 60_000)
     assert one.replicate_to(two) == 1
-    assert [
-        record.payload for record in two.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)
-    ] == [DOWN]
+    assert [record.payload for record in two.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)] == [DOWN]
 
 
 def test_write_is_retried_after_a_concurrent_write(pair):
@@ -116,12 +108,8 @@ def test_write_is_retried_after_a_concurrent_write(pair):
             one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW)
             return floor + 1
 
-    assert GatewayStateStore(one.table, 1, Slow()).write_state(
-        RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW
-    )  # type: ignore[arg-type]
-    assert [
-        record.payload for record in one.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)
-    ] == [DOWN]
+    assert GatewayStateStore(one.table, 1, Slow()).write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)  # type: ignore[arg-type]
+    assert [record.payload for record in one.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)] == [DOWN]
 
 
 def test_each_site_has_its_own_gateway_state(pair):
@@ -153,16 +141,13 @@ def test_removed_state_is_not_resurrected(pair):
     assert late is not None
     assert (
         one.store.merge_peer_record(
-            GATEWAY_STATES_TABLE_ID,
-            gateway_state_key(RECORD_KIND_GATEWAY_HEALTH, NORTH),
-            late,
-            AT_ONCE,
+            GATEWAY_STATES_TABLE_ID, gateway_state_key(RECORD_KIND_GATEWAY_HEALTH, NORTH), late, AT_ONCE
         )
         is None
     )
-    assert two.table.read_with_cas_token(gateway_state_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[
-        0
-    ] == encode_tombstone(NOW + 1 << 16, 2)
+    assert two.table.read_with_cas_token(gateway_state_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[0] == encode_tombstone(
+        NOW + 1 << 16, 2
+    )
     assert (two.table.count, two.table.total_item_count) == (1, 0)
     later = (NOW + 1) // 1_000 + MIN_TOMBSTONE_AGE_S
     assert sweep_tombstones(one.table, later - 1, 2**64 - 1) == 0
@@ -177,10 +162,7 @@ def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
     for name in names:
         one.states.write_state(RECORD_KIND_ADMIN_STATE, name, UP, NOW)
     assert (
-        sorted(
-            record.gateway_or_node_key[0]
-            for record in one.states.iter_states_of_type(RECORD_KIND_ADMIN_STATE)
-        )
+        sorted(record.gateway_or_node_key[0] for record in one.states.iter_states_of_type(RECORD_KIND_ADMIN_STATE))
         == names
     )
     for name in names:

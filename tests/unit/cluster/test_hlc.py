@@ -13,11 +13,7 @@ WALLS = st.integers(0, 2**48 - 2)
 
 def test_version_consists_of_milliseconds_and_a_counter():
     clock = HybridClock()
-    first, second, third = (
-        clock.next_version(1000),
-        clock.next_version(1000),
-        clock.next_version(1001),
-    )
+    first, second, third = (clock.next_version(1000), clock.next_version(1000), clock.next_version(1001))
     assert (version_timestamp_ms(first), first & 0xFFFF) == (1000, 0)
     assert (version_timestamp_ms(second), second & 0xFFFF) == (1000, 1)
     assert (version_timestamp_ms(third), third & 0xFFFF) == (1001, 0)
@@ -44,9 +40,7 @@ def test_tick_exceeds_the_floor_even_with_a_slow_clock():
     assert clock.next_version(1_000) == floor + 2
 
 
-@pytest.mark.parametrize(
-    ("lead", "adopted"), [(0, True), (60_000, True), (60_001, False), (10**9, False)]
-)
+@pytest.mark.parametrize(("lead", "adopted"), [(0, True), (60_000, True), (60_001, False), (10**9, False)])
 def test_peer_version_is_adopted_only_within_max_lead(lead, adopted):
     clock = HybridClock(max_peer_clock_lead_ms=60_000)
     local_version = clock.next_version(1_000)

@@ -29,9 +29,7 @@ def test_state_table_covers_every_state_and_event():
 
 @pytest.mark.parametrize("state", ReplicationLinkState)
 def test_lost_peer_is_down_and_restarted_peer_needs_a_handshake(state):
-    assert (
-        LINK_TRANSITIONS[state][ReplicationLinkEvent.PEER_UNREACHABLE] == ReplicationLinkState.DOWN
-    )
+    assert LINK_TRANSITIONS[state][ReplicationLinkEvent.PEER_UNREACHABLE] == ReplicationLinkState.DOWN
     assert LINK_TRANSITIONS[state][ReplicationLinkEvent.PEER_RESTARTED] in (
         ReplicationLinkState.DOWN,
         ReplicationLinkState.GREETING,
@@ -43,8 +41,7 @@ def test_only_resume_or_comparison_leads_to_following():
         (state, event)
         for state in ReplicationLinkState
         for event in ReplicationLinkEvent
-        if LINK_TRANSITIONS[state][event] == ReplicationLinkState.FOLLOWING
-        and state != ReplicationLinkState.FOLLOWING
+        if LINK_TRANSITIONS[state][event] == ReplicationLinkState.FOLLOWING and state != ReplicationLinkState.FOLLOWING
     }
     assert transitions == {
         (ReplicationLinkState.GREETING, ReplicationLinkEvent.REPLICATION_RESUMED),
@@ -54,10 +51,7 @@ def test_only_resume_or_comparison_leads_to_following():
 
 def test_complete_stream_is_resumable_until_a_change_is_missed():
     receiver = ReplicationReceiver()
-    for event in (
-        ReplicationLinkEvent.PEER_REACHABLE,
-        ReplicationLinkEvent.REPLICATION_NOT_RESUMED,
-    ):
+    for event in (ReplicationLinkEvent.PEER_REACHABLE, ReplicationLinkEvent.REPLICATION_NOT_RESUMED):
         receiver.handle_event(event)
     assert not receiver.can_resume_replication
     receiver.handle_event(ReplicationLinkEvent.SNAPSHOT_COMPLETED)
@@ -71,10 +65,7 @@ def test_complete_stream_is_resumable_until_a_change_is_missed():
     ):
         receiver.handle_event(event)
     assert not receiver.can_resume_replication
-    for event in (
-        ReplicationLinkEvent.PEER_RESTARTED,
-        ReplicationLinkEvent.REPLICATION_NOT_RESUMED,
-    ):
+    for event in (ReplicationLinkEvent.PEER_RESTARTED, ReplicationLinkEvent.REPLICATION_NOT_RESUMED):
         receiver.state, receiver.can_resume_replication = ReplicationLinkState.GREETING, True
         receiver.handle_event(event)
         assert not receiver.can_resume_replication
@@ -138,9 +129,7 @@ def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
     assert sender.time_waiting_for_ack_ms(1_110) == 10
     assert sender.rewind_for_retransmit(1, 1_400)
     sender.on_frame_sent(2, 1_500)
-    assert sender.time_waiting_for_ack_ms(1_600) == 500, (
-        "a retransmission does not restart the wait"
-    )
+    assert sender.time_waiting_for_ack_ms(1_600) == 500, "a retransmission does not restart the wait"
     sender.on_ack(2, 4, True, 1_700)
     assert sender.time_waiting_for_ack_ms(9_000) == 0
     sender.on_frame_sent(3, 2_000)
@@ -162,15 +151,7 @@ def test_begin_resets_all_sending_state():
     sender.on_frame_sent(9, 903)
     sender.stop_sending()
     assert not sender.may_send_next_batch(10)
-    assert (
-        sender.time_waiting_for_ack_ms(9_000),
-        sender.frames_in_flight,
-        sender.is_peer_synced,
-    ) == (
-        0,
-        0,
-        False,
-    )
+    assert (sender.time_waiting_for_ack_ms(9_000), sender.frames_in_flight, sender.is_peer_synced) == (0, 0, False)
 
 
 def test_late_ack_cancels_a_pending_retransmission():
@@ -200,11 +181,7 @@ def test_an_old_acknowledgement_changes_nothing():
     sender.on_frame_sent(4, 0)
     sender.on_ack(4, 2, True, 1)
     sender.on_ack(2, 2, True, 2)
-    assert (
-        sender.acked_backlog_position,
-        sender.sent_backlog_position,
-        sender.frames_in_flight,
-    ) == (4, 4, 0)
+    assert (sender.acked_backlog_position, sender.sent_backlog_position, sender.frames_in_flight) == (4, 4, 0)
 
 
 # -- The change backlog ---------------------------------------------------------------------------
@@ -216,10 +193,7 @@ def test_backlog_behaves_like_the_tail_of_a_list(capacity, length, data):
     entries = [(1, b"%d" % number) for number in range(length)]
     for entry in entries:
         backlog.add(*entry)
-    assert (backlog.oldest_change_position, backlog.next_change_position) == (
-        max(0, length - capacity),
-        length,
-    )
+    assert (backlog.oldest_change_position, backlog.next_change_position) == (max(0, length - capacity), length)
     position = data.draw(st.integers(backlog.oldest_change_position, length))
     limit = data.draw(st.integers(0, 12))
     assert backlog.changes_since(position, limit) == entries[position : position + limit]
@@ -252,7 +226,4 @@ def test_skip_empties_the_backlog():
     backlog.mark_changes_lost()
     assert backlog.oldest_change_position == backlog.next_change_position == 2
     backlog.add(1, b"long" * 256)
-    assert (backlog.oldest_change_position, backlog.changes_since(2, 9)) == (
-        2,
-        [(1, b"long" * 256)],
-    )
+    assert (backlog.oldest_change_position, backlog.changes_since(2, 9)) == (2, [(1, b"long" * 256)])

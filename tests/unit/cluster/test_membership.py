@@ -10,18 +10,11 @@ from proxy.cluster import status
 from proxy.cluster.membership import NO_NEXT_HOP, Membership
 from proxy.cluster.messages import ClusterHeartbeat, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.limits.bounds import (
-    MAX_CLUSTER_NODES,
-    MAX_NODE_ID,
-    MAX_SHARING_TAG_BYTES,
-    MAX_SHARING_TAGS,
-)
+from proxy.limits.bounds import MAX_CLUSTER_NODES, MAX_NODE_ID, MAX_SHARING_TAG_BYTES, MAX_SHARING_TAGS
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 
 
-def heartbeat(
-    *neighbours: tuple[int, bool], wall: int = 0, enabled: bool = True
-) -> ClusterHeartbeat:
+def heartbeat(*neighbours: tuple[int, bool], wall: int = 0, enabled: bool = True) -> ClusterHeartbeat:
     return ClusterHeartbeat(wall, 0, 0, 0, True, False, 0, enabled, neighbours, ())
 
 
@@ -39,10 +32,7 @@ def new_membership(rerouting: bool = True) -> Membership:
         ({"peers": (1, 2)}, "node 1 is its own peer"),
         ({"peers": (2, 2)}, f"at most {MAX_CLUSTER_NODES - 1} peers, each once"),
         ({"peers": tuple(range(2, MAX_CLUSTER_NODES + 1))}, ""),
-        (
-            {"peers": tuple(range(2, MAX_CLUSTER_NODES + 2))},
-            f"at most {MAX_CLUSTER_NODES - 1} peers",
-        ),
+        ({"peers": tuple(range(2, MAX_CLUSTER_NODES + 2))}, f"at most {MAX_CLUSTER_NODES - 1} peers"),
         ({"tags": ("vip",) * MAX_SHARING_TAGS}, ""),
         ({"tags": ("vip",) * (MAX_SHARING_TAGS + 1)}, f"more than {MAX_SHARING_TAGS} sharing tags"),
         ({"tags": ("é" * (MAX_SHARING_TAG_BYTES // 2),)}, ""),
@@ -91,15 +81,8 @@ def test_clock_offsets_of_peers_are_tracked():
     membership.on_heartbeat(2, heartbeat(wall=5_000), 0, 8_000)
     membership.on_heartbeat(3, heartbeat(wall=8_100), 0, 8_000)
     assert membership.peers[2].clock_offset_ms == -3_000
-    assert (membership.worst_clock_offset_ms(3), membership.worst_clock_offset_ms(77)) == (
-        100,
-        3_000,
-    )
-    assert [membership.future_timestamp_tolerance_ms(node, 99) for node in (2, 3, 4)] == [
-        3_600_000,
-        99,
-        99,
-    ]
+    assert (membership.worst_clock_offset_ms(3), membership.worst_clock_offset_ms(77)) == (100, 3_000)
+    assert [membership.future_timestamp_tolerance_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]
     assert membership.future_timestamp_tolerance_ms(2, 9_000_000) == 9_000_000
 
 
@@ -139,9 +122,7 @@ def test_clusterer_commands_use_the_opensips_format():
     del trio.clusters[3]
     trio.run(2_000)
     nodes: Any = status.node_neighbours_report(cluster, trio.now)["Nodes"]
-    assert nodes[2] == {"node_id": 3, "Neighbours": []}, (
-        "the neighbours of an unreachable node are unknown"
-    )
+    assert nodes[2] == {"node_id": 3, "Neighbours": []}, "the neighbours of an unreachable node are unknown"
 
 
 def test_link_states_are_reported():
@@ -201,9 +182,7 @@ def test_cluster_status_reports_peer_state_and_lag():
 
 
 def test_cluster_status_reports_problems():
-    trio = ManualCluster(
-        3, cluster=7, tables=(3,), optional_tables=(1,), secret_fingerprint=b"the same on all."
-    )
+    trio = ManualCluster(3, cluster=7, tables=(3,), optional_tables=(1,), secret_fingerprint=b"the same on all.")
     trio.frame_filter = lambda source, target, frame: {source, target} != {1, 2}
     trio.clusters[2].anti_entropy.mark_initial_sync_complete("")
     assert trio.clusters[2].anti_entropy.describe_sync_state() == "synced"

@@ -5,25 +5,14 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.merge import (
-    LastWriterWinsCodec,
-    encode_non_tombstone_record,
-    encode_tombstone,
-    strip_version_header,
-)
+from proxy.cluster.merge import LastWriterWinsCodec, encode_non_tombstone_record, encode_tombstone, strip_version_header
 from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.versions.record_codec import merge_peer_record
 
 CODEC = LastWriterWinsCodec()
 VERSIONS = st.integers(1, 5)  # few values, so that they collide
 BODIES = st.one_of(
-    st.builds(
-        encode_non_tombstone_record,
-        VERSIONS,
-        st.integers(1, 3),
-        st.binary(max_size=2),
-        st.integers(0, 3),
-    ),
+    st.builds(encode_non_tombstone_record, VERSIONS, st.integers(1, 3), st.binary(max_size=2), st.integers(0, 3)),
     st.builds(encode_tombstone, VERSIONS, st.integers(1, 3)),
 )
 
@@ -94,12 +83,7 @@ def test_replica_expires_after_its_grace_period():
     assert CODEC.copy_without_expired_entries(body, 1, 100, 5, 0) is None
     assert CODEC.copy_without_expired_entries(body, 2, 104, 5, 0) is body
     assert CODEC.copy_without_expired_entries(body, 2, 105, 5, 0) is None
-    assert (
-        CODEC.copy_without_expired_entries(
-            encode_non_tombstone_record(7, 1, b"x"), 1, 10**9, 0, 10**9
-        )
-        is not None
-    )
+    assert CODEC.copy_without_expired_entries(encode_non_tombstone_record(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
 
 
 def test_old_tombstone_is_pruned():
@@ -112,15 +96,5 @@ def test_expired_record_is_not_inserted_but_replaces_an_older_one():
     cutoffs = RecordExpiryCutoffs(2, 200, 5, 0)
     over = encode_non_tombstone_record(7, 1, b"short", expires_at_s=100)
     assert merge_peer_record(CODEC, None, over, cutoffs) is None
-    assert (
-        merge_peer_record(
-            CODEC, encode_non_tombstone_record(6, 1, b"long", expires_at_s=900), over, cutoffs
-        )
-        == over
-    )
-    assert (
-        merge_peer_record(
-            CODEC, over, encode_non_tombstone_record(6, 1, b"long", expires_at_s=900), cutoffs
-        )
-        is None
-    )
+    assert merge_peer_record(CODEC, encode_non_tombstone_record(6, 1, b"long", expires_at_s=900), over, cutoffs) == over
+    assert merge_peer_record(CODEC, over, encode_non_tombstone_record(6, 1, b"long", expires_at_s=900), cutoffs) is None

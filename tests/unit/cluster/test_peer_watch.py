@@ -6,11 +6,7 @@ import pytest
 
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_watch import DialogReplicationMonitor
-from proxy.shm.shared_cluster_state import (
-    PEERS_IN_SYNC,
-    PEERS_RESYNC_PENDING,
-    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
-)
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
 
 WAIT_S = 20
@@ -59,10 +55,7 @@ def test_heartbeat_is_late_before_the_peer_counts_as_down(pair):
     assert pair.watch.evaluate_sync_state(pair.now, 0) == PEERS_IN_SYNC
     assert pair.watch.is_any_peer_heartbeat_late(pair.now)
     pair.frame_filter = deliver_all
-    assert (pair.after(1), pair.watch.is_any_peer_heartbeat_late(pair.now)) == (
-        PEERS_IN_SYNC,
-        False,
-    )
+    assert (pair.after(1), pair.watch.is_any_peer_heartbeat_late(pair.now)) == (PEERS_IN_SYNC, False)
 
 
 def test_node_without_traffic_waits_until_some_arrives(pair):
@@ -98,16 +91,12 @@ def test_quick_restart_of_a_peer_is_noticed_between_two_updates(pair):
 
 
 @pytest.mark.parametrize(
-    ("active", "base", "lag"),
-    [(1, WALL + 30_000, 30_000), (1, WALL + 99, 0), (2, 1, 0), (1, 0, 700)],
+    ("active", "base", "lag"), [(1, WALL + 30_000, 30_000), (1, WALL + 99, 0), (2, 1, 0), (1, 0, 700)]
 )
 def test_steady_clock_follows_the_active_node(pair, active, base, lag):
     """An earlier version has no steady clock, and its wall clock counts."""
     pair.skew_ms[1] = 700
-    (
-        pair.clusters[1].dialog_clock_minus_monotonic_ms,
-        pair.clusters[2].dialog_clock_minus_monotonic_ms,
-    ) = base, WALL
+    (pair.clusters[1].dialog_clock_minus_monotonic_ms, pair.clusters[2].dialog_clock_minus_monotonic_ms) = base, WALL
     pair.clusters[active].activate_sharing_tag("vip", pair.now, pair.wall(active))
     lags = []
     for _ in range(3):

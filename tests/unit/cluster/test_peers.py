@@ -21,12 +21,7 @@ from proxy.cluster.settings import make_secret_fingerprint
 from proxy.errors import BadClusterFrame
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.simulated_store import DESTINATIONS
-from tests.unit.cluster.future_frames import (
-    EXTRA_BYTES,
-    LATER_KIND,
-    future_variants,
-    with_extra_fields,
-)
+from tests.unit.cluster.future_frames import EXTRA_BYTES, LATER_KIND, future_variants, with_extra_fields
 from tests.unit.cluster.tape import Player, load, result
 
 
@@ -42,10 +37,7 @@ def state_of(pair: ManualCluster) -> list[object]:
             receiver.rejected_future_record_version,
         ),
         (sending.sent_backlog_position, sending.acked_backlog_position, sending.is_peer_synced),
-        (
-            cluster.replication.checksums_of_records.root_digest,
-            cluster.replication.version_clock.last_version,
-        ),
+        (cluster.replication.checksums_of_records.root_digest, cluster.replication.version_clock.last_version),
         (
             cluster.anti_entropy.incoming_snapshot,
             cluster.anti_entropy.outgoing_snapshot,
@@ -61,20 +53,12 @@ def hostile_frames(pair: ManualCluster) -> list[ClusterFrame]:
 
     def data(*records: tuple[int, bytes, bytes]) -> bytes:
         return encode_records(
-            CHANGE_BATCH_HEADER_STRUCT.pack(
-                pair.clusters[2].link_by_peer[1].receiver.applied_change_position
-            ),
+            CHANGE_BATCH_HEADER_STRUCT.pack(pair.clusters[2].link_by_peer[1].receiver.applied_change_position),
             [*records],
         )
 
     def frame(kind: int, body: bytes, sequence: int = 99, **other: int) -> ClusterFrame:
-        to = {
-            "cluster_id": 1,
-            "sender_node_id": 1,
-            "destination_node_id": 2,
-            "sender_start_epoch": epoch,
-            **other,
-        }
+        to = {"cluster_id": 1, "sender_node_id": 1, "destination_node_id": 2, "sender_start_epoch": epoch, **other}
         return ClusterFrame(kind, sequence=sequence, body=body, **to)
 
     return [
@@ -89,9 +73,7 @@ def hostile_frames(pair: ManualCluster) -> list[ClusterFrame]:
         frame(FrameKind.ACK, ReplicationAck(77, 1, True, True).encode(), 0),
         frame(
             FrameKind.SNAPSHOT_REQUEST,
-            SnapshotRequest(
-                1, pair.clusters[1].replication.checksums_of_records.bucket_checksums
-            ).encode()[:-1],
+            SnapshotRequest(1, pair.clusters[1].replication.checksums_of_records.bucket_checksums).encode()[:-1],
         ),
         frame(FrameKind.HELLO, b"?"),
         frame(FrameKind.WELCOME, bytes(17)),
@@ -102,9 +84,7 @@ def hostile_frames(pair: ManualCluster) -> list[ClusterFrame]:
         frame(FrameKind.DATA, data(good), sender_node_id=9),
         frame(FrameKind.DATA, data(good), destination_node_id=9),
         frame(FrameKind.BYE, b"", destination_node_id=1),
-        frame(
-            FrameKind.SNAPSHOT, encode_records(SNAPSHOT_HEADER_STRUCT.pack(5), [(77, b"key", b"x")])
-        ),
+        frame(FrameKind.SNAPSHOT, encode_records(SNAPSHOT_HEADER_STRUCT.pack(5), [(77, b"key", b"x")])),
         frame(FrameKind.DATA, data(good, (DESTINATIONS, b"", good[2]))),
     ]
 
@@ -134,9 +114,7 @@ def pair_with_fingerprints(first: bytes, second: bytes) -> ManualCluster:
 
 
 def test_nodes_with_different_secrets_do_not_sync_and_report_it():
-    pair = pair_with_fingerprints(
-        make_secret_fingerprint(b"one", 1), make_secret_fingerprint(b"another", 1)
-    )
+    pair = pair_with_fingerprints(make_secret_fingerprint(b"one", 1), make_secret_fingerprint(b"another", 1))
     pair.put(1, b"call")
     pair.run(125_000, 50)
     for number, peer in ((1, 2), (2, 1)):
@@ -147,19 +125,13 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
         assert not cluster.anti_entropy.is_synced()
         assert "its [node] secret differs from ours" in cluster.anti_entropy.describe_sync_state()
         text = f"node {peer}: its [node] secret differs from ours"
-        assert [
-            detail for event, detail in cluster.drain_log_events() if event == "node rejected"
-        ] == [text] * 3
+        assert [detail for event, detail in cluster.drain_log_events() if event == "node rejected"] == [text] * 3
         assert cluster.outbox.counters["hellos_refused"] > 100
     assert not pair.has_record(2, b"call")
-    assert (
-        not pair.sent(FrameKind.WELCOME) + pair.sent(FrameKind.DATA) + pair.sent(FrameKind.SNAPSHOT)
-    )
+    assert not pair.sent(FrameKind.WELCOME) + pair.sent(FrameKind.DATA) + pair.sent(FrameKind.SNAPSHOT)
     pair.clusters[1].activate_sharing_tag("vip", pair.now, WALL + pair.now)
     pair.run(100)
-    assert pair.clusters[2].sharing_tags.get("vip").active_node == 1, (
-        "sharing tags are still replicated"
-    )
+    assert pair.clusters[2].sharing_tags.get("vip").active_node == 1, "sharing tags are still replicated"
 
 
 @pytest.mark.parametrize("first", [b"", make_secret_fingerprint(b"one", 1)])
@@ -198,10 +170,7 @@ def test_recorded_stream_is_replayed_correctly(stream):
     assert player.play(frames[:-1]) == len(frames) - 1
     cluster = player.cluster
     receiver = cluster.link_by_peer[1].receiver
-    assert (receiver.state, cluster.anti_entropy.is_synced()) == (
-        ReplicationLinkState.FOLLOWING,
-        True,
-    )
+    assert (receiver.state, cluster.anti_entropy.is_synced()) == (ReplicationLinkState.FOLLOWING, True)
     assert player.play(frames[-1:]) == 1
     assert not cluster.membership.is_peer_alive(1, player.now), "the peer has sent BYE"
     assert result(cluster) == came_of_it
@@ -209,9 +178,7 @@ def test_recorded_stream_is_replayed_correctly(stream):
     assert not cluster.outbox.counters["bad_frames"]
     kinds = {frame[3] for frame in frames}
     since = {kind for kind in FrameKind if kind > FrameKind.BYE}
-    assert kinds >= set(FrameKind) - {FrameKind.SNAPSHOT_DEFERRED} - since, (
-        "the recording contains every frame kind"
-    )
+    assert kinds >= set(FrameKind) - {FrameKind.SNAPSHOT_DEFERRED} - since, "the recording contains every frame kind"
     assert cluster.outbox.counters["unknown_frames"] == sum(f[3] == LATER_KIND for f in frames)
 
 
@@ -226,10 +193,7 @@ def test_two_versions_share_a_cluster():
     pair.put(1, b"before 7", None)
     pair.run(2_000)
     one, two = pair.clusters[1], pair.clusters[2]
-    assert (
-        one.replication.checksums_of_records.root_digest
-        == two.replication.checksums_of_records.root_digest
-    )
+    assert one.replication.checksums_of_records.root_digest == two.replication.checksums_of_records.root_digest
     assert two.replication.checksums_of_records.live_record_count == 899
     assert two.link_by_peer[1].receiver.state == ReplicationLinkState.FOLLOWING
     assert two.anti_entropy.is_synced()
@@ -240,19 +204,12 @@ def test_two_versions_share_a_cluster():
 def test_frame_of_a_later_version_is_decoded():
     frame = ClusterFrame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4, b"body")
     read = decode_frame(with_extra_fields(encode_frame(frame)))
-    assert (read.kind, read.sender_node_id, read.sender_start_epoch, read.sequence) == (
-        FrameKind.HEARTBEAT,
-        1,
-        3,
-        4,
-    )
+    assert (read.kind, read.sender_node_id, read.sender_start_epoch, read.sequence) == (FrameKind.HEARTBEAT, 1, 3, 4)
     assert read.body == b"body" + EXTRA_BYTES
 
 
 def test_frame_version_zero_is_rejected():
-    data = bytearray(
-        with_extra_fields(encode_frame(ClusterFrame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4)))
-    )
+    data = bytearray(with_extra_fields(encode_frame(ClusterFrame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4))))
     data[2] = 0
     data[40:44] = crc32(bytes(data[:40])).to_bytes(4, "little")
     with pytest.raises(BadClusterFrame, match="version 0"):

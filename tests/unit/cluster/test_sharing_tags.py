@@ -37,8 +37,7 @@ def test_an_activation_has_an_epoch_above_all_seen():
 
 
 @pytest.mark.parametrize(
-    ("epoch", "holder"),
-    [((WALL + 60_001) << 16 | 2, 2), (2**64 - 1, NODE_ID_MASK_IN_TAG_EPOCH), (WALL << 16 | 2, 3)],
+    ("epoch", "holder"), [((WALL + 60_001) << 16 | 2, 2), (2**64 - 1, NODE_ID_MASK_IN_TAG_EPOCH), (WALL << 16 | 2, 3)]
 )
 def test_invalid_epoch_is_rejected(epoch, holder):
     one = tags()

@@ -48,10 +48,7 @@ def test_nodes_sync_although_each_welcome_arrives_after_the_next_hello(count, de
     while nodes.now < writes_ms:
         nodes.put(1 + nodes.now // STEP_MS % count, b"call%d" % nodes.now)
         nodes.step()
-    while (
-        nodes.peer_statuses() != {UP_TO_DATE_TEXT}
-        and nodes.now < ClusterTimers().resync_interval_ms
-    ):
+    while nodes.peer_statuses() != {UP_TO_DATE_TEXT} and nodes.now < ClusterTimers().resync_interval_ms:
         nodes.step()
     assert nodes.peer_statuses() == {UP_TO_DATE_TEXT}
     for _ in range(2 * delay_ms // STEP_MS):

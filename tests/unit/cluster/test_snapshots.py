@@ -16,20 +16,14 @@ from proxy.cluster.messages import (
     SnapshotRequest,
 )
 from proxy.cluster.settings import ClusterTimers
-from proxy.cluster.snapshots import (
-    choose_snapshot_source,
-    count_records_fitting_frame,
-    snapshot_checksum,
-)
+from proxy.cluster.snapshots import choose_snapshot_source, count_records_fitting_frame, snapshot_checksum
 from proxy.errors import LockTimeout, TableFull
 from proxy.limits import bounds
 from tests.support.cluster.frame_text import describe_frame
 from tests.support.cluster.manual_cluster import ManualCluster
 from tests.support.cluster.simulated_store import DESTINATIONS
 
-ONE, OTHER = (
-    (DESTINATIONS, key, encode_non_tombstone_record(1, 2, b"")) for key in (b"one", b"other")
-)
+ONE, OTHER = ((DESTINATIONS, key, encode_non_tombstone_record(1, 2, b"")) for key in (b"one", b"other"))
 
 
 def test_joiner_chooses_the_least_loaded_synced_donor():
@@ -39,11 +33,7 @@ def test_joiner_chooses_the_least_loaded_synced_donor():
 
 
 def test_joiners_spread_across_donors():
-    assert {choose_snapshot_source(node, [], {1, 2, 3}, {}, False) for node in (4, 5, 6)} == {
-        1,
-        2,
-        3,
-    }
+    assert {choose_snapshot_source(node, [], {1, 2, 3}, {}, False) for node in (4, 5, 6)} == {1, 2, 3}
 
 
 def test_node_with_a_baseline_asks_only_peers_it_lacks_changes_from():
@@ -54,10 +44,7 @@ def test_node_with_a_baseline_asks_only_peers_it_lacks_changes_from():
 def test_keys_count_towards_the_snapshot_frame_size():
     quarter = bytes(bounds.MAX_CLUSTER_SNAPSHOT_FRAME_BYTES // 4)
     assert count_records_fitting_frame([(DESTINATIONS, quarter, quarter)] * 3) == 2
-    assert (
-        count_records_fitting_frame([(DESTINATIONS, b"", b"")] * 9_000)
-        == bounds.MAX_REPLICATION_BATCH_RECORDS
-    )
+    assert count_records_fitting_frame([(DESTINATIONS, b"", b"")] * 9_000) == bounds.MAX_REPLICATION_BATCH_RECORDS
 
 
 class Scripted(ManualCluster):
@@ -84,10 +71,7 @@ class Scripted(ManualCluster):
     def request_snapshot(self, *nodes: int) -> None:
         for node in nodes:
             self.inject_frame(
-                FrameKind.SNAPSHOT_REQUEST,
-                node,
-                1,
-                SnapshotRequest(5, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
+                FrameKind.SNAPSHOT_REQUEST, node, 1, SnapshotRequest(5, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode()
             )
 
     def acknowledge(self, node: int, frames: int, gap: bool = False) -> None:
@@ -105,9 +89,7 @@ class Scripted(ManualCluster):
 
     def end(self, frames: int, *records: ReplicatedRecord) -> None:
         donor, head = self.current_request()
-        end = SnapshotEnd(
-            *SNAPSHOT_HEADER_STRUCT.unpack(head), len(records), snapshot_checksum([*records])
-        )
+        end = SnapshotEnd(*SNAPSHOT_HEADER_STRUCT.unpack(head), len(records), snapshot_checksum([*records]))
         self.inject_frame(FrameKind.SNAPSHOT_END, donor, 1, end.encode(), frames)
 
 
@@ -145,27 +127,19 @@ def test_joiner_tries_another_donor_and_reports_why_it_waits():
     nodes.run_and_collect(1_500)
     first, head = nodes.current_request()
     nodes.inject_frame(FrameKind.SNAPSHOT_DEFERRED, 5 - first, 1, head)
-    assert nodes.current_request() == (first, head), (
-        "a response from a node that was not asked is ignored"
-    )
+    assert nodes.current_request() == (first, head), "a response from a node that was not asked is ignored"
     nodes.inject_frame(FrameKind.SNAPSHOT_DEFERRED, first, 1, head)
     assert joiner.describe_sync_state() == f"not synced: node {first} is busy with another snapshot"
     assert nodes.run_and_collect() == [f"{5 - first} SNAPSHOT_REQUEST"]
     nodes.clusters[1].set_peers((first,), {})
-    assert (
-        joiner.describe_sync_state()
-        == f"not synced: node {5 - first} went down while sending its snapshot"
-    )
+    assert joiner.describe_sync_state() == f"not synced: node {5 - first} went down while sending its snapshot"
 
 
 @pytest.mark.parametrize("busy", [2, 3])
 def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
     nodes = Scripted()
     nodes.inject_frame(
-        FrameKind.SNAPSHOT_REQUEST,
-        5 - busy,
-        busy,
-        SnapshotRequest(5, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
+        FrameKind.SNAPSHOT_REQUEST, 5 - busy, busy, SnapshotRequest(5, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode()
     )
     nodes.run_and_collect(500)
     nodes.clusters[1].resync_now(nodes.now)
@@ -173,10 +147,7 @@ def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
     assert nodes.clusters[1].anti_entropy.describe_sync_state() == "comparing with node 2, 3"
     nodes.inject_frame(FrameKind.HELLO, busy, 1, HelloMessage(9, 0, 0, 0, (1,)).encode())
     problem = "it keeps the tables (1,) and we (1, 3)"
-    assert (
-        nodes.clusters[1].anti_entropy.describe_sync_state()
-        == f"comparing with node 2, 3; {problem}"
-    )
+    assert nodes.clusters[1].anti_entropy.describe_sync_state() == f"comparing with node 2, 3; {problem}"
 
 
 @pytest.mark.parametrize("frames", [2, 3])
@@ -220,10 +191,7 @@ def test_started_snapshot_is_not_requested_again_and_times_out_after_5_s():
     nodes.clusters[1].resync_now(nodes.now)
     nodes.run_and_collect()
     nodes.send_snapshot_frame(0, ONE)
-    assert (nodes.run_and_collect(4_950), joiner.is_transferring_snapshot) == (
-        ["2 SNAPSHOT_ACK"],
-        True,
-    )
+    assert (nodes.run_and_collect(4_950), joiner.is_transferring_snapshot) == (["2 SNAPSHOT_ACK"], True)
     assert (nodes.run_and_collect(50), joiner.is_transferring_snapshot) == ([], False)
 
 
@@ -235,10 +203,7 @@ def test_complete_snapshot_ends_a_quarantine_even_if_empty():
     nodes.run_and_collect()
     assert "its versions lead our clock" in cluster.anti_entropy.describe_sync_state()
     nodes.end(0)
-    assert (cluster.anti_entropy.is_synced(), cluster.link_by_peer[2].replication_stall_reason) == (
-        True,
-        "",
-    )
+    assert (cluster.anti_entropy.is_synced(), cluster.link_by_peer[2].replication_stall_reason) == (True, "")
 
 
 def test_node_that_cannot_resume_compares_at_once():
@@ -255,10 +220,7 @@ def test_failed_repair_is_reported_and_retried_soon(error):
     cluster = nodes.clusters[1]
     cluster.link_by_peer[2].receiver.next_resync_at = 0
     cluster.set_enabled(True)
-    assert (nodes.run_and_collect(), cluster.anti_entropy.is_synced()) == (
-        ["2 SNAPSHOT_REQUEST"],
-        True,
-    )
+    assert (nodes.run_and_collect(), cluster.anti_entropy.is_synced()) == (["2 SNAPSHOT_REQUEST"], True)
 
     def refuse(*record: object) -> None:
         raise error("no room")
@@ -303,10 +265,4 @@ def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes.put(1, b"call")
     cluster.replication.process_local_changes(nodes.now, nodes.wall(1))
     assert cluster.drain_outbox() == []
-    assert (
-        cluster.anti_entropy.is_transferring_snapshot,
-        link.receiver.rejected_future_record_version,
-    ) == (
-        False,
-        0,
-    )
+    assert (cluster.anti_entropy.is_transferring_snapshot, link.receiver.rejected_future_record_version) == (False, 0)

@@ -21,9 +21,7 @@ import pytest
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE
 from proxy.cluster.frames import decode_frame
-from proxy.cluster.messages import (
-    FrameKind,
-)
+from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import describe_peer_status
 from tests.support.cluster.frame_text import describe_frame, format_quotas
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
@@ -67,9 +65,7 @@ class TranscriptCluster(ManualCluster):
         end = self.now + ms
         while (at := min(self.next_iteration_at[number] for number in self.clusters)) <= end:
             self.now = max(at, self.now)
-            for number in [
-                cluster for cluster in self.clusters if self.next_iteration_at[cluster] <= self.now
-            ]:
+            for number in [cluster for cluster in self.clusters if self.next_iteration_at[cluster] <= self.now]:
                 self.run_node(number, self.clusters[number])
         self.now = end
 
@@ -89,9 +85,7 @@ class TranscriptCluster(ManualCluster):
             self.heartbeats[source] += 1
         else:
             text = describe_frame(frame) + " (lost)" * bool(lost)
-            self.sent_frames.setdefault((source, text), []).append(
-                (self.now - self.started_at, target)
-            )
+            self.sent_frames.setdefault((source, text), []).append((self.now - self.started_at, target))
         if lost:
             self.losses[lost] -= 1
         elif target in self.clusters:
@@ -106,21 +100,15 @@ class TranscriptCluster(ManualCluster):
         for command in line.split("; "):
             verb, *arguments = command.split()
             if verb != "run":
-                self.next_iteration_at, self.due = (
-                    dict.fromkeys(self.numbers, self.now) for _ in range(2)
-                )
-            COMMANDS[verb](
-                self, *(int(argument) if argument.isdigit() else argument for argument in arguments)
-            )
+                self.next_iteration_at, self.due = (dict.fromkeys(self.numbers, self.now) for _ in range(2))
+            COMMANDS[verb](self, *(int(argument) if argument.isdigit() else argument for argument in arguments))
         items = []
         for (source, text), when in self.sent_frames.items():
             targets = dict.fromkeys(str(target) for _, target in when)
             many = f" ({len(when)} until {when[-1][0]})" if len(when) > len(targets) else ""
             items.append(f"{when[0][0]} {source}>{''.join(targets)} {text}{many}")
         if self.heartbeats:
-            items.append(
-                "beats " + " ".join(str(self.heartbeats[number]) for number in self.numbers)
-            )
+            items.append("beats " + " ".join(str(self.heartbeats[number]) for number in self.numbers))
         self.sent_frames.clear()
         self.heartbeats.clear()
         return "; ".join([*items, *self.status_changes()])
@@ -130,26 +118,16 @@ class TranscriptCluster(ManualCluster):
         now, changes = {}, dict[str, list[str]]()
         for number, cluster in self.clusters.items():
             now[f"{number}"] = cluster.anti_entropy.describe_sync_state()
-            now[f"{number} of vip"] = (
-                f"held by {cluster.sharing_tags.get('vip').active_node or 'nobody'}"
-            )
+            now[f"{number} of vip"] = f"held by {cluster.sharing_tags.get('vip').active_node or 'nobody'}"
             now[f"{number} of calls"] = str(
-                cluster.profile_and_rate_limit_counts.sum_over_all_nodes(
-                    COUNT_KIND_DIALOG_PROFILE, b"trunk", self.now
-                )
+                cluster.profile_and_rate_limit_counts.sum_over_all_nodes(COUNT_KIND_DIALOG_PROFILE, b"trunk", self.now)
             )
             if number in self.quotas:
                 now[f"{number} of places"] = format_quotas(self.quotas[number].quota_by_gateway)
             for link in cluster.link_by_peer.values():
                 beat = cluster.membership.peers[link.peer_node_id].last_heartbeat
-                serves = (
-                    f", serves {beat.pending_snapshot_count}"
-                    if beat and beat.pending_snapshot_count
-                    else ""
-                )
-                now[f"{number} of {link.peer_node_id}"] = (
-                    describe_peer_status(cluster, link, self.now) + serves
-                )
+                serves = f", serves {beat.pending_snapshot_count}" if beat and beat.pending_snapshot_count else ""
+                now[f"{number} of {link.peer_node_id}"] = describe_peer_status(cluster, link, self.now) + serves
         for node, text in now.items():
             if self.states.get(node, INITIAL_STATUS.get(node[2:])) != text:
                 changes.setdefault(text, []).append(node)
@@ -160,9 +138,7 @@ class TranscriptCluster(ManualCluster):
 INITIAL_STATUS = {"of vip": "held by nobody", "of calls": "0"}
 
 
-def put(
-    cluster: TranscriptCluster, node: int, key: str, many: int = 1, size: int = 1, later: int = 0
-) -> None:
+def put(cluster: TranscriptCluster, node: int, key: str, many: int = 1, size: int = 1, later: int = 0) -> None:
     for number in range(many):
         cluster.put(node, b"%b%d" % (key.encode(), number), bytes(size), later)
 
@@ -175,45 +151,30 @@ COMMANDS: dict[str, Callable[..., object]] = {
     "start": lambda nodes, node, how="": nodes.boot(node, how == "kept"),
     "kill": lambda nodes, node: nodes.clusters.pop(node),
     "leave": lambda nodes, node, how="": nodes.leave(node, how == "idle"),
-    "activate": lambda nodes, node: nodes.clusters[node].activate_sharing_tag(
-        "vip", nodes.now, nodes.wall(node)
+    "activate": lambda nodes, node: nodes.clusters[node].activate_sharing_tag("vip", nodes.now, nodes.wall(node)),
+    "deactivate": lambda nodes, node: nodes.clusters[node].deactivate_sharing_tag("vip", nodes.now, nodes.wall(node)),
+    "count": lambda nodes, node, count: nodes.clusters[node].profile_and_rate_limit_counts.set_local_count(
+        COUNT_KIND_DIALOG_PROFILE, b"trunk", count
     ),
-    "deactivate": lambda nodes, node: nodes.clusters[node].deactivate_sharing_tag(
-        "vip", nodes.now, nodes.wall(node)
-    ),
-    "count": lambda nodes, node, count: nodes.clusters[
-        node
-    ].profile_and_rate_limit_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk", count),
     "enable": lambda nodes, node, on: nodes.clusters[node].set_enabled(on > 0),
-    "table": lambda nodes, node, on: nodes.clusters[node].set_table_replication(
-        DESTINATIONS, on > 0, nodes.now
-    ),
+    "table": lambda nodes, node, on: nodes.clusters[node].set_table_replication(DESTINATIONS, on > 0, nodes.now),
     "peers": lambda nodes, node, *peers: nodes.clusters[node].set_peers(peers, {}),
     "compare": lambda nodes, node: nodes.clusters[node].resync_now(nodes.now),
-    "forget": lambda nodes, node, key: nodes.stores[node].commit(
-        DESTINATIONS, key.encode(), None, ""
-    ),
+    "forget": lambda nodes, node, key: nodes.stores[node].commit(DESTINATIONS, key.encode(), None, ""),
     "clock": lambda nodes, node, ms: nodes.skew_ms.update({node: ms}),
     "ring": lambda nodes, node, size: setattr(nodes.stores[node], "ring", size),
-    "call": lambda nodes, node, name, times=1: [
-        nodes.quotas[node].call(name.encode()) for _ in range(times)
-    ],
+    "call": lambda nodes, node, name, times=1: [nodes.quotas[node].call(name.encode()) for _ in range(times)],
 }
 
 
 def play_transcript(nodes: str, *lines: str) -> str:
     """Run a transcript's commands and return the transcript that results."""
     settings = (part.partition("=") for part in nodes.split()[1:])
-    transcript = TranscriptCluster(
-        int(nodes.split()[0]), **{name: int(value or 1) for name, _, value in settings}
-    )
+    transcript = TranscriptCluster(int(nodes.split()[0]), **{name: int(value or 1) for name, _, value in settings})
     out = [nodes]
     for line in lines:
         if not line.startswith("  "):
-            out += [
-                line,
-                fill(transcript.run_line(line), WIDTH, initial_indent="  ", subsequent_indent="  "),
-            ]
+            out += [line, fill(transcript.run_line(line), WIDTH, initial_indent="  ", subsequent_indent="  ")]
     for number, cluster in sorted(transcript.clusters.items()):
         counted = sorted((+cluster.outbox.counters).items())
         ago = transcript.wall(number) - cluster.replication.fully_replicated_until_ms

@@ -25,9 +25,7 @@ ALIAS = 'if (alias_db_lookup("dbaliases")) exit; sl_send_reply(404, "Passed");'
 
 
 def converted_settings(directory, text):
-    return tomllib.loads(
-        convert_text(directory, text, "kamailio.cfg").output_text_by_file_name["sipherd.toml"]
-    )
+    return tomllib.loads(convert_text(directory, text, "kamailio.cfg").output_text_by_file_name["sipherd.toml"])
 
 
 @pytest.mark.parametrize("lines", [BLOCKLIST, GROUP, ALIAS])
@@ -48,10 +46,7 @@ def test_query_fails_closed_only_at_limits_that_the_old_server_lacks(tmp_path, l
 def test_http_request_fails_closed_only_at_limits_that_the_old_server_lacks(monkeypatch):
     monkeypatch.setattr(access, "sipherd", http_lookup, raising=False)
     for failure in (http_lookup.LOOKUP_TIMED_OUT, http_lookup.LOOKUP_UNREACHABLE):
-        assert (
-            access.raise_if_query_hit_limit(None, http_lookup.failed_http_result(failure)).status
-            == 0
-        )
+        assert access.raise_if_query_hit_limit(None, http_lookup.failed_http_result(failure)).status == 0
     for result in (
         http_lookup.failed_http_result(http_lookup.LOOKUP_RESPONSE_TOO_LARGE),
         http_lookup.failed_http_result(http_lookup.LOOKUP_LIMIT_EXCEEDED),
@@ -77,10 +72,7 @@ def test_drouting_fails_over_with_the_number_that_it_has_routed(tmp_path):
     text = """route { strip(2); do_routing(0); append_hf("X-Number: $rU\\r\\n");
             t_on_failure("F"); t_relay(); }
         failure_route[F] { if (use_next_gw()) t_relay(); }"""
-    members = {
-        "a": {"uri": "sip:192.0.2.7", "prefix": "99"},
-        "b": {"uri": "sip:192.0.2.8", "strip": 2, "prefix": "0"},
-    }
+    members = {"a": {"uri": "sip:192.0.2.7", "prefix": "99"}, "b": {"uri": "sip:192.0.2.8", "strip": 2, "prefix": "0"}}
     keeps_uri = converted_settings(tmp_path, text)["gateways"]["dr_gateways"]["keep_uri"]
     gateways = {"carriers": {"members": members, "keep_uri": keeps_uri}}
     kit = converted_kit(tmp_path, text, gateways=gateways, routes={"49": ["a", "b"]})
@@ -112,10 +104,7 @@ def test_gateway_that_sent_the_request_sets_the_attributes(tmp_path):
 
 
 def test_url_with_text_from_the_request_is_valid():
-    assert (
-        access.normalize_http_url("192.0.2.80/a?name=J\xf6 B%2B")
-        == "http://192.0.2.80/a?name=J%C3%B6%20B%2B"
-    )
+    assert access.normalize_http_url("192.0.2.80/a?name=J\xf6 B%2B") == "http://192.0.2.80/a?name=J%C3%B6%20B%2B"
 
 
 def test_statement_may_name_a_connection_to_the_same_database(tmp_path):
@@ -184,8 +173,7 @@ def test_opensips_loads_no_credential_from_a_null_or_empty_column(tmp_path):
     lines += 'if ($avp(a) == NULL && $avp(b) == NULL) send_reply(404, "Only $avp(c)");'
     kit = converted_kit(tmp_path, head + f"route {{ {lines} }}")
     kit.database.script(
-        "CREATE TABLE people (username, ha1, a, b, c);"
-        "INSERT INTO people VALUES ('alice', 'secret', NULL, '', 'x')"
+        "CREATE TABLE people (username, ha1, a, b, c);INSERT INTO people VALUES ('alice', 'secret', NULL, '', 'x')"
     )
     assert "404 Only x" in call(kit, "sip:1@example.com", password="secret")
 
@@ -199,9 +187,7 @@ def test_opensips_loads_no_credential_from_a_null_or_empty_column(tmp_path):
         ("listen=udp:10.0.0.1", False, False),
     ],
 )
-def test_http_error_that_an_old_opensips_rejects_is_reported(
-    tmp_path, head, is_tested, is_reported
-):
+def test_http_error_that_an_old_opensips_rejects_is_reported(tmp_path, head, is_tested, is_reported):
     lookup = 'rest_get("http://10.0.0.2/allowed", "$var(body)")'
     line = f"if (!{lookup}) exit;" if is_tested else f"{lookup};"
     files = convert_text(tmp_path, f"{head}\nroute {{ {line} t_relay(); }}")

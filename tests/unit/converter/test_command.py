@@ -23,12 +23,7 @@ from converter.output.code import (
     regex_literal,
     split_outside_brackets,
 )
-from converter.output.layout import (
-    IfNode,
-    PythonFunctionWriter,
-    SimpleStatementNode,
-    wrap_statement,
-)
+from converter.output.layout import IfNode, PythonFunctionWriter, SimpleStatementNode, wrap_statement
 from converter.output.policy import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
 from converter.script import preprocessor, reading
 from converter.script.reading import MAX_SCRIPT_BYTES
@@ -95,10 +90,7 @@ def test_a_value_from_the_command_line_keeps_its_bytes(tmp_path):
     ("text", "said"),
     [
         (None, "x.cfg is not a file: give the path of opensips.cfg or kamailio.cfg"),
-        (
-            "route[X] { exit; }\nonreply_route { exit; }\n",
-            "x.cfg has no main route: convert the file that includes it",
-        ),
+        ("route[X] { exit; }\nonreply_route { exit; }\n", "x.cfg has no main route: convert the file that includes it"),
         (
             '# a page\f\n  loadmodule "app_python3.so" \n',
             'x.cfg:2: the routing logic is in an external script: loadmodule "app_python3.so". '
@@ -145,11 +137,7 @@ def test_oversized_script_is_rejected(tmp_path):
 
 def test_recursive_include_is_reported(tmp_path):
     made = convert_text(tmp_path, 'include_file "x.cfg"\n' + ROUTE.format("t_relay();"), "x.cfg")
-    decision = next(
-        line_report
-        for line_report in made.line_reports
-        if line_report.report_entry.verdict == "to decide"
-    )
+    decision = next(line_report for line_report in made.line_reports if line_report.report_entry.verdict == "to decide")
     assert decision.report_entry.explanation == "x.cfg includes itself, or too many files"
     assert body(made).strip() == "request.relay()"
 
@@ -166,9 +154,7 @@ def test_quoted_text_and_side_effects_are_not_simplified():
 
     assert split_outside_brackets("""a == b'"' or b""", (" or ",)) == ["""a == b'"'""", " or b"]
     assert negate_expression(compared('f("a == b") is x')).text == 'not f("a == b") is x'
-    assert (
-        logical_or(compared("f(request) == 1"), compared("f(request) == 2")).text.count("f(") == 2
-    )
+    assert logical_or(compared("f(request) == 1"), compared("f(request) == 2")).text.count("f(") == 2
     other, same = compared('request.method != "BYE"'), compared('request.method in ("BYE", "INFO")')
     assert logical_and(other, same).text == f"{other.text} and {same.text}"
     assert eval(regex_literal("a\\")) == "a\\"
@@ -248,17 +234,10 @@ def test_long_string_is_wrapped_at_spaces_or_at_the_line_limit(tmp_path):
 def test_code_that_fits_on_one_line_is_not_wrapped(length):
     word = "a" * length
     writer = PythonFunctionWriter({})
-    writer.write_body(
-        [IfNode(PythonExpression(f"{word} or b"), [SimpleStatementNode(f"{word}()", "note")], [])],
-        1,
-    )
+    writer.write_body([IfNode(PythonExpression(f"{word} or b"), [SimpleStatementNode(f"{word}()", "note")], [])], 1)
     others = PythonFunctionWriter({})
     others.write_body([SimpleStatementNode(f"f({word})", comments=["# c", f"# {word[1:]} b"])], 1)
-    assert (
-        (f"    # {word[1:]} b" in others.lines)
-        == (f"    f({word})" in others.lines)
-        == (length <= 93)
-    )
+    assert (f"    # {word[1:]} b" in others.lines) == (f"    f({word})" in others.lines) == (length <= 93)
     head, noted = f"    if {word} or b:", f"        {word}()  # note"
     assert (writer.lines[0] == head) == (len(head) <= 100)
     assert (writer.lines[-1] == noted) == (len(noted) <= 100)
@@ -318,11 +297,7 @@ def test_generated_tests_use_the_first_domain_or_address(tmp_path, head, domain)
     assert made.primary_sip_domain == domain
     assert not made.output_text_by_file_name["convert.txt"].startswith("\n")
     # the script follows no Route header
-    assert (
-        "Route"
-        not in made.output_text_by_file_name["convert.txt"]
-        + made.output_text_by_file_name["routing.py"]
-    )
+    assert "Route" not in made.output_text_by_file_name["convert.txt"] + made.output_text_by_file_name["routing.py"]
 
 
 def test_generated_tests_have_a_dummy_gateway_for_each_set(tmp_path):
@@ -345,9 +320,7 @@ modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
 """
     made = convert_text(Path(), head + ROUTE.format("t_relay();"))
     assert 'tls = ["10.0.0.1:5061"]' in made.output_text_by_file_name["sipherd.toml"]
-    assert (
-        f'[tls]\ncertificate = "{tmp_path}/a.pem"' in made.output_text_by_file_name["sipherd.toml"]
-    )
+    assert f'[tls]\ncertificate = "{tmp_path}/a.pem"' in made.output_text_by_file_name["sipherd.toml"]
     assert "b.pem was not found: set it in [tls]" in made.output_text_by_file_name["convert.txt"]
 
 
@@ -356,7 +329,5 @@ def test_names_used_by_policy_helpers_are_reserved():
     table = symtable.symtable("\n\n".join(SOURCE_BY_HELPER_FUNCTION.values()), "helpers", "exec")
     found = {name for child in table.get_children() for name in child.get_globals()}
     assert {
-        name
-        for name in {*SOURCE_BY_HELPER_FUNCTION, *IMPORT_LINE_BY_NAME, *found}
-        if name.islower()
+        name for name in {*SOURCE_BY_HELPER_FUNCTION, *IMPORT_LINE_BY_NAME, *found} if name.islower()
     } <= RESERVED_PYTHON_NAMES

@@ -18,13 +18,7 @@ from converter.compare.comparison import (
     write_script_without_missing_modules,
 )
 from converter.compare.message_diff import find_differences
-from converter.compare.scenarios import (
-    MAX_STEPS_PER_SCENARIO,
-    CapturedMessage,
-    Scenario,
-    ScenarioPlayer,
-    TransportFlow,
-)
+from converter.compare.scenarios import MAX_STEPS_PER_SCENARIO, CapturedMessage, Scenario, ScenarioPlayer, TransportFlow
 from converter.conversion import convert_script
 from converter.script.preprocessor import Preprocessor
 from proxy.errors import SipherdError
@@ -47,9 +41,7 @@ def play(directory: Path, handler: str, scenario: Scenario) -> list[str]:
     """Return the step names of a scenario, played to a policy with one line in its handler."""
     head = "import sipherd\n@sipherd.on_request\nasync def handle(request):\n"
     (directory / "routing.py").write_text(f"{head}    {handler}\n")
-    player = ScenarioPlayer(
-        KitNetwork(PolicyKit(directory / "routing.py", users={"alice": "secret"})), "example.com"
-    )
+    player = ScenarioPlayer(KitNetwork(PolicyKit(directory / "routing.py", users={"alice": "secret"})), "example.com")
     return [name.removesuffix(" from 192.0.2.50") for name, _ in player.play(scenario)]
 
 
@@ -62,10 +54,7 @@ def play(directory: Path, handler: str, scenario: Scenario) -> list[str]:
             " in-dialog ACK, in-dialog callee:BYE, 200 to BYE from 10.77.0.1",
         ),
         ({"responses": ["486"]}, "INVITE, 486 to INVITE, ACK"),
-        (
-            {"responses": ["180 CANCEL"]},
-            "INVITE, 180 to INVITE, CANCEL, 200 to CANCEL, 487 to INVITE, ACK",
-        ),
+        ({"responses": ["180 CANCEL"]}, "INVITE, 180 to INVITE, CANCEL, 200 to CANCEL, 487 to INVITE, ACK"),
         ({"responses": [""], "wait_s": 35}, "INVITE, timer, ACK"),
         ({"responses": [""], "wait_s": 5}, "INVITE"),
     ],
@@ -93,9 +82,7 @@ def test_caller_responds_to_one_challenge_only(tmp_path):
 
 def test_scenario_ends_if_the_server_retries_for_ever(tmp_path):
     scenario = Scenario("", "MESSAGE", BOB, responses=["404"])
-    assert (
-        len(play(tmp_path, "while True: await request.relay()", scenario)) <= MAX_STEPS_PER_SCENARIO
-    )
+    assert len(play(tmp_path, "while True: await request.relay()", scenario)) <= MAX_STEPS_PER_SCENARIO
 
 
 def edited(old: bytes, new: bytes) -> CapturedMessage:
@@ -106,10 +93,7 @@ def edited(old: bytes, new: bytes) -> CapturedMessage:
 @pytest.mark.parametrize(
     ("other", "line"),
     [
-        (
-            edited(b"sip:1@a SIP", b"sip:2@a SIP"),
-            "+udp 192.0.2.100:5060 > 192.0.2.50:5060 INVITE sip:2@a",
-        ),
+        (edited(b"sip:1@a SIP", b"sip:2@a SIP"), "+udp 192.0.2.100:5060 > 192.0.2.50:5060 INVITE sip:2@a"),
         (INVITE._replace(flow=FLOW._replace(transport="tcp")), "+tcp "),
         (INVITE._replace(flow=FLOW._replace(peer=("192.0.2.50", 5070))), "192.0.2.50:5070"),
         (INVITE._replace(flow=FLOW._replace(server=("192.0.2.9", 5060))), "+udp 192.0.2.9:5060"),
@@ -201,12 +185,7 @@ request_route { moon_is_full(); }
         write_script_without_missing_modules(lines, "kamailio", file)
     assert [*filter(None, file.read_text().split("\n"))] == [
         f'#!define DB "text://{tmp_path}/tables"',
-        *(
-            "listen=udp:127.0.0.1:5070",
-            "listen=tcp:127.0.0.1:5070",
-            "children=1",
-            "log_stderror=yes",
-        ),
+        *("listen=udp:127.0.0.1:5070", "listen=tcp:127.0.0.1:5070", "children=1", "log_stderror=yes"),
         *("auto_aliases=no", 'loadmodule "db_text.so"', 'loadmodule "sl.so" # honeymoon'),
         f'# modparam("usrloc", "db_url", "text://{tmp_path}/tables")',
         "request_route { moon_is_full(); }",

@@ -31,10 +31,7 @@ def office(tmp_path):
 
 def call(kit: PolicyKit, user: str) -> list[str]:
     caller = {"caller": "sip:alice@office.example.com", "password": "secret"}
-    return [
-        str(datagram)
-        for datagram in kit.request("INVITE", f"sip:{user}@office.example.com", **caller)
-    ]
+    return [str(datagram) for datagram in kit.request("INVITE", f"sip:{user}@office.example.com", **caller)]
 
 
 def test_the_policy_does_what_the_script_did(office):
@@ -63,14 +60,8 @@ def test_failure_route_logic_runs_after_the_relay(tmp_path):
 def test_report_covers_every_script_line(tmp_path, names):
     made = convert_text(tmp_path, OFFICE.read_bytes(), "office.cfg", **names)
     lines = OFFICE.read_text().splitlines()
-    says = {
-        number
-        for number, line in enumerate(lines, 1)
-        if line.strip() and not re.match(r"\s*#(?!!)", line)
-    }
-    assert sorted(line_report.source_line.number for line_report in made.line_reports) == sorted(
-        says
-    )
+    says = {number for number, line in enumerate(lines, 1) if line.strip() and not re.match(r"\s*#(?!!)", line)}
+    assert sorted(line_report.source_line.number for line_report in made.line_reports) == sorted(says)
     report = made.output_text_by_file_name["convert.txt"]
     covered = set()
     for first, last in re.findall(r"^ +office\.cfg:(\d+)(?:-(\d+))?  ", report, re.MULTILINE):
@@ -101,9 +92,7 @@ REPORTED = [
 
 def test_report_gives_the_outcome_of_each_line(tmp_path):
     made = convert_text(tmp_path, "".join(f"{line}\n" for line, _ in REPORTED))
-    assert [line_report.report_entry.explanation for line_report in made.line_reports] == [
-        said for _, said in REPORTED
-    ]
+    assert [line_report.report_entry.explanation for line_report in made.line_reports] == [said for _, said in REPORTED]
 
 
 @pytest.mark.parametrize(
@@ -116,9 +105,7 @@ def test_report_gives_the_outcome_of_each_line(tmp_path):
     ],
 )
 def test_preloaded_route_is_rejected_unless_the_script_handles_it(tmp_path, text, is_refused):
-    assert (
-        REFUSAL in convert_text(tmp_path, text).output_text_by_file_name["routing.py"]
-    ) == is_refused
+    assert (REFUSAL in convert_text(tmp_path, text).output_text_by_file_name["routing.py"]) == is_refused
 
 
 def test_passwords_do_not_appear_in_the_report(tmp_path, capsys):
@@ -131,11 +118,7 @@ def test_passwords_do_not_appear_in_the_report(tmp_path, capsys):
 def test_startup_route_actions_need_a_manual_decision(tmp_path):
     text = 'startup_route {\n\txlog("up");\n\traise_event("up", "mq:guest:s3cret@192.0.2.9");\n}\n'
     made = convert_text(tmp_path, text + ROUTE.format("t_relay();"))
-    (decision,) = [
-        line_report
-        for line_report in made.line_reports
-        if line_report.report_entry.verdict == "to decide"
-    ]
+    (decision,) = [line_report for line_report in made.line_reports if line_report.report_entry.verdict == "to decide"]
     assert decision.source_line.number == 1
     assert "s3cret" not in made.output_text_by_file_name["convert.txt"]
 
@@ -166,11 +149,7 @@ def test_unknown_function_causes_a_500(tmp_path):
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     assert kit.request("MESSAGE", "sip:bob@127.0.0.1")[-1].line == "500 Server Internal Error"
     assert 'opensips.cfg:2 moon_is_full("x")' in " ".join(kit.log)
-    (decision,) = [
-        line_report
-        for line_report in made.line_reports
-        if line_report.report_entry.verdict == "to decide"
-    ]
+    (decision,) = [line_report for line_report in made.line_reports if line_report.report_entry.verdict == "to decide"]
     assert (decision.source_line.number, decision.report_entry.severity) == (2, "safety")
 
 
@@ -188,12 +167,7 @@ def test_unparsable_block_raises_at_run_time(tmp_path):
     [
         (0, 1, "request.add_path()", []),
         (0, 0, "request.add_path()", ["the upstream registrar must support Path (RFC 3327)"]),
-        (
-            2,
-            1,
-            "raise",
-            ['mid_registrar_save("location"): this mid-registrar feature is not supported'],
-        ),
+        (2, 1, "raise", ['mid_registrar_save("location"): this mid-registrar feature is not supported']),
     ],
 )
 def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions):
@@ -224,18 +198,11 @@ def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions
 def test_rtpengine_codec_flags_are_converted(tmp_path, flags, ours, decisions):
     offer = f'$var(flags) = "codec-strip=opus";\nrtpengine_offer("{flags}");\nt_relay();'
     made = convert_text(
-        tmp_path,
-        ROUTE.format(f'if (!is_method("INVITE") || has_totag()) exit;\nrecord_route();{offer}'),
+        tmp_path, ROUTE.format(f'if (!is_method("INVITE") || has_totag()) exit;\nrecord_route();{offer}')
     )
     assert f"anchor_media(request{ours and ', '}{ours})" in body(made)
     assert (
-        len(
-            [
-                line_report
-                for line_report in made.line_reports
-                if line_report.report_entry.verdict == "to decide"
-            ]
-        )
+        len([line_report for line_report in made.line_reports if line_report.report_entry.verdict == "to decide"])
         == decisions
     )
 
@@ -252,8 +219,7 @@ modparam("rtimer", "exec", "timer=ta;route=CLEAN")
 
 
 @pytest.mark.parametrize(
-    ("settings", "head", "seconds"),
-    [("", "timer_route[clean, 300]", 300), (CLOCK, "route[CLEAN]", 60)],
+    ("settings", "head", "seconds"), [("", "timer_route[clean, 300]", 300), (CLOCK, "route[CLEAN]", 60)]
 )
 def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
     work = 'sql_query("cb", "DELETE FROM desk WHERE free > 5");\n\tif ($sht(a=>x)) exit;'
@@ -261,17 +227,12 @@ def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
     script = f"{settings}{ROUTE.format('t_relay();')}{head} {{\n\t{work}\n\t$sht(a=>x) = 1;\n}}\n"
     made = convert_text(tmp_path, script, "kamailio.cfg")
     assert lint_errors(tmp_path) == []
-    assert (
-        f"@sipherd.every({seconds})\nasync def clean(server"
-        in made.output_text_by_file_name["routing.py"]
-    )
+    assert f"@sipherd.every({seconds})\nasync def clean(server" in made.output_text_by_file_name["routing.py"]
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     kit.database.script("CREATE TABLE desk (free); INSERT INTO desk VALUES (1), (9);")
     kit.advance(seconds + 1)
     assert kit.database.connection.execute("SELECT free FROM desk").fetchall() == [(1,)]
-    assert "to decide" not in {
-        line_report.report_entry.verdict for line_report in made.line_reports
-    }
+    assert "to decide" not in {line_report.report_entry.verdict for line_report in made.line_reports}
 
 
 def test_startup_route_that_must_run_only_once_is_reported(tmp_path):
@@ -300,9 +261,7 @@ def test_timer_route_keeps_variables_and_calls_routes(tmp_path):
 @pytest.mark.parametrize("needs", ['exec("rm x");', 'if ($si == "192.0.2.1") exit;'])
 def test_unsupported_timer_route_needs_a_manual_decision(tmp_path, needs):
     work = f'{needs}\n\tavp_db_query("DELETE FROM desk WHERE free > 5");'
-    made = convert_text(
-        tmp_path, f"{ROUTE.format('t_relay();')}timer_route[clean, 300] {{\n\t{work}\n}}\n"
-    )
+    made = convert_text(tmp_path, f"{ROUTE.format('t_relay();')}timer_route[clean, 300] {{\n\t{work}\n}}\n")
     assert "@sipherd.every" not in made.output_text_by_file_name["routing.py"]
     assert "to decide" in {line_report.report_entry.verdict for line_report in made.line_reports}
 
@@ -347,9 +306,7 @@ def test_edge_proxy_with_its_own_password_table(tmp_path):
 
     def register(user, password):
         aor, contact = f"sip:{user}@example.com", {"Contact": f"<sip:{user}@192.0.2.1>"}
-        sent = kit.request(
-            "REGISTER", "sip:example.com", caller=aor, to=aor, headers=contact, password=password
-        )
+        sent = kit.request("REGISTER", "sip:example.com", caller=aor, to=aor, headers=contact, password=password)
         return sent[-1].message
 
     assert register("alice", "guess").status == 401
@@ -390,11 +347,7 @@ def test_includes_are_followed_and_missing_ones_named(tmp_path):
     made = convert_text(tmp_path / "a", text)
     assert body(made).strip() == 'request.reply(404, "No")'
     assert f"  {tmp_path}/more.cfg:1  routing.py" in made.output_text_by_file_name["convert.txt"]
-    (decision,) = [
-        line_report
-        for line_report in made.line_reports
-        if line_report.report_entry.verdict == "to decide"
-    ]
+    (decision,) = [line_report for line_report in made.line_reports if line_report.report_entry.verdict == "to decide"]
     assert decision.report_entry.explanation == "gone.cfg was not found: add it and convert again"
 
 
@@ -458,9 +411,7 @@ def test_processing_stops_after_a_digest_challenge(tmp_path, end):
     convert_text(tmp_path, text)
     assert lint_errors(tmp_path) == []
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"alice": "right"})
-    (sent,) = kit.request(
-        "REGISTER", "sip:127.0.0.1", caller="sip:alice@127.0.0.1", to="sip:alice@127.0.0.1"
-    )
+    (sent,) = kit.request("REGISTER", "sip:127.0.0.1", caller="sip:alice@127.0.0.1", to="sip:alice@127.0.0.1")
     assert sent.message.status == 401
     assert kit.count("registrar:accepted_regs") == 0
 
@@ -513,14 +464,11 @@ def test_descr_text_is_not_part_of_a_parameter_value(tmp_path):
         "$du = 'sip:' + $sel(cfg_get.box.ip);\nt_relay();"
     )
     assert (
-        'BOX_IP = "10.0.0.7"\n'
-        in convert_text(tmp_path, text, "kamailio.cfg").output_text_by_file_name["routing.py"]
+        'BOX_IP = "10.0.0.7"\n' in convert_text(tmp_path, text, "kamailio.cfg").output_text_by_file_name["routing.py"]
     )
 
 
-@pytest.mark.parametrize(
-    "url", ["redis://127.0.0.1:6379", "mysql://u:pw@[% host %]/db", "mysql://u:pw@10.0.0.1/db"]
-)
+@pytest.mark.parametrize("url", ["redis://127.0.0.1:6379", "mysql://u:pw@[% host %]/db", "mysql://u:pw@10.0.0.1/db"])
 def test_any_database_url_passes_the_check(tmp_path, url):
     text = f'modparam("dialog", "db_url", "{url}")\nmodparam("dialog", "db_mode", 1)\n'
     made = convert_text(tmp_path, text + ROUTE.format('create_dialog("B");\nt_relay();'))
@@ -536,24 +484,17 @@ def test_script_using_another_language_engine_is_rejected(tmp_path):
 
 
 def test_every_name_is_defined_and_only_the_public_api_is_imported(tmp_path):
-    policy = convert_text(tmp_path, OFFICE.read_bytes(), "office.cfg").output_text_by_file_name[
-        "routing.py"
-    ]
+    policy = convert_text(tmp_path, OFFICE.read_bytes(), "office.cfg").output_text_by_file_name["routing.py"]
     assert re.findall(r"(?m)^(?:from|import) (sipherd|proxy|workers)", policy) == ["sipherd"]
     assert lint_errors(tmp_path) == []
 
 
 def test_non_numeric_user_fails_numeric_comparisons(tmp_path):
-    text = (
-        "if ($rU > 100 && $rU < 200) {\n\tsend_reply(404, 'No');\n\texit;\n}\nsend_reply(486, 'B');"
-    )
+    text = "if ($rU > 100 && $rU < 200) {\n\tsend_reply(404, 'No');\n\texit;\n}\nsend_reply(486, 'B');"
     convert_text(tmp_path, 'loadmodule "kex.so"\n' + ROUTE.format(text))
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     answers = {name: kit.request("INVITE", f"sip:{name}@127.0.0.1") for name in ("bob", "150")}
-    assert {name: sent[-1].message.status for name, sent in answers.items()} == {
-        "bob": 486,
-        "150": 404,
-    }
+    assert {name: sent[-1].message.status for name, sent in answers.items()} == {"bob": 486, "150": 404}
 
 
 @pytest.mark.parametrize(
@@ -596,8 +537,4 @@ def test_variable_may_have_a_long_chain_of_transformations(tmp_path):
     row = "{s.trim}" * 30 + "{s.tolower}"
     made = convert_text(tmp_path, f"route {{ $rU = $(fU{row}); t_relay(); }}")
     assert "lower" in made.output_text_by_file_name["routing.py"].partition("def on_request")[2]
-    assert not [
-        line_report
-        for line_report in made.line_reports
-        if line_report.report_entry.verdict == "to decide"
-    ]
+    assert not [line_report for line_report in made.line_reports if line_report.report_entry.verdict == "to decide"]

@@ -23,13 +23,7 @@ from converter.conversion import (
 )
 from converter.output.report import POINTER_TO_DIFFERENCES_DOC
 from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
-from tests.support.convert.condensed_output import (
-    BOILERPLATE,
-    WIDTH,
-    folded,
-    section_of,
-    statements,
-)
+from tests.support.convert.condensed_output import BOILERPLATE, WIDTH, folded, section_of, statements
 from tests.support.convert.conversion import METHOD_CHECK, REFUSAL, convert_text, lint_errors
 from tests.support.recorded import recorded, sections
 
@@ -48,9 +42,7 @@ def shown(directory: Path, title: str, files: str) -> str:
     for name, text in zip(more[::2], more[1::2], strict=True):
         (directory / name).parent.mkdir(exist_ok=True)
         (directory / name).write_text(text[1:] + "\n")
-    made = convert_text(
-        directory, script + "\nroute { t_relay(); }" * (not MAIN.search(files)), "x.cfg"
-    )
+    made = convert_text(directory, script + "\nroute { t_relay(); }" * (not MAIN.search(files)), "x.cfg")
     report, settings = (
         made.output_text_by_file_name["convert.txt"],
         made.output_text_by_file_name["sipherd.toml"] + "\n",
@@ -61,11 +53,7 @@ def shown(directory: Path, title: str, files: str) -> str:
     if "report" not in title:
         report = re.split("Carried over:|Nothing to do:", report)[0]
         report = re.sub("For you to decide.*|The conversion is.*|\n      .*", "", report)
-    policy = re.sub(
-        r"(?m)^(?:from|import) .*",
-        "",
-        made.output_text_by_file_name["routing.py"].split('"""', 2)[2],
-    )
+    policy = re.sub(r"(?m)^(?:from|import) .*", "", made.output_text_by_file_name["routing.py"].split('"""', 2)[2])
     remarks = (
         NOTE_NO_LISTEN_ADDRESS,
         NOTE_UNCONVERTED_STATEMENTS,
@@ -76,9 +64,7 @@ def shown(directory: Path, title: str, files: str) -> str:
     )
     for usual in (*BOILERPLATE, REFUSAL, *remarks, *SOURCE_BY_HELPER_FUNCTION.values()):
         report, settings, policy = (each.replace(usual, "") for each in (report, settings, policy))
-    tables = [
-        section_of(each, WIDTH) if " = " in each else each for each in settings.split("\n\n")[1:]
-    ]
+    tables = [section_of(each, WIDTH) if " = " in each else each for each in settings.split("\n\n")[1:]]
     policy = PLAIN.sub("", policy)
     lines = [policy] if "laid out" in title else folded(statements(policy))
     rows = "\n".join([report, *tables, *lines]).replace(str(directory), "HERE")

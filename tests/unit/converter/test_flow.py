@@ -62,8 +62,7 @@ EXITS = (
 )
 RETURNS = tuple((f"return({n});", f"return {n}") for n in (1, -1, 2, -2))
 ARMED = "".join(
-    f'failure_route[F{n}] {{ t_reply(48{n}, "No"); }}\n'
-    f'onreply_route[R{n}] {{ append_hf("X-T: {n}\\r\\n"); }}\n'
+    f'failure_route[F{n}] {{ t_reply(48{n}, "No"); }}\nonreply_route[R{n}] {{ append_hf("X-T: {n}\\r\\n"); }}\n'
     for n in (1, 2, 3)
 )
 START = '$var(a) = 0; $var(b) = 0; if ($sp == 1) $avp(t) = "t0";'
@@ -192,12 +191,7 @@ def test_policy_behaves_like_its_script(tmp_path, seed):
         kit.register(f"sip:1@{host}", "sip:2@192.0.2.12:5060")
     for method, is_up, user, names in product(METHODS, (False, True), (1, 2, 3), ("ab", "")):
         expected = expected_actions(
-            code,
-            method=method,
-            in_dialog=is_up,
-            user=user,
-            headers=set(names),
-            is_kamailio=seed % 2,
+            code, method=method, in_dialog=is_up, user=user, headers=set(names), is_kamailio=seed % 2
         )
         found = done(kit, method, is_up, user, names)
         assert found == expected, (method, is_up, user, names)
@@ -206,9 +200,7 @@ def test_policy_behaves_like_its_script(tmp_path, seed):
 def test_else_if_chain_of_any_length_compiles(tmp_path):
     branches = (f'if ($rU == "{at}") $var(a) = "n{at}";' for at in range(450))
     main = f'{" else ".join(branches)} else $var(a) = "none"; sl_send_reply(404, "$var(a)");'
-    policy = convert_text(tmp_path, f"request_route {{ {main} }}").output_text_by_file_name[
-        "routing.py"
-    ]
+    policy = convert_text(tmp_path, f"request_route {{ {main} }}").output_text_by_file_name["routing.py"]
     assert max(part.count("    elif ") for part in policy.split("    else:")) <= 200
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     for user in ("0", "199", "200", "449", "450"):

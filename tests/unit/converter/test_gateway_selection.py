@@ -11,13 +11,8 @@ from tests.support.convert.converted_policy import GATEWAY, call, converted_kit
 
 
 def test_reply_with_a_variable_status_may_be_followed_by_another(tmp_path):
-    kit = converted_kit(
-        tmp_path, ROUTE.format('send_reply($rU, "First");\nsend_reply(404, "Second");')
-    )
-    assert [call(kit, f"sip:{n}@127.0.0.1")[-10:] for n in (183, 486)] == [
-        "404 Second",
-        " 486 First",
-    ]
+    kit = converted_kit(tmp_path, ROUTE.format('send_reply($rU, "First");\nsend_reply(404, "Second");'))
+    assert [call(kit, f"sip:{n}@127.0.0.1")[-10:] for n in (183, 486)] == ["404 Second", " 486 First"]
 
 
 @pytest.mark.parametrize("zero", ["00", "0x0", "-0", "STOP", "$var(n)", "$var(n) * 2"])
@@ -43,27 +38,16 @@ FULL = {"dispatcher:1": {"members": {}}}
     ("text", "with_gateway", "without"),  # outcomes for calls to users 1 and 2
     [
         (f'{CHOSEN} {{ if ($rU == "1") t_relay(); }} else {NONE} send_reply(404);', "404", REFUSED),
-        (
-            f'{CHOSEN} {{ if ($rU == "1") {{ t_relay(); exit; }} send_reply(403); exit; }} {NONE}',
-            "403",
-            REFUSED,
-        ),
-        (
-            f'{CHOSEN} {{ if ($rU == "1") {{ t_relay(); exit; }} }} else {{ {NONE} exit; }}'
-            " t_relay();",
-            SENT,
-            REFUSED,
-        ),
+        (f'{CHOSEN} {{ if ($rU == "1") {{ t_relay(); exit; }} send_reply(403); exit; }} {NONE}', "403", REFUSED),
+        (f'{CHOSEN} {{ if ($rU == "1") {{ t_relay(); exit; }} }} else {{ {NONE} exit; }} t_relay();', SENT, REFUSED),
         (f"route(A); exit; }} route[A] {{ {CHOSEN} {{ t_relay(); return; }} {NONE}", SENT, REFUSED),
         (
-            f'{CHOSEN} {{ t_on_failure("F"); t_relay(); exit; }} {NONE} }}'
-            ' failure_route[F] { t_reply(486, "Failed");',
+            f'{CHOSEN} {{ t_on_failure("F"); t_relay(); exit; }} {NONE} }} failure_route[F] {{ t_reply(486, "Failed");',
             SENT,
             REFUSED,
         ),
         (
-            f'if (ds_select_dst(2, 4)) xlog("2"); else if (!ds_select_dst(1, 4)) {{ {NONE} exit; }}'
-            " t_relay();",
+            f'if (ds_select_dst(2, 4)) xlog("2"); else if (!ds_select_dst(1, 4)) {{ {NONE} exit; }} t_relay();',
             SENT,
             REFUSED,
         ),
@@ -92,10 +76,7 @@ def test_changes_for_a_gateway_do_not_apply_if_there_is_none(tmp_path):
         call(converted_kit(tmp_path, text, gateways=each), "sip:12@127.0.0.1")
         for each in ({"dispatcher:1": GATEWAY}, FULL)
     ]
-    assert [each.partition("@")[0] for each in sent] == [
-        f"{SENT} sip:2",
-        "192.0.2.9:5060 INVITE sip:12",
-    ]
+    assert [each.partition("@")[0] for each in sent] == [f"{SENT} sip:2", "192.0.2.9:5060 INVITE sip:12"]
 
 
 def test_load_balance_in_a_failure_route_takes_the_next_gateway(tmp_path):
@@ -162,9 +143,7 @@ def test_opensips_routes_by_the_uri_from_ds_select_domain(tmp_path, row, receive
 )
 def test_call_limit_applies_while_the_uri_names_the_gateway(tmp_path, change, second_call):
     members = {"a": {"uri": "sip:192.0.2.7", "calls": 1}}
-    text = ROUTE.format(
-        f"if (ds_select_domain(1, 4)) {{ {change} t_relay(); }} else send_reply(503);"
-    )
+    text = ROUTE.format(f"if (ds_select_domain(1, 4)) {{ {change} t_relay(); }} else send_reply(503);")
     kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": {"members": members}})
     assert "INVITE" in call(kit, "sip:1@127.0.0.1")
     assert second_call in call(kit, "sip:2@127.0.0.1")
@@ -172,9 +151,7 @@ def test_call_limit_applies_while_the_uri_names_the_gateway(tmp_path, change, se
 
 @pytest.mark.parametrize("select", ["ds_select_domain(1, 4)", "do_routing(0)"])
 @pytest.mark.parametrize(("params", "transport"), [("", "UDP"), (";transport=tcp", "TCP")])
-def test_request_uri_cannot_bypass_a_gateways_limit_or_transport(
-    tmp_path, select, params, transport
-):
+def test_request_uri_cannot_bypass_a_gateways_limit_or_transport(tmp_path, select, params, transport):
     uris = ["sip:1@127.0.0.1" + each for each in (";transport=tcp", ";TRANSPORT=udp", ":5099")]
     uris += ["sip:1@127.0.0.1;%74ransport=ws", "sip:1@127.0.0.1;transport", "tel:1;transport=ws"]
     gateways = {"members": {"a": {"uri": f"sip:192.0.2.7{params}", "calls": len(uris)}}}
@@ -219,19 +196,14 @@ def test_is_from_gw_skips_a_malformed_row(tmp_path):
 def test_is_from_gw_tests_the_type(tmp_path, arguments, accepted):
     rows = [("192.0.2.7", 1), ("sip:192.0.2.7:5060", 2), ("192.0.2.8:5062", 2)]
     rows += [("192.0.2.8:5064", 3), ("192.0.2.77", 4)]
-    members = {
-        f"g{at}": {"uri": f"sip:{row[0].removeprefix('sip:')}"} for at, row in enumerate(rows)
-    }
+    members = {f"g{at}": {"uri": f"sip:{row[0].removeprefix('sip:')}"} for at, row in enumerate(rows)}
     text = ROUTE.format(f"if (is_from_gw({arguments})) send_reply(486); else send_reply(403);")
     kit = converted_kit(tmp_path, text, gateways={"dr_gateways": {"members": members}})
     kit.database.script(
-        "CREATE TABLE dr_gateways (address, type);"
-        f"INSERT INTO dr_gateways VALUES {', '.join(map(str, rows))}"
+        f"CREATE TABLE dr_gateways (address, type);INSERT INTO dr_gateways VALUES {', '.join(map(str, rows))}"
     )
     sources = ("7:5060", "8:5062", "8:5064", "9:5060")
-    assert accepted == {
-        each for each in sources if "486" in call(kit, "sip:1@127.0.0.1", source=f"192.0.2.{each}")
-    }
+    assert accepted == {each for each in sources if "486" in call(kit, "sip:1@127.0.0.1", source=f"192.0.2.{each}")}
 
 
 # -- load_balancer and drouting -------------------------------------------------------------------
@@ -244,9 +216,7 @@ def load_balancing_kit(directory, statements):
         "load_balancer:1": {"members": backends, "keep_uri": True},
         "carriers": {"members": {"c": {"uri": "sip:192.0.2.9"}}, "keep_uri": True},
     }
-    kit = converted_kit(
-        directory, ROUTE.format(statements), gateways=gateways, routes={"49": ["c"]}
-    )
+    kit = converted_kit(directory, ROUTE.format(statements), gateways=gateways, routes={"49": ["c"]})
     members = kit.world.worker.features[Gateways].sets["load_balancer:1"].members
     members[:] = [  # otherwise only a database table gives resources
         Gateway(member.definition._replace(resource=text), member.state_table_row, True)
@@ -256,8 +226,7 @@ def load_balancing_kit(directory, statements):
 
 
 @pytest.mark.parametrize(
-    ("resources", "sent"),
-    [("", "503"), ("fax", "192.0.2.8"), ("pstn; fax", "192.0.2.8"), ("pstn;video", "503")],
+    ("resources", "sent"), [("", "503"), ("fax", "192.0.2.8"), ("pstn; fax", "192.0.2.8"), ("pstn;video", "503")]
 )
 def test_load_balance_needs_all_computed_resources(tmp_path, resources, sent):
     text = 'if (load_balance(1, "$hdr(X-Needs)")) t_relay(); else send_reply(503);'
@@ -304,8 +273,7 @@ def test_gateway_with_port_1_may_send_from_any_port(tmp_path, arguments):
     text = ROUTE.format(f"if (is_from_gw({arguments})) send_reply(486); else send_reply(403);")
     kit = converted_kit(tmp_path, text, gateways={"dr_gateways": {"members": members}})
     kit.database.script(
-        "CREATE TABLE dr_gateways (address, type);"
-        "INSERT INTO dr_gateways VALUES ('192.0.2.7:1', 2), ('192.0.2.8', 2)"
+        "CREATE TABLE dr_gateways (address, type);INSERT INTO dr_gateways VALUES ('192.0.2.7:1', 2), ('192.0.2.8', 2)"
     )
     assert "486" in call(kit, "sip:1@127.0.0.1", source="192.0.2.7:5070")
     assert "403" in call(kit, "sip:1@127.0.0.1", source="192.0.2.8:5070")

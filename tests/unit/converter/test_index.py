@@ -28,10 +28,7 @@ def index() -> ScriptIndex:
 
 
 def test_calls_have_resolved_arguments_and_exclude_comments_and_log_text(index):
-    found = [
-        (call.argument_text(), call.constant_argument())
-        for call in index.find_function_calls("lookup", "save")
-    ]
+    found = [(call.argument_text(), call.constant_argument()) for call in index.find_function_calls("lookup", "save")]
     assert found == [("location", "location"), ("loc_$(fd)", None)]
     assert (index.strings, index.patterns) == (["location", "loc_"], ["^0"])
 

@@ -10,9 +10,7 @@ from tests.support.convert.conversion import convert_text
 
 def known_differences(directory: Path, routes: str) -> str:
     """Return the section "Known differences" of a Kamailio script's report."""
-    report = convert_text(directory, f"#!KAMAILIO\n{routes}", "x.cfg").output_text_by_file_name[
-        "convert.txt"
-    ]
+    report = convert_text(directory, f"#!KAMAILIO\n{routes}", "x.cfg").output_text_by_file_name["convert.txt"]
     return report.partition("Known differences:")[2].split("Carried over:")[0]
 
 

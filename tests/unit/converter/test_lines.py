@@ -19,11 +19,7 @@ from tests.support.convert.condensed_output import WIDTH, condensed_output
 from tests.support.recorded import recorded, sections
 
 FILES = [Path(__file__).parent / name for name in ("lines.txt", "routes.txt", "calls.txt")]
-SECTIONS = [
-    pytest.param(path, *each, id=f"{path.stem}: {each[0]}")
-    for path in FILES
-    for each in sections(path)
-]
+SECTIONS = [pytest.param(path, *each, id=f"{path.stem}: {each[0]}") for path in FILES for each in sections(path)]
 SHORT = (
     (r"   <- .*|  +#.*|x\.cfg:\d+ ", ""),
     (r'\[storage\] urls = \["sqlite:///sipherd.db"\].*\n', ""),
@@ -53,9 +49,7 @@ BECOMES = "  =>  "
 def becomes(directory: Path, title: str, line: str) -> str:
     """Return the conversion of a script line as a single line."""
     frame, shown = FRAMES.get(title, ("%s" if "route {" in line else "%s\nt_relay();", ""))
-    text = condensed_output(
-        directory, title, frame.replace("%s", line).replace(" ¶ ", "\n"), width=999
-    )
+    text = condensed_output(directory, title, frame.replace("%s", line).replace(" ¶ ", "\n"), width=999)
     if shown:
         found = re.search(shown, text)
         text = "\n".join([*re.findall("(?m)^!.*", text), (found and found[1]) or "nothing"])
@@ -72,8 +66,6 @@ def test_converted_line_matches_the_golden_file(path, title, text, tmp_path, req
     lines = [re.split(" +=>(?: |$)", row)[0] for row in text.replace("\n    ", " ").split("\n")]
     rows = (f"{line}{BECOMES}{becomes(tmp_path, title, line)}" for line in lines)
     found = "\n".join(
-        part
-        for row in rows
-        for part in wrap(row, WIDTH, subsequent_indent="    ", break_on_hyphens=False)
+        part for row in rows for part in wrap(row, WIDTH, subsequent_indent="    ", break_on_hyphens=False)
     )
     assert found == recorded(request, path, title, text, found)

@@ -150,10 +150,7 @@ def test_in_dialog_request_changes_extra_fields_only_in_a_cdr(tmp_path, flags, m
     answer = kit.answer(kit.request("INVITE", "sip:1@192.0.2.7")[-1], 200)[-1]
     kit.follow_up(answer, "INFO")
     record = kit.world.worker.dialog_tracker.match_dialog(answer.message).record()
-    assert build_cdr(record, [b"method", b"later"])["variables"] == {
-        "method": method,
-        "later": "yes",
-    }
+    assert build_cdr(record, [b"method", b"later"])["variables"] == {"method": method, "later": "yes"}
 
 
 def test_late_offer_between_two_networks_is_reported(tmp_path):

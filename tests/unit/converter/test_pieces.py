@@ -11,9 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.convert.condensed_output import (
-    condensed_output,
-)
+from tests.support.convert.condensed_output import condensed_output
 from tests.support.recorded import recorded, sections
 
 PIECES = Path(__file__).parent / "pieces.txt"
@@ -28,7 +26,5 @@ def pieces() -> Iterator[tuple[str, str, str]]:
 
 @pytest.mark.parametrize(("title", "lines", "made"), [pytest.param(*p, id=p[0]) for p in pieces()])
 def test_converted_fragment_matches_the_golden_file(tmp_path, title, lines, made, request):
-    known, now = (
-        f"{lines}\n----\n{each}" for each in (made, condensed_output(tmp_path, title, lines))
-    )
+    known, now = (f"{lines}\n----\n{each}" for each in (made, condensed_output(tmp_path, title, lines)))
     assert now == recorded(request, PIECES, title, known, now)

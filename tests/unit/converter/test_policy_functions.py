@@ -11,10 +11,7 @@ import sipherd
 from converter.functions.value_functions import VALUE_FUNCTION_TRANSLATORS
 from converter.language.calls import CALL_TRANSLATORS_BY_MODE
 from converter.runtime.source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
-from converter.tables.functions import (
-    CONVERSION_BY_FUNCTION_NAME,
-    UNPARSED_FUNCTION_CONVERSIONS,
-)
+from converter.tables.functions import CONVERSION_BY_FUNCTION_NAME, UNPARSED_FUNCTION_CONVERSIONS
 from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import GATEWAY, converted_kit
 from workers.policy_kit import PolicyKit
@@ -23,12 +20,7 @@ from workers.policy_kit import PolicyKit
 @pytest.fixture(scope="module")
 def names() -> dict[str, Any]:
     found: dict[str, Any] = {}
-    exec(
-        "\n".join(
-            ["import sipherd", *IMPORT_LINE_BY_NAME.values(), *SOURCE_BY_HELPER_FUNCTION.values()]
-        ),
-        found,
-    )
+    exec("\n".join(["import sipherd", *IMPORT_LINE_BY_NAME.values(), *SOURCE_BY_HELPER_FUNCTION.values()]), found)
     return found
 
 
@@ -56,10 +48,7 @@ def names() -> dict[str, Any]:
         ("rtpengine_options('record-call=off transcode-PCMA')", {}),
         ("to_str_or_empty(5)", "5"),
         ("to_str_or_empty(None)", ""),
-        (
-            r"parse_header_names_and_values('A: 1\r\n 2\r\nB:x:y\r\n\r\n')",
-            [("A", "1 2"), ("B", "x:y")],
-        ),
+        (r"parse_header_names_and_values('A: 1\r\n 2\r\nB:x:y\r\n\r\n')", [("A", "1 2"), ("B", "x:y")]),
     ],
 )
 def test_helper_functions_return_the_expected_values(names, asked, answer):
@@ -67,11 +56,7 @@ def test_helper_functions_return_the_expected_values(names, asked, answer):
 
 
 def test_every_function_has_one_row_and_every_handler_is_used():
-    lines = [
-        line.partition(" (")[0]
-        for line in UNPARSED_FUNCTION_CONVERSIONS.split("\n")
-        if line.startswith(" ")
-    ]
+    lines = [line.partition(" (")[0] for line in UNPARSED_FUNCTION_CONVERSIONS.split("\n") if line.startswith(" ")]
     listed = [name for line in lines for name in line.split() if name != "$rc"]
     assert sorted(listed) == sorted(CONVERSION_BY_FUNCTION_NAME)
     assert not CONVERSION_BY_FUNCTION_NAME.keys() & VALUE_FUNCTION_TRANSLATORS.keys()
@@ -88,23 +73,17 @@ def test_every_function_reports_an_argument_that_its_row_does_not_list(tmp_path)
     text = ROUTE.format("\n".join(f"if ($sp == 1) {each};" for each in calls))
     reports = convert_text(tmp_path, text).line_reports[1:-1]
     assert len(reports) == len(calls) > 200
-    assert [
-        each.source_line.text for each in reports if each.report_entry.verdict != "to decide"
-    ] == []
+    assert [each.source_line.text for each in reports if each.report_entry.verdict != "to decide"] == []
 
 
 def test_contact_at_a_gateway_is_not_called_after_lookup(tmp_path):
     """Putting the contact into the Request-URI must not get it past the toll-fraud check."""
-    lines = (
-        'if (!www_authorize("", "subscriber")) exit;\nlookup("location");\nprefix("9");\nt_relay();'
-    )
+    lines = 'if (!www_authorize("", "subscriber")) exit;\nlookup("location");\nprefix("9");\nt_relay();'
     kit = converted_kit(tmp_path, ROUTE.format(lines), gateways={"carrier": GATEWAY})
     kit.register("sip:bob@127.0.0.1", "sip:+19005550100@192.0.2.7", source="192.0.2.7:5060")
     kit.register("sip:eve@127.0.0.1", "sip:+19005550100@192.0.2.7", source="198.51.100.9:5060")
     for user, is_called in (("bob", True), ("eve", False)):
-        sent = kit.request(
-            "INVITE", f"sip:{user}@127.0.0.1", caller="sip:alice@127.0.0.1", password="secret"
-        )
+        sent = kit.request("INVITE", f"sip:{user}@127.0.0.1", caller="sip:alice@127.0.0.1", password="secret")
         assert any(str(datagram).startswith("192.0.2.7") for datagram in sent) == is_called
 
 
@@ -158,11 +137,7 @@ def test_a_failure_route_leaves_no_reference_cycle(tmp_path):
         *_, sent = kit.request("INVITE", "sip:bob@127.0.0.1")
         assert kit.answer(sent, 486)[-1].message.status == 480
         kit.advance(400)
-        assert not [
-            relay_result
-            for relay_result in gc.get_objects()
-            if type(relay_result) is sipherd.RelayResult
-        ]
+        assert not [relay_result for relay_result in gc.get_objects() if type(relay_result) is sipherd.RelayResult]
     finally:
         gc.enable()
 

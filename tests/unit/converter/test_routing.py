@@ -36,10 +36,7 @@ def test_unreachable_next_hop_fails_over_like_a_timeout(tmp_path, test):
 @pytest.mark.parametrize("function", ["t_relay", "forward"])
 def test_host_and_port_keep_the_transport_of_the_request(tmp_path, function):
     result = convert_text(tmp_path, KAMAILIO.format(f'{function}("192.0.2.20", "5060");'))
-    assert (
-        '"sip:192.0.2.20:5060;transport=" + request.transport'
-        in result.output_text_by_file_name["routing.py"]
-    )
+    assert '"sip:192.0.2.20:5060;transport=" + request.transport' in result.output_text_by_file_name["routing.py"]
 
 
 @pytest.mark.parametrize(("test", "is_reported"), [("[12]..", False), ("[1-4]..", True)])
@@ -59,8 +56,7 @@ def test_reply_error_in_a_failure_route_replaces_the_failure(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("statement", "is_reported"),
-    [("t_next_contacts();", False), ("if (!t_next_contacts()) exit;", True)],
+    ("statement", "is_reported"), [("t_next_contacts();", False), ("if (!t_next_contacts()) exit;", True)]
 )
 def test_result_of_next_contacts_is_reported_if_it_is_tested(tmp_path, statement, is_reported):
     script = KAMAILIO.format(f"t_load_contacts();\n{statement}\nt_relay();")
@@ -74,9 +70,7 @@ def test_saved_nat_flag_applies_whether_or_not_sipherd_detects_nat(tmp_path, con
         'if (is_method("REGISTER")) { setbflag(6); save("location"); exit; }\n'
         'lookup("location"); if (isbflagset(6)) append_hf("X-Nat: 1\\r\\n"); t_relay();'
     )
-    kit = converted_kit(
-        tmp_path, script + 'modparam("usrloc", "nat_bflag", 6)\nalias=example.com\n'
-    )
+    kit = converted_kit(tmp_path, script + 'modparam("usrloc", "nat_bflag", 6)\nalias=example.com\n')
     bob, contact = "sip:bob@example.com", {"Contact": f"<sip:bob@{contact_host}>"}
     kit.request("REGISTER", "sip:example.com", to=bob, headers=contact)
     assert "save_binding_with_nat_flag(request" in (tmp_path / "routing.py").read_text()

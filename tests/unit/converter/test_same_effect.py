@@ -20,11 +20,7 @@ def test_tcp_send_socket_does_not_fail_a_relay_over_udp(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "lines",
-    [
-        "t_relay();",
-        'if (!lookup("location")) { send_reply(404, "No"); exit; }\nt_relay();',
-    ],
+    "lines", ["t_relay();", 'if (!lookup("location")) { send_reply(404, "No"); exit; }\nt_relay();']
 )
 def test_initial_request_with_a_preloaded_route_is_rejected(tmp_path, lines):
     kit = converted_kit(tmp_path, ROUTE.format(lines))
@@ -38,24 +34,12 @@ def test_initial_request_with_a_preloaded_route_is_rejected(tmp_path, lines):
     ("lines", "sent"),
     [
         ('$ru = "sip:123@192.0.2.9";\nstrip(1);', "192.0.2.9:5060 INVITE sip:23@192.0.2.9"),
-        (
-            '$ru = "sip:123@192.0.2.9:99";\nif ($rd == "192.0.2.9") $rU = "5";',
-            "192.0.2.9:99 INVITE sip:5@192.0.2.9:99",
-        ),
+        ('$ru = "sip:123@192.0.2.9:99";\nif ($rd == "192.0.2.9") $rU = "5";', "192.0.2.9:99 INVITE sip:5@192.0.2.9:99"),
         ('$ru = "sip:1@192.0.2.9";\nprefix("+");', "192.0.2.9:5060 INVITE sip:+1@192.0.2.9"),
-        (
-            '$ru = "sip:1@192.0.2.9:99";\nrewritehostport("192.0.2.8");',
-            "192.0.2.8:5060 INVITE sip:1@192.0.2.8",
-        ),
+        ('$ru = "sip:1@192.0.2.9:99";\nrewritehostport("192.0.2.8");', "192.0.2.8:5060 INVITE sip:1@192.0.2.8"),
         # The next hop is kept when the Request-URI changes.
-        (
-            '$du = "sip:192.0.2.7";\n$ru = "sip:1@192.0.2.9";',
-            "192.0.2.7:5060 INVITE sip:1@192.0.2.9",
-        ),
-        (
-            '$ru = "sip:1@192.0.2.9";\n$du = "sip:192.0.2.7";',
-            "192.0.2.7:5060 INVITE sip:1@192.0.2.9",
-        ),
+        ('$du = "sip:192.0.2.7";\n$ru = "sip:1@192.0.2.9";', "192.0.2.7:5060 INVITE sip:1@192.0.2.9"),
+        ('$ru = "sip:1@192.0.2.9";\n$du = "sip:192.0.2.7";', "192.0.2.7:5060 INVITE sip:1@192.0.2.9"),
         # lookup() keeps the next hop if the user is not registered, and clears it otherwise.
         (
             '$du = "sip:192.0.2.7";\nif (lookup("location")) append_hf("X-A: b\\r\\n");',
@@ -66,10 +50,7 @@ def test_initial_request_with_a_preloaded_route_is_rejected(tmp_path, lines):
             '$ru = "sip:1@192.0.2.9";\nif (lookup("location")) append_hf("X-A: b\\r\\n");',
             "192.0.2.9:5060 INVITE sip:1@192.0.2.9",
         ),
-        (
-            '$ru = "sip:bob@127.0.0.1";\nif (!lookup("location")) exit;',
-            "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060",
-        ),
+        ('$ru = "sip:bob@127.0.0.1";\nif (!lookup("location")) exit;', "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
     ],
 )
 def test_incremental_uri_changes_are_all_applied(tmp_path, lines, sent):
@@ -80,45 +61,30 @@ def test_incremental_uri_changes_are_all_applied(tmp_path, lines, sent):
 
 def test_gateway_gets_the_number_rewritten_by_the_script(tmp_path):
     lines = '$ru = "sip:49" + $rU + "@example.com";\nds_select_dst("1", "4");\nt_relay();'
-    assert (
-        "keep_uri = true"
-        in convert_text(tmp_path, ROUTE.format(lines)).output_text_by_file_name["sipherd.toml"]
-    )
+    assert "keep_uri = true" in convert_text(tmp_path, ROUTE.format(lines)).output_text_by_file_name["sipherd.toml"]
     kit = converted_kit(tmp_path, ROUTE.format(lines), gateways={"dispatcher:1": GATEWAY})
     assert call(kit, "sip:30@127.0.0.1").startswith("192.0.2.7:5060 INVITE sip:4930@")
 
 
 @pytest.mark.parametrize(
     ("lines", "hop"),
-    [
-        ('t_relay("udp:pbx:5080");', "sip:pbx:5080;transport=udp"),
-        ('forward("pbx", 5080);', "sip:pbx:5080"),
-    ],
+    [('t_relay("udp:pbx:5080");', "sip:pbx:5080;transport=udp"), ('forward("pbx", 5080);', "sip:pbx:5080")],
 )
 def test_next_hop_may_be_a_host_name_without_a_dot(tmp_path, lines, hop):
     assert f'request.relay(next_hop="{hop}")' in one(tmp_path, lines)
 
 
 def test_short_response_timer_applies_to_every_relay(tmp_path):
-    kit = converted_kit(
-        tmp_path, 'modparam("tm", "fr_timer", 2000)\n' + KAMAILIO.format("t_relay();")
-    )
+    kit = converted_kit(tmp_path, 'modparam("tm", "fr_timer", 2000)\n' + KAMAILIO.format("t_relay();"))
     kit.request("INVITE", "sip:1@192.0.2.9")
     assert kit.advance(2.1)[-1].line.startswith("408")
 
 
 @pytest.mark.parametrize(
-    "lines",
-    [
-        "$dlg_ctx(timeout) = $var(credit);",
-        'dlg_set_timeout("$var(credit)");',
-        "$avp(limit) = $var(credit);",
-    ],
+    "lines", ["$dlg_ctx(timeout) = $var(credit);", 'dlg_set_timeout("$var(credit)");', "$avp(limit) = $var(credit);"]
 )
 def test_prepaid_timeout_ends_the_call(tmp_path, lines):
-    settings = (
-        'modparam("dialog", "timeout_avp", "$avp(limit)")\nmodparam("dialog", "send_bye", 1)\n'
-    )
+    settings = 'modparam("dialog", "timeout_avp", "$avp(limit)")\nmodparam("dialog", "send_bye", 1)\n'
     script = f"record_route(); dlg_manage(); $var(credit) = 30 * 3;\n{lines}\nt_relay();"
     kit = converted_kit(tmp_path, settings + KAMAILIO.format(script))
     invite = kit.request("INVITE", "sip:1@192.0.2.9")[-1]
@@ -132,13 +98,8 @@ def test_media_flags_in_a_variable_are_checked_and_applied(tmp_path, more, is_re
     lines = f"""$var(flags) = "RTP/AVP"; if ($rU == "1") $var(flags) = "RTP/SAVP";
         $var(flags) = $var(flags) + " {more}"; rtpengine_offer("$var(flags)"); t_relay();"""
     made = convert_text(tmp_path, KAMAILIO.format(lines))
-    assert (
-        "anchor_media(request, **rtpengine_options(flags))"
-        in made.output_text_by_file_name["routing.py"]
-    )
-    assert (
-        f"flags {more} are not converted" in made.output_text_by_file_name["convert.txt"]
-    ) == is_reported
+    assert "anchor_media(request, **rtpengine_options(flags))" in made.output_text_by_file_name["routing.py"]
+    assert (f"flags {more} are not converted" in made.output_text_by_file_name["convert.txt"]) == is_reported
 
 
 def test_recording_keeps_the_earlier_media_options(tmp_path):
@@ -221,8 +182,7 @@ def test_a_condition_holds_for_the_same_requests(tmp_path, test, holds):
 
 def test_variable_may_hold_a_number_or_a_string(tmp_path):
     lines = (
-        '$avp(a) = 0;\nif ($rU == "bob") $avp(a) = "text";\nif ($avp(a) == $null) exit;\n'
-        'send_reply(486, "a$avp(a)");'
+        '$avp(a) = 0;\nif ($rU == "bob") $avp(a) = "text";\nif ($avp(a) == $null) exit;\nsend_reply(486, "a$avp(a)");'
     )
     kit = converted_kit(tmp_path, KAMAILIO.format(lines))
     assert kit.request("MESSAGE", "sip:bob@127.0.0.1")[-1].line == "486 atext"
@@ -230,8 +190,7 @@ def test_variable_may_hold_a_number_or_a_string(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("route", "status"),
-    [("return -1;", 480), ("return 5;", 486), ('is_method("INVITE");', 480), ("route(NO);", 480)],
+    ("route", "status"), [("return -1;", 480), ("return 5;", 486), ('is_method("INVITE");', 480), ("route(NO);", 480)]
 )
 def test_route_result_is_its_return_value_or_its_last_call(tmp_path, route, status):
     text = (
@@ -338,11 +297,7 @@ def test_gateway_selection_applies_to_one_relay_only(tmp_path):
     """
     kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": GATEWAY})
     sent = {user: kit.request("INVITE", f"sip:{user}@127.0.0.1")[-1] for user in "123"}
-    assert [str(datagram)[:9] for datagram in sent.values()] == [
-        "192.0.2.7",
-        "192.0.2.2",
-        "192.0.2.3",
-    ]
+    assert [str(datagram)[:9] for datagram in sent.values()] == ["192.0.2.7", "192.0.2.2", "192.0.2.3"]
     for first in sent.values():
         voicemail = kit.answer(first, 486)[-1]
         assert "sip:vm@192.0.2.8" in str(voicemail)
@@ -387,9 +342,7 @@ def test_message_to_invite_only_contacts_gets_405(tmp_path, kept, asked):
     assert "INVITE sip:bob@192.0.2.2" in call(kit, "sip:bob@127.0.0.1")
 
 
-@pytest.mark.parametrize(
-    ("lines", "count"), [("", 2), ("t_load_contacts(); t_next_contacts();", 1)]
-)
+@pytest.mark.parametrize(("lines", "count"), [("", 2), ("t_load_contacts(); t_next_contacts();", 1)])
 def test_contacts_ring_in_parallel_unless_the_script_orders_them(tmp_path, lines, count):
     script = f'if (is_method("REGISTER")) {{ save("location"); exit; }} lookup("location"); {lines}'
     kit = converted_kit(tmp_path, KAMAILIO.format(f"{script} t_relay();"))
@@ -406,10 +359,7 @@ def test_gateway_attempt_limit_is_preserved(tmp_path):
 
 @pytest.mark.parametrize(
     ("how", "file", "said"),
-    [
-        ("0", "routing.py", "key=request.received.call_id"),
-        ("8", "sipherd.toml", 'order = "listed"'),
-    ],
+    [("0", "routing.py", "key=request.received.call_id"), ("8", "sipherd.toml", 'order = "listed"')],
 )
 def test_gateways_from_a_dispatcher_list_file_are_used(tmp_path, how, file, said):
     (tmp_path / "dispatcher.list").write_text("1 sip:192.0.2.50 0 10\n")
@@ -425,10 +375,7 @@ def test_report_keeps_open_decisions_of_a_route_that_is_removed(tmp_path):
         failure_route[LOGIN] { if (t_check_status("407") && uac_auth()) t_relay(); }
     """
     made = convert_text(tmp_path, text)
-    assert (
-        "opensips.cfg:2  relay to a gateway that has"
-        in made.output_text_by_file_name["convert.txt"]
-    )
+    assert "opensips.cfg:2  relay to a gateway that has" in made.output_text_by_file_name["convert.txt"]
 
 
 @pytest.mark.parametrize(
@@ -468,9 +415,7 @@ def test_log_shows_the_current_request_uri(tmp_path, lines, told):
     assert told in " ".join(kit.log)
 
 
-@pytest.mark.parametrize(
-    "assignment", ["$rd = $avp(a);", "$ru = $avp(a);", '$ru = "sip:" + $avp(a) + "@192.0.2.8";']
-)
+@pytest.mark.parametrize("assignment", ["$rd = $avp(a);", "$ru = $avp(a);", '$ru = "sip:" + $avp(a) + "@192.0.2.8";'])
 def test_request_with_an_empty_host_user_or_uri_is_not_relayed(tmp_path, assignment):
     script = f'if ($sp) $avp(a) = ""; {assignment} t_relay();'
     kit = converted_kit(tmp_path, "#!KAMAILIO\n" + ROUTE.format(script))

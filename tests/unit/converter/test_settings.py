@@ -28,9 +28,7 @@ ACC_WITH_CDRS = 'loadmodule "acc.so"\n' + modparam("acc.cdr_enable", 1)
 def convert_settings(directory, text):
     """Return the converted settings of a script, and its lines to decide as one text."""
     result = convert_text(directory, text)
-    return tomllib.loads(result.output_text_by_file_name["sipherd.toml"]), "\n".join(
-        list_decisions(result)
-    )
+    return tomllib.loads(result.output_text_by_file_name["sipherd.toml"]), "\n".join(list_decisions(result))
 
 
 HEP = modparam("siptrace.duplicate_uri", "sip:10.0.0.9:9060") + modparam("siptrace.hep_mode_on", 1)
@@ -56,22 +54,10 @@ HEP = modparam("siptrace.duplicate_uri", "sip:10.0.0.9:9060") + modparam("siptra
         (modparam("acc.db_extra", "a=$si;b=$dlg_var(b)"), "dialog.cdr_variables", ["a", "b"]),
         (modparam("acc.log_extra", "a=$fU;b=$rU"), "dialog.cdr_variables", ["b"]),
         (modparam("acc.extra_fields", "db: a->b; c"), "dialog.cdr_variables", ["b", "c"]),
-        (
-            'loadmodule "uac_registrant.so"\ndb_default_url="sqlite:///a.db"',
-            "gateways.registrant.table",
-            "registrant",
-        ),
+        ('loadmodule "uac_registrant.so"\ndb_default_url="sqlite:///a.db"', "gateways.registrant.table", "registrant"),
         (modparam("tm.fr_inv_timeout", 500), "limits.timer_c_seconds", 501),
-        (
-            "mpath=/usr/lib/kamailio\n" + modparam("tm.fr_timer", 500),
-            "resolver.failover_seconds",
-            0.5,
-        ),
-        (
-            "listen=udp:10.0.0.1\nadvertised_port=5070",
-            "listen.udp",
-            ["10.0.0.1:5060=10.0.0.1:5070"],
-        ),
+        ("mpath=/usr/lib/kamailio\n" + modparam("tm.fr_timer", 500), "resolver.failover_seconds", 0.5),
+        ("listen=udp:10.0.0.1\nadvertised_port=5070", "listen.udp", ["10.0.0.1:5060=10.0.0.1:5070"]),
         (
             "listen=udp:10.0.0.1\nadvertised_address=192.0.2.7\nadvertised_address=192.0.2.8",
             "listen.udp",
@@ -88,11 +74,7 @@ HEP = modparam("siptrace.duplicate_uri", "sip:10.0.0.9:9060") + modparam("siptra
         (modparam("usrloc.db_url", "sqlite:///a"), "storage.urls", ["sqlite:////a"]),
         (modparam("acc.db_url", "mysql://a:%41@@b/c"), "storage.urls", ["mysql://a:%2541%40@b/c"]),
         (HEP + modparam("siptrace.trace_on", 1), "trace.hep", "udp:10.0.0.9:9060"),
-        (
-            modparam("rtpengine.rtpengine_sock", "2 == udp:10.0.0.1:2223=3"),
-            "media.rtpengine",
-            ["2 == 10.0.0.1:2223=3"],
-        ),
+        (modparam("rtpengine.rtpengine_sock", "2 == udp:10.0.0.1:2223=3"), "media.rtpengine", ["2 == 10.0.0.1:2223=3"]),
     ],
 )
 def test_setting_is_converted(tmp_path, head, setting, value):
@@ -117,10 +99,7 @@ def test_setting_is_converted(tmp_path, head, setting, value):
         ("socket=udp:10.0.0.1:$PORT as $HOST", ":$PORT as $HOST is not converted"),
         ("socket=udp:10.0.0.1 anycast", "anycast is not converted"),
         ("port=PORT", "PORT is not a port"),
-        (
-            KAMAILIO + 'loadmodule "domain.so"\nroute[A] { if (uri==myself) exit; }',
-            "register_myself",
-        ),
+        (KAMAILIO + 'loadmodule "domain.so"\nroute[A] { if (uri==myself) exit; }', "register_myself"),
         (modparam("path.use_received", 1), "must register again"),
         ("listen=udp:10.0.0.1 as sip.example.com", "not sip.example.com"),
         ("children=2*4", "2*4 is not a number"),
@@ -132,16 +111,10 @@ def test_setting_is_converted(tmp_path, head, setting, value):
         (modparam("acc.db_extra", "a=$dlg_var(b)"), "a=$dlg_var(b) is not written"),
         (modparam("topology_hiding.th_passed_contact_params", "a"), "th_passed_contact_params"),
         ('socket=tls:10.0.0.1\nloadmodule "tls_mgm.so"', "tls_mgm.require_cert"),
-        (
-            modparam("rtpengine.rtpengine_sock", "unix:/run/a") + "route[A] { rtpengine_offer(); }",
-            "unix:/run/a",
-        ),
+        (modparam("rtpengine.rtpengine_sock", "unix:/run/a") + "route[A] { rtpengine_offer(); }", "unix:/run/a"),
         (modparam("htable.htable", "a=>dbtable=b"), "load a from its database table"),
         (modparam("lcr.tag_avp", "$avp(t)") + 'route[A] { xlog("$avp(t)"); }', "$avp(t)"),
-        (
-            "#!define T 7\n" + modparam("lcr.tag_avp", "$avp(7)") + "route[A] { $avp(T) = 1; }",
-            "(7)",
-        ),
+        ("#!define T 7\n" + modparam("lcr.tag_avp", "$avp(7)") + "route[A] { $avp(T) = 1; }", "(7)"),
         (KAMAILIO + modparam("usrloc.db_mode", 3), "share the table location"),
         (KAMAILIO + ACC_WITH_CDRS + "route[A] { dlg_manage(); }", "from the answer"),
         (modparam("rr.append_fromtag", 0) + 'route[A] { is_direction("upstream"); }', "downstream"),
@@ -150,8 +123,7 @@ def test_setting_is_converted(tmp_path, head, setting, value):
         (modparam("lcr.tag_avp", "$avp(tag)") + "route[A] { $rU = $avp(TAG); }", "not connect"),
         (modparam("dispatcher.table_name", "mine"), "create a view"),
         (
-            modparam("uac.reg_db_url", "sqlite:///a.db")
-            + modparam("uac.reg_contact_addr", "10.0.0.9:5060"),
+            modparam("uac.reg_db_url", "sqlite:///a.db") + modparam("uac.reg_contact_addr", "10.0.0.9:5060"),
             "registers 127.0.0.1:5060",
         ),
         ('#!substdef "!HOST!$env(HOST)!g"', "-A HOST="),
@@ -170,9 +142,7 @@ def test_setting_is_reported(tmp_path, head, said):
 
 @pytest.mark.parametrize("value", ["0", "1", "-1", "9" * 30, "", "x", "\x7f\udcff ${", "a=>b"])
 def test_no_value_of_any_setting_gives_invalid_settings(tmp_path, value):
-    names = {
-        name.partition("=")[0] for name in CONVERSION_RULE_BY_SETTING if not name.endswith(".so")
-    }
+    names = {name.partition("=")[0] for name in CONVERSION_RULE_BY_SETTING if not name.endswith(".so")}
     lines = [modparam(n, value) if "." in n else f'{n}="{value}"\n' for n in sorted(names)]
     convert_text(tmp_path, "".join([*lines, MAIN]).encode("utf-8", "surrogateescape"))
     assert load_config(tmp_path / "sipherd.toml").listen.udp
@@ -189,9 +159,7 @@ def test_empty_or_missing_dispatcher_list_is_reported_and_needs_no_database(tmp_
     assert lint_errors(tmp_path) == []
 
 
-@pytest.mark.parametrize(
-    ("setting", "is_old"), [("children=2", True), ("debug=3", True), ("udp_workers=2", False)]
-)
+@pytest.mark.parametrize(("setting", "is_old"), [("children=2", True), ("debug=3", True), ("udp_workers=2", False)])
 def test_opensips_version_is_recognised_without_a_listener(tmp_path, setting, is_old):
     routes = 'route { t_on_failure("F"); t_relay(); }\nfailure_route[F] { strip(1); t_relay(); }'
     made = convert_text(tmp_path, f"{setting}\n{routes}", "opensips.cfg")
@@ -211,9 +179,7 @@ def test_wildcard_or_interface_becomes_the_addresses_of_this_machine(tmp_path, l
     interfaces = {"lo": ["127.0.0.1"], "eth0": ["10.0.0.1", "2001:db8::1"], "eth1": ["10.0.1.1"]}
     (tmp_path / "a.cfg").write_text(f"listen={listener}{MAIN}")
     made = convert_script(tmp_path / "a.cfg", {}, interfaces)
-    assert (
-        tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["listen"]["udp"] == addresses
-    )
+    assert tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["listen"]["udp"] == addresses
     assert made.summary == "The conversion is complete, except for minor differences on 1 line"
 
 
@@ -227,9 +193,7 @@ def test_wildcard_or_interface_becomes_the_addresses_of_this_machine(tmp_path, l
         ([8080], 'if ($hdr(Origin) != "https://example.com") exit;', ["10.0.0.1:8080"], False),
     ],
 )
-def test_websocket_listener_is_moved_if_the_script_identifies_it(
-    tmp_path, ports, guard, moved, is_complete
-):
+def test_websocket_listener_is_moved_if_the_script_identifies_it(tmp_path, ports, guard, moved, is_complete):
     head = "".join(f"listen=tcp:10.0.0.1:{port}\n" for port in ports)
     route = f"event_route[xhttp:request] {{ {guard} ws_handle_handshake(); }}"
     text = f'{KAMAILIO}#!define WS_PORT 8080\nloadmodule "websocket.so"\n{head}{MAIN}{route}'
@@ -242,23 +206,17 @@ def test_require_certificate_turns_verification_on(tmp_path):
     client = "[client:default]\nrequire_certificate = yes\nverify_certificate = no\n"
     (tmp_path / "tls.cfg").write_text(f"[server:default]\ncertificate = tls.cfg\n{client}")
     made = convert_text(tmp_path, KAMAILIO + modparam("tls.config", "tls.cfg") + MAIN)
-    assert (
-        tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["tls"]["verify_servers"]
-        is True
-    )
+    assert tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["tls"]["verify_servers"] is True
 
 
 @pytest.mark.parametrize(
-    ("flags", "interval", "is_enabled"),
-    [(0, 0, True), (4, 10, False), (1, 10, False), (9, 0, False), (9, 10, True)],
+    ("flags", "interval", "is_enabled"), [(0, 0, True), (4, 10, False), (1, 10, False), (9, 0, False), (9, 10, True)]
 )
 def test_inactive_gateway_is_disabled_unless_it_is_pinged(tmp_path, flags, interval, is_enabled):
     (tmp_path / "dispatcher.list").write_text(f"1 sip:192.0.2.50 {flags}\n")
     head = KAMAILIO + 'loadmodule "dispatcher.so"\n'
     head += modparam("dispatcher.ds_ping_interval", interval)
-    settings = tomllib.loads(
-        convert_text(tmp_path, head + DISPATCH).output_text_by_file_name["sipherd.toml"]
-    )
+    settings = tomllib.loads(convert_text(tmp_path, head + DISPATCH).output_text_by_file_name["sipherd.toml"])
     (member,) = settings["gateways"]["dispatcher-1"]["members"].values()
     assert member.get("enabled", True) == is_enabled
 
@@ -303,9 +261,7 @@ def test_setting_without_effect_changes_nothing(tmp_path, head):
 
 def test_local_rtpproxy_becomes_rtpengine_and_stays_a_decision(tmp_path):
     head = modparam("rtpproxy.rtpproxy_sock", "udp:localhost:7722")
-    settings, decisions = convert_settings(
-        tmp_path, head + "route { rtpproxy_offer(); t_relay(); }"
-    )
+    settings, decisions = convert_settings(tmp_path, head + "route { rtpproxy_offer(); t_relay(); }")
     assert settings["media"]["rtpengine"] == ["127.0.0.1:2223"]
     assert "install rtpengine" in decisions
 
@@ -382,8 +338,7 @@ def test_tls_cfg_overrides_the_parameters(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("given", "shares"),
-    [([10, 10], [90, 10]), ([60, 60, 60], [0, 40, 60]), ([0, 30], [70, 30]), ([30, 0], [0, 100])],
+    ("given", "shares"), [([10, 10], [90, 10]), ([60, 60, 60], [0, 40, 60]), ([0, 30], [70, 30]), ([30, 0], [0, 100])]
 )
 def test_weights_in_dispatcher_list_are_percentages(tmp_path, given, shares):
     rows = (f"1 sip:192.0.2.{host} 0 0 weight={weight}\n" for host, weight in enumerate(given, 1))

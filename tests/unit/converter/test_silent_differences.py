@@ -23,10 +23,7 @@ REGISTER_ONLY = 'if (!is_method("REGISTER")) exit;'
 CDR_FIELD = "$acc_extra(a) = $fu;"
 ACCOUNT = 'do_accounting("log");'
 TIMEOUT = "$DLG_timeout = 60;"
-BRANCH_FLAG = (
-    'branch_route[b] { if (isbflagset("B")) strip(1); setbflag("B"); }\n'
-    "failure_route[f] { t_relay(); }\n"
-)
+BRANCH_FLAG = 'branch_route[b] { if (isbflagset("B")) strip(1); setbflag("B"); }\nfailure_route[f] { t_relay(); }\n'
 
 
 def convert(directory, head, main):
@@ -83,12 +80,7 @@ def convert(directory, head, main):
         (KAMAILIO, f"if (!{PASSWORD}) {CHALLENGE}", "407, but authorize() with 401", True),
         (KAMAILIO, f"{REGISTER_ONLY} if (!{PASSWORD}) {CHALLENGE}", "but authorize()", False),
         ("", f"{ACCOUNT} if (has_totag()) {CDR_FIELD} else {CDR_FIELD}", "one CDR", True),
-        (
-            "",
-            f'if (has_totag()) {{ do_accounting("log", "cdr"); {CDR_FIELD} }} else {CDR_FIELD}',
-            "one CDR",
-            True,
-        ),
+        ("", f'if (has_totag()) {{ do_accounting("log", "cdr"); {CDR_FIELD} }} else {CDR_FIELD}', "one CDR", True),
         ("", f"{ACCOUNT} if (has_totag()) {CDR_FIELD}", "one CDR", False),
         ("", f"{ACCOUNT} if (!has_totag()) {CDR_FIELD}", "one CDR", False),
         (KAMAILIO, "$dlg_var(sdp) = $rb;", "4,096 bytes", True),
@@ -120,9 +112,7 @@ def test_gateways_are_pinged_even_if_no_route_uses_them(tmp_path, head, table):
 
 def test_advertised_name_is_a_local_domain_in_opensips(tmp_path):
     made = convert(tmp_path, 'advertised_address="sbc.example.com"\n', "")
-    assert tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["node"]["domains"] == [
-        "sbc.example.com"
-    ]
+    assert tomllib.loads(made.output_text_by_file_name["sipherd.toml"])["node"]["domains"] == ["sbc.example.com"]
 
 
 def test_password_from_the_script_needs_no_database(tmp_path):

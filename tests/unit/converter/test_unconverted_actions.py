@@ -68,9 +68,7 @@ def test_second_location_table_is_reported(tmp_path):
 
 
 def test_unknown_call_counts_as_a_side_effect():
-    assert is_side_effect_free(
-        PythonExpression('to_str_or_empty(request.headers.get("await f()"))')
-    )
+    assert is_side_effect_free(PythonExpression('to_str_or_empty(request.headers.get("await f()"))'))
     assert not is_side_effect_free(PythonExpression("to_str_or_empty(request.anything())"))
     assert not is_side_effect_free(PythonExpression("anything(reply)"))
 
@@ -107,12 +105,7 @@ def test_wrong_passwords_are_counted_but_first_challenges_are_not(tmp_path):
 )
 def test_policy_keeps_the_effect(tmp_path, main, code):
     head = '#!KAMAILIO\nlisten=udp:[::1]\nmodparam("tm", "fr_timer_avp", "$avp(wait)")'
-    assert (
-        code
-        in convert_text(tmp_path, f"{head}\nroute {{ {main} }}").output_text_by_file_name[
-            "routing.py"
-        ]
-    )
+    assert code in convert_text(tmp_path, f"{head}\nroute {{ {main} }}").output_text_by_file_name["routing.py"]
 
 
 @pytest.mark.parametrize(

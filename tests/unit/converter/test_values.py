@@ -69,9 +69,7 @@ def test_log_lines_keep_their_text_values_and_level(tmp_path):
         sl_send_reply("200", "OK");"""
     kit = run(tmp_path, KAMAILIO, script)
     reason(kit)
-    assert [
-        (level, fields.get("text", event)) for level, event, fields in kit.world.log.events
-    ] == [
+    assert [(level, fields.get("text", event)) for level, event, fields in kit.world.log.events] == [
         ("warning", "call {1} from=alice [100!] <null>"),
         ("info", "100$ plain"),
         ("error", "no level"),
@@ -81,23 +79,17 @@ def test_log_lines_keep_their_text_values_and_level(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("setting", "function", "is_reported"),
-    [("", "xinfo", True), ("", "xdbg", False), ("debug=3", "xdbg", True)],
+    ("setting", "function", "is_reported"), [("", "xinfo", True), ("", "xdbg", False), ("debug=3", "xdbg", True)]
 )
-def test_unknown_variable_in_a_printed_log_line_is_reported(
-    tmp_path, setting, function, is_reported
-):
+def test_unknown_variable_in_a_printed_log_line_is_reported(tmp_path, setting, function, is_reported):
     found = decisions(tmp_path, KAMAILIO, f'{function}("id $mi");', setting)
     assert found == "the log line shows $mi, not its value" * is_reported
 
 
 @pytest.mark.parametrize(
-    ("setting", "is_reported"),
-    [("listen=udp:127.0.0.1", True), ("socket=udp:127.0.0.1", False), ("children=2", False)],
+    ("setting", "is_reported"), [("listen=udp:127.0.0.1", True), ("socket=udp:127.0.0.1", False), ("children=2", False)]
 )
-def test_failure_route_that_depends_on_the_opensips_version_is_reported(
-    tmp_path, setting, is_reported
-):
+def test_failure_route_that_depends_on_the_opensips_version_is_reported(tmp_path, setting, is_reported):
     script = 't_on_failure("F"); t_relay(); }\nfailure_route[F] { prefix("9"); t_relay();'
     assert ("IS_OLD_OPENSIPS" in decisions(tmp_path, OPENSIPS, script, setting)) == is_reported
 
@@ -208,9 +200,7 @@ def test_summary_says_that_a_name_is_defined_after_its_test(tmp_path):
 
 def test_known_differences_do_not_cite_skipped_lines(tmp_path):
     script = KAMAILIO % ("", "#!ifdef OFF\n$var(a) = $env(A);\n#!endif\nexit;")
-    assert (
-        "environment" not in convert_text(tmp_path, script).output_text_by_file_name["convert.txt"]
-    )
+    assert "environment" not in convert_text(tmp_path, script).output_text_by_file_name["convert.txt"]
 
 
 def test_sql_values_are_bound(tmp_path):
@@ -233,9 +223,7 @@ def test_sql_values_are_bound(tmp_path):
     assert reason(kit, "200") == "known"
 
 
-@pytest.mark.parametrize(
-    ("frame", "call"), [(KAMAILIO, 'sql_query("db", '), (OPENSIPS, "avp_db_query(")]
-)
+@pytest.mark.parametrize(("frame", "call"), [(KAMAILIO, 'sql_query("db", '), (OPENSIPS, "avp_db_query(")])
 def test_value_that_was_escaped_earlier_is_stored_without_backslash(tmp_path, frame, call):
     script = f"""
         $var(name) = $(hdr(X-A){{s.escape.common}});
@@ -389,9 +377,7 @@ def test_postgresql_booleans_read_as_the_old_servers_print_them():
 
 def test_report_hides_a_password_that_contains_an_at_sign(tmp_path):
     settings = 'modparam("unknown", "db_url", "mysql://root:head@tail@192.0.2.9/kamailio")'
-    report = convert_text(
-        tmp_path, KAMAILIO % (settings, "exit;"), "old.cfg"
-    ).output_text_by_file_name["convert.txt"]
+    report = convert_text(tmp_path, KAMAILIO % (settings, "exit;"), "old.cfg").output_text_by_file_name["convert.txt"]
     assert "@192.0.2.9" in report
     assert "tail@" not in report
 

@@ -70,18 +70,14 @@ class AwaitingPolicy:
     async def __call__(self, request: Request) -> None:
         pending = AsyncOperation()
         self.operations.append(pending)
-        request.worker.pending_policy_operations.try_add_with_timeout(
-            pending, 2.0, request.worker.now
-        )
+        request.worker.pending_policy_operations.try_add_with_timeout(pending, 2.0, request.worker.now)
         self.results.append(await pending)
         request.reply(486 if self.results[-1] else 503)
 
 
 def world_of(tmp_path: Path) -> tuple[World, AwaitingPolicy]:
     policy = AwaitingPolicy()
-    return World(
-        tmp_path, policy=policy, transaction_capacity=2 * bounds.MAX_PENDING_POLICY_LOOKUPS
-    ), policy
+    return World(tmp_path, policy=policy, transaction_capacity=2 * bounds.MAX_PENDING_POLICY_LOOKUPS), policy
 
 
 def test_result_resumes_the_policy(tmp_path):
@@ -97,9 +93,7 @@ def test_result_resumes_the_policy(tmp_path):
     assert response.message.status == 486
     assert policy.results == ["found"]
     assert world.worker.pending_policy_operations.count == 0
-    assert {sent.message.status for sent in world.wait(10)} == {486}, (
-        "retransmitted, because there is no ACK"
-    )
+    assert {sent.message.status for sent in world.wait(10)} == {486}, "retransmitted, because there is no ACK"
     assert world.count("sipherd:pendings_late") == 0
 
 
@@ -116,9 +110,7 @@ def test_timeout_resumes_policy_with_timed_out_result(tmp_path):
 def test_result_may_arrive_before_await(tmp_path):
     async def policy(request: Request) -> None:
         pending = AsyncOperation()
-        request.worker.pending_policy_operations.try_add_with_timeout(
-            pending, 1.0, request.worker.now
-        )
+        request.worker.pending_policy_operations.try_add_with_timeout(pending, 1.0, request.worker.now)
         pending.finish(486)
         request.reply(await pending)
 
@@ -158,9 +150,7 @@ def test_two_policies_cannot_await_same_pending(tmp_path):
 
     async def policy(request: Request) -> None:
         if not shared.is_operation_running:
-            request.worker.pending_policy_operations.try_add_with_timeout(
-                shared, 2.0, request.worker.now
-            )
+            request.worker.pending_policy_operations.try_add_with_timeout(shared, 2.0, request.worker.now)
         await shared
         request.reply(486)
 
@@ -233,13 +223,7 @@ def test_http_get_returns_matching_result_once(tmp_path):
     (result,) = scenario.results
     assert (result.ok, result.json(), result.failure) == (True, {"x": 1}, "")
     assert [sent.line for sent in scenario.world.collect_sent_messages()] == ["486 Busy Here"]
-    assert (
-        scenario.lookups.lookups_by_id,
-        scenario.world.worker.pending_policy_operations.count,
-    ) == (
-        {},
-        0,
-    )
+    assert (scenario.lookups.lookups_by_id, scenario.world.worker.pending_policy_operations.count) == ({}, 0)
     scenario.world.wait(1)  # past the query's deadline
     assert scenario.world.count("sipherd:lookups") == 1
     assert scenario.world.count("sipherd:lookup_failures") == 0
@@ -261,9 +245,7 @@ def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
     for seconds in (1.001, 0.0001):
         scenario.lookups.start_lookup(URL, None, "", seconds, scenario.world.now)
     assert [query.timeout_ms for query in scenario.queries] == [1_001, 1]
-    assert (
-        rounded_timeout_s(bounds.MAX_POLICY_LOOKUP_SECONDS + 1) == bounds.MAX_POLICY_LOOKUP_SECONDS
-    )
+    assert rounded_timeout_s(bounds.MAX_POLICY_LOOKUP_SECONDS + 1) == bounds.MAX_POLICY_LOOKUP_SECONDS
 
 
 def test_timed_out_lookup_is_discarded(tmp_path):
@@ -304,9 +286,7 @@ def test_only_2xx_http_status_is_ok(status, ok):
 def test_lookup_failure_has_a_description(tmp_path):
     scenario = HttpGetScenario(tmp_path)
     scenario.world.deliver(invite(1), PHONE)
-    scenario.lookups.on_result(
-        encode_http_result(scenario.queries[0].lookup_id, 0, LOOKUP_RESPONSE_TOO_LARGE)
-    )
+    scenario.lookups.on_result(encode_http_result(scenario.queries[0].lookup_id, 0, LOOKUP_RESPONSE_TOO_LARGE))
     (result,) = scenario.results
     assert (result.ok, result.failure) == (False, FAILURE_TEXT_BY_CODE[LOOKUP_RESPONSE_TOO_LARGE])
     assert result.json("nothing") == "nothing"
@@ -406,10 +386,7 @@ def test_policy_timeout_is_passed_to_database(kit):
     harness.world.worker.features[PolicySqlClient] = PolicySqlClient(
         ask, harness.world.worker.counters, harness.world.worker.log
     )
-    for harness.database.away, line in (
-        (False, "299 3 "),
-        (True, "299 0 no database can be asked"),
-    ):
+    for harness.database.away, line in ((False, "299 3 "), (True, "299 0 no database can be asked")):
         assert harness.request("OPTIONS", "sip:1@example.com")[-1].line == line
     assert timeouts == [2.5, 1.5] * 2
     names = ("sql_queries", "sql_query_failures")
@@ -480,11 +457,7 @@ def test_invalid_write_statement_is_rejected(statement, reason):
 @pytest.mark.parametrize("verb", ["INSERT INTO", "replace into", " Update", "DELETE FROM"])
 def test_insert_replace_update_and_delete_are_accepted(verb):
     statement = f"{verb} routes … :a"
-    assert decode_sql_query(encode_sql_write(statement, {"a": 1}, 0.5)) == (
-        0.5,
-        statement,
-        {"a": 1},
-    )
+    assert decode_sql_query(encode_sql_write(statement, {"a": 1}, 0.5)) == (0.5, statement, {"a": 1})
 
 
 def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
@@ -520,9 +493,7 @@ def test_oversized_value_or_invalid_timeout_is_rejected():
 
 @pytest.mark.parametrize("value", ["é", b"abc", b"\xff", 17, -1, 0.1234567, None, "", b""])
 def test_query_parameter_round_trip(value):
-    seconds, statement, values = decode_sql_query(
-        encode_sql_query("with x SELECT :a", {"a": value}, 1.001)
-    )
+    seconds, statement, values = decode_sql_query(encode_sql_query("with x SELECT :a", {"a": value}, 1.001))
     decoded = values["a"]
     assert (seconds, statement) == (1.001, "with x SELECT :a")
     assert decoded == (value.decode("utf-8", "replace") if isinstance(value, bytes) else value)
@@ -543,9 +514,7 @@ def test_enum_member_is_encoded_as_its_value():
         assert (decoded, type(decoded)) == (member.value, type(member.value))
 
 
-@pytest.mark.parametrize(
-    "fields", [[], [b"1"], [None, b"x"], [b"1", None], [b"x", b"y"], [b"1", b"x", b"n"]]
-)
+@pytest.mark.parametrize("fields", [[], [b"1"], [None, b"x"], [b"1", None], [b"x", b"y"], [b"1", b"x", b"n"]])
 def test_malformed_encoded_query_is_rejected(fields):
     with pytest.raises(ValueError, match=r"truncated query|invalid literal"):
         decode_sql_query(fields)

@@ -13,11 +13,7 @@ from proxy.constants import TCP, UDP
 from proxy.core.client_request import UacRequest
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import (
-    BYE_PENDING_FLAGS,
-    FLAG_BYE_TO_CALLEE_PENDING,
-    FLAG_BYE_TO_CALLER_PENDING,
-)
+from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import build_options_ping
 from proxy.features.uac.dialog_requests import mark_bye_as_completed, mark_byes_pending
@@ -107,9 +103,7 @@ def test_each_2xx_gets_its_ack(tmp_path):
     scenario.send_to()
     for number in (1, 2, 3):
         scenario.reply(200)
-        assert [message.method for message in scenario.bob.received] == ["INVITE"] + [
-            "ACK"
-        ] * number
+        assert [message.method for message in scenario.bob.received] == ["INVITE"] + ["ACK"] * number
     invite, ack, *_ = scenario.bob.received
     assert invite.branch != ack.branch, "the ACK is a separate transaction (RFC 3261 §17.1.1.3)"
     assert scenario.statuses == [200]
@@ -126,21 +120,15 @@ def test_listener_determines_transport(tmp_path):
 def test_cancel_uses_listener_of_its_invite(tmp_path):
     world = World(tmp_path, listeners=("192.0.2.100:5060", "192.0.2.100:5070"))
     bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
-    UacRequest(world.worker, "INVITE", b"x", build, print).send_to(
-        b"sip:192.0.2.2", b"192.0.2.100:5070"
-    )
+    UacRequest(world.worker, "INVITE", b"x", build, print).send_to(b"sip:192.0.2.2", b"192.0.2.100:5070")
     bob.received.append(world.collect_sent_messages()[0].message)
     world.deliver(bob.reply(180, "INVITE"), bob.at, 1)
-    assert {(datagram.message.method, datagram.listener) for datagram in world.wait(33)} == {
-        ("CANCEL", 1)
-    }
+    assert {(datagram.message.method, datagram.listener) for datagram in world.wait(33)} == {("CANCEL", 1)}
 
 
 def test_options_ping_over_tcp_uses_our_name_in_all_headers(tmp_path):
     world, uri = World(tmp_path, streams=("tcp:192.0.2.100:5060",)), b"sip:192.0.2.2;transport=tcp"
-    client_request = UacRequest(
-        world.worker, "OPTIONS", b"x", partial(build_options_ping, uri, b"1@a"), print
-    )
+    client_request = UacRequest(world.worker, "OPTIONS", b"x", partial(build_options_ping, uri, b"1@a"), print)
     client_request.send_to(uri, b"", b"sbc.example.net:5060")
     (sent,) = world.collect_sent_messages()
     assert sent.message.via.host == b"sbc.example.net"
@@ -172,9 +160,7 @@ def test_byes_planned_again_after_crash_keep_their_cseq():
 @pytest.mark.parametrize("last", [FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING])
 def test_byes_stay_pending_until_last_callee_completes(last):
     legs = [Leg(b"a", flags=FLAG_BYE_TO_CALLEE_PENDING), Leg(b"b", flags=last)]
-    record = DialogRecord(
-        b"key", state=int(DialogState.DELETED), flags=BYE_PENDING_FLAGS, callees=legs
-    )
+    record = DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYE_PENDING_FLAGS, callees=legs)
     for tag, bit, flags in ((b"a", FLAG_BYE_TO_CALLEE_PENDING, BYE_PENDING_FLAGS), (b"b", last, 0)):
         assert mark_bye_as_completed(record, tag, bit, 7, DialogTimerSettings())
         assert record.flags == flags

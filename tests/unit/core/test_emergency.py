@@ -2,11 +2,7 @@
 
 import pytest
 
-from proxy.core.emergency import (
-    DEFAULT_EMERGENCY_DESTINATIONS,
-    MAX_DATAGRAM_BYTES_SEARCHED,
-    EmergencyMatcher,
-)
+from proxy.core.emergency import DEFAULT_EMERGENCY_DESTINATIONS, MAX_DATAGRAM_BYTES_SEARCHED, EmergencyMatcher
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from tests.support.calls.bench import overload, with_policy
@@ -43,10 +39,7 @@ PRIORITY_HEADER = "Resource-Priority: dsn.flash, esnet.1"
 def test_emergency_call_detection(uri, headers, for_help):
     names = EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS)
     data = ScriptedPhone("alice", ALICE).request("INVITE", uri, headers=headers)
-    assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (
-        for_help,
-        for_help,
-    )
+    assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (for_help, for_help)
 
 
 @pytest.mark.parametrize(
@@ -69,13 +62,9 @@ def test_emergency_is_detected_in_request_uri_or_to(uri, to):
 
 def test_raw_emergency_check_scans_only_start_of_message():
     datagrams = [
-        b"x" * size + b"\nTo: tel:112;"
-        for size in (MAX_DATAGRAM_BYTES_SEARCHED - 13, MAX_DATAGRAM_BYTES_SEARCHED)
+        b"x" * size + b"\nTo: tel:112;" for size in (MAX_DATAGRAM_BYTES_SEARCHED - 13, MAX_DATAGRAM_BYTES_SEARCHED)
     ]
-    assert [*map(EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS).matches_datagram, datagrams)] == [
-        True,
-        False,
-    ]
+    assert [*map(EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS).matches_datagram, datagrams)] == [True, False]
 
 
 def test_service_urn_maps_to_emergency_number_for_gateways():
@@ -144,9 +133,7 @@ def test_emergency_headers_lift_limits_only_for_a_gateway(tmp_path, marking, sou
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     kit = PolicyKit(script, profiles=["trunk"], gateways=gateways)
     kit.request("INVITE", "sip:+4930123@example.com")
-    sent = kit.request(
-        "INVITE", "sip:+4930123@example.com", headers=marking, source=f"{source}:5060"
-    )
+    sent = kit.request("INVITE", "sip:+4930123@example.com", headers=marking, source=f"{source}:5060")
     assert sent[-1].line.split()[0] == line
 
 
@@ -167,7 +154,5 @@ def test_service_urn_is_routed_like_emergency_number(tmp_path, uri):
 def test_other_service_urns_are_not_dialled_as_emergency():
     names = EmergencyMatcher([b"112", b"urn:service:rescue"])
     services = (b"SOS.fire", b"rescue", b"counseling", b"sosial", b"sos-test")
-    dialled = [
-        names.dialled_number(parse_uri(b"urn:service:" + service)) == b"112" for service in services
-    ]
+    dialled = [names.dialled_number(parse_uri(b"urn:service:" + service)) == b"112" for service in services]
     assert dialled == [True, True, False, False, False]

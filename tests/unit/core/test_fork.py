@@ -42,9 +42,7 @@ step = st.one_of(
 )
 
 
-def ringing(
-    tmp_path: Path, queue: tuple[str, ...], method: str = "INVITE", policy: str = ""
-) -> Flow:
+def ringing(tmp_path: Path, queue: tuple[str, ...], method: str = "INVITE", policy: str = "") -> Flow:
     flow = Flow(tmp_path)
     flow.run([f"world {policy}"])
     flow.registered("alice", "192.0.2.1:5060")
@@ -79,9 +77,7 @@ def has_transaction(flow: Flow, name: str, method: str) -> bool:
     return any(flow.world.layer.find_client_transaction(one.branch, method) for one in requests)
 
 
-@settings(
-    suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=150, deadline=None
-)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=150, deadline=None)
 @given(
     steps=st.lists(step, max_size=14),
     queue=st.sampled_from([("1.0", "1.0", "1.0"), ("0.9", "0.5", "0.1"), ("0.9", "0.9", "0.1")]),
@@ -120,9 +116,7 @@ def test_the_best_response_follows_the_order_of_classes(statuses):
         assert chosen == 200
     else:
         assert chosen // 100 == min(status // 100 for status in statuses)
-        assert chosen not in (408, 503) or {
-            status for status in statuses if status // 100 == chosen // 100
-        } == {chosen}
+        assert chosen not in (408, 503) or {status for status in statuses if status // 100 == chosen // 100} == {chosen}
 
 
 @pytest.mark.parametrize("policy", ["", "policy=replace_failure"])
@@ -144,11 +138,7 @@ def test_messages_are_freed_once_a_branch_answers(tmp_path):
     request = flow.world.layer.server_transactions.list_by_method("INVITE")[0].transaction_user
     context = request.fork
     flow.run(["reply bob 202", "reply bob2 487"])
-    assert (request.fork, context.forwarding, context.branches[0].forwarded_response) == (
-        None,
-        None,
-        b"",
-    )
+    assert (request.fork, context.forwarding, context.branches[0].forwarded_response) == (None, None, b"")
     branch_states = [(branch.status, branch.response) for branch in context.branches]
     assert branch_states == [(202, None), (487, None), (0, None)]
 
@@ -160,9 +150,7 @@ def test_notify_forks_in_parallel_regardless_of_q(tmp_path):
 
 def test_ringing_time_starts_at_first_180(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
-    branch = flow.world.layer.server_transactions.list_by_method("INVITE")[
-        0
-    ].transaction_user.fork.branches[0]
+    branch = flow.world.layer.server_transactions.list_by_method("INVITE")[0].transaction_user.fork.branches[0]
     for pause, status in (("0", "179"), ("1", "180"), ("3", "180")):
         flow.wait(pause)
         flow.reply("bob", status)
@@ -218,14 +206,10 @@ def test_best_response_selection(statuses, chosen):
         (b"192.0.2.2", b"192.0.2.3:6000", False),
     ],
 )
-def test_contact_with_other_port_is_still_reached_at_called_address(
-    called_host, contact_host, is_rebound
-):
+def test_contact_with_other_port_is_still_reached_at_called_address(called_host, contact_host, is_rebound):
     contact = b"Contact: <sip:bob@%b>\r\n" % contact_host
     answer = parse(build_response(request(), 200, b"OK", b"b", contact))
-    rebound = address_after_nat_rebinding(
-        answer, target_for(b"sip:bob@" + called_host), address("192.0.2.2:5060")
-    )
+    rebound = address_after_nat_rebinding(answer, target_for(b"sip:bob@" + called_host), address("192.0.2.2:5060"))
     assert rebound == (b"192.0.2.2:5060" if is_rebound else b"")
 
 
@@ -237,12 +221,7 @@ def test_contact_with_registered_host_is_reached_at_nat_address(host, expected):
     # a target reached at another address than its URI
     target = gateway.build_target(b"sip:bob@198.51.100.9", b"bob")
     contact = b"Contact: <sip:bob@198.51.100.%d:6000>\r\n" % host
-    assert (
-        responder_nat_address(
-            parse(build_response(request(), 200, b"OK", b"b", contact)), target, seen
-        )
-        == expected
-    )
+    assert responder_nat_address(parse(build_response(request(), 200, b"OK", b"b", contact)), target, seen) == expected
 
 
 @pytest.mark.parametrize(
@@ -254,37 +233,24 @@ def test_contact_with_registered_host_is_reached_at_nat_address(host, expected):
         ("sip:bob@198.51.100.9:5060", "", "", False),
     ],
 )
-def test_directly_connected_phone_behind_nat_is_reached_at_source(
-    tmp_path, contact, source, path, is_behind_nat
-):
-    seen, target = (
-        address("203.0.113.8:40001"),
-        register_target(world(tmp_path), contact, source, path),
-    )
-    answer = parse(
-        build_response(request(), 200, b"OK", b"b", f"Contact: <{contact}>\r\n".encode())
-    )
-    assert (
-        responder_nat_address(answer, target, seen) == seen.hostport_with_uri_params * is_behind_nat
-    )
+def test_directly_connected_phone_behind_nat_is_reached_at_source(tmp_path, contact, source, path, is_behind_nat):
+    seen, target = (address("203.0.113.8:40001"), register_target(world(tmp_path), contact, source, path))
+    answer = parse(build_response(request(), 200, b"OK", b"b", f"Contact: <{contact}>\r\n".encode()))
+    assert responder_nat_address(answer, target, seen) == seen.hostport_with_uri_params * is_behind_nat
 
 
 def test_contact_with_public_ip_but_wrong_port_is_reached_at_source():
     seen, contact = address("203.0.113.8:40001"), b"sip:bob@203.0.113.8:5060"
     answer = parse(build_response(request(), 200, b"OK", b"b", b"Contact: <%b>\r\n" % contact))
     assert (
-        responder_nat_address(
-            answer, make_target_behind_nat(contact, seen.hostport_with_uri_params, b""), seen
-        )
+        responder_nat_address(answer, make_target_behind_nat(contact, seen.hostport_with_uri_params, b""), seen)
         == seen.hostport_with_uri_params
     )
 
 
 def test_challenges_are_merged_only_into_401_or_407():
     lines = b"WWW-Authenticate: a\r\nWWW-Authenticate: b\r\nProxy-Authenticate: c\r\n"
-    moved, one, other = (
-        parse(build_response(request(), n, b"No", b"b", lines)) for n in (302, 401, 407)
-    )
+    moved, one, other = (parse(build_response(request(), n, b"No", b"b", lines)) for n in (302, 401, 407))
     assert merge_challenge_headers(one, [moved, one, other]) == lines
     assert merge_challenge_headers(moved, [moved, one, other]) == b""
 
@@ -318,10 +284,7 @@ def test_challenges_of_two_branches_are_merged_for_caller(tmp_path, policy, more
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060")
     trying, *invites = kit.request("INVITE", "sip:bob@example.com")
     for invite, status, realm in zip(invites, (407, 403, 407), ("one", "no", "two"), strict=True):
-        headers = {
-            "Proxy-Authenticate": f'Digest realm="{realm}"',
-            "Record-Route": "<sip:inner;lr>",
-        }
+        headers = {"Proxy-Authenticate": f'Digest realm="{realm}"', "Record-Route": "<sip:inner;lr>"}
         last = kit.answer(invite, status, headers=headers)
     (response,) = [datagram for datagram in last if not datagram.message.is_request]
     challenges = sorted(response.message.named(b"Proxy-Authenticate"))
@@ -425,10 +388,7 @@ def test_malformed_target_does_not_affect_other_branches(tmp_path):
 def test_maximum_number_of_targets_is_accepted(tmp_path):
     targets = f"[target_for(f'sip:{{n}}@192.0.2.2') for n in range({MAX_BRANCHES})]"
     kit = with_policy(tmp_path, f"request.relay({targets})")
-    assert (len(called_hosts(kit.request("INVITE", "sip:all@example.com"))), kit.log) == (
-        MAX_BRANCHES,
-        [],
-    )
+    assert (len(called_hosts(kit.request("INVITE", "sip:all@example.com"))), kit.log) == (MAX_BRANCHES, [])
 
 
 def test_restoring_to_header_adds_no_tag_to_untagged_response(tmp_path):
@@ -442,9 +402,7 @@ TWO_USERS = "for user in ('bob', 'carol'): request.relay(request.lookup(f'sip:{u
 
 
 def called_hosts(sent: list[Sent]) -> list[str]:
-    return [
-        datagram.line.partition("@")[2] for datagram in sent if datagram.line.startswith("INVITE")
-    ]
+    return [datagram.line.partition("@")[2] for datagram in sent if datagram.line.startswith("INVITE")]
 
 
 def test_two_concurrent_relays_keep_all_lower_q_targets(tmp_path):
@@ -456,14 +414,10 @@ def test_two_concurrent_relays_keep_all_lower_q_targets(tmp_path):
         contacts += called_hosts(invites)
         sent = [output for invite in invites for output in kit.answer(invite, 486)]
     assert sorted(contact[8:9] for contact in contacts) == ["2", "3", "4", "5", "6"]
-    assert contacts[2] == "192.0.2.5:5060", (
-        "the highest-q targets of both relays are called at once"
-    )
+    assert contacts[2] == "192.0.2.5:5060", "the highest-q targets of both relays are called at once"
 
 
-@pytest.mark.parametrize(
-    ("status", "reason"), [(200, 'SIP;cause=200;text="Call completed elsewhere"'), (302, None)]
-)
+@pytest.mark.parametrize(("status", "reason"), [(200, 'SIP;cause=200;text="Call completed elsewhere"'), (302, None)])
 def test_cancel_says_completed_elsewhere_only_if_policy_answered(tmp_path, status, reason):
     kit = kit_of(tmp_path, f"request.relay(request.lookup()[:1]); request.reply({status})")
     invite = kit.request("INVITE", "sip:bob@example.com")[1]
@@ -530,9 +484,7 @@ def test_outcome_is_best_response_of_concurrent_relays(tmp_path):
 def test_highest_q_targets_are_kept_when_over_branch_limit(tmp_path):
     desks = [f"192.0.2.{number + 50}:5060" for number in range(MAX_BRANCHES + 3)]
     users = f"[f'sip:{{n}}@example.com' for n in range({len(desks)})]"
-    kit = with_policy(
-        tmp_path, f"request.relay([one for user in {users} for one in request.lookup(user)])"
-    )
+    kit = with_policy(tmp_path, f"request.relay([one for user in {users} for one in request.lookup(user)])")
     for number, at in enumerate(desks):
         q = {14: "1", 0: "0.1", 4: "0.2", 8: "0.3"}.get(number, "0.5")
         kit.register(f"sip:{number}@example.com", f"sip:{number}@{at}", q=q)
@@ -543,9 +495,7 @@ def test_highest_q_targets_are_kept_when_over_branch_limit(tmp_path):
     assert [kit.answer(datagram, 480) for datagram in others][-1][-1].line == "480 Answer"
     fields = {"to": b"sip:all@example.com", "tried": MAX_BRANCHES, "left_out": 3}
     assert kit.log == [f"too many targets {fields}"]
-    assert [len(group) for group in group_by_q([target_for(b"sip:a")] * (MAX_BRANCHES + 1))] == [
-        MAX_BRANCHES
-    ]
+    assert [len(group) for group in group_by_q([target_for(b"sip:a")] * (MAX_BRANCHES + 1))] == [MAX_BRANCHES]
 
 
 @pytest.mark.parametrize("rings_after", [1e-9, 0.0005, 0.001, 0.0015, 0.5, 0.9995])
@@ -564,16 +514,11 @@ def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
     ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
     kit.advance(5)
     kit.answer(ringing, 180)
-    cancelled = [
-        {datagram.to for datagram in kit.advance(time) if "CANCEL" in datagram.line}
-        for time in (11.9, 0.2)
-    ]
+    cancelled = [{datagram.to for datagram in kit.advance(time) if "CANCEL" in datagram.line} for time in (11.9, 0.2)]
     assert cancelled == [set(), {ringing.to}]
     kit.request("INVITE", "sip:bob@example.com")
     assert "408" not in str(kit.advance(11.9))
-    assert str(kit.advance(0.2)[-1]) == "192.0.2.1:5060 408 Request Timeout", (
-        "no response was received"
-    )
+    assert str(kit.advance(0.2)[-1]) == "192.0.2.1:5060 408 Request Timeout", "no response was received"
     ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
     kit.advance(0.5)
     kit.answer(ringing, 180)
@@ -584,24 +529,14 @@ def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
 def test_dns_failover_uses_configured_timeout(tmp_path):
     kit = with_policy(tmp_path, "request.relay([target_for('sip:1@gw.example.net')])")
     first, second = address("192.0.2.50:5060"), address("192.0.2.51:5060")
-    kit.world.names, kit.world.worker.dns_failover_timeout_s = (
-        {b"gw.example.net": (first, second)},
-        1.7,
-    )
+    kit.world.names, kit.world.worker.dns_failover_timeout_s = ({b"gw.example.net": (first, second)}, 1.7)
     kit.request("INVITE", "sip:1@example.com")
-    assert [{datagram.to for datagram in kit.advance(time)} for time in (1.6, 0.2)] == [
-        {first},
-        {second},
-    ]
+    assert [{datagram.to for datagram in kit.advance(time)} for time in (1.6, 0.2)] == [{first}, {second}]
 
 
 @pytest.mark.parametrize(
     ("method", "final_step"),
-    [
-        ("INVITE", "cancel alice"),
-        ("INVITE", "reply desk 603"),
-        ("MESSAGE", "reply desk 603 MESSAGE"),
-    ],
+    [("INVITE", "cancel alice"), ("INVITE", "reply desk 603"), ("MESSAGE", "reply desk 603 MESSAGE")],
 )
 @pytest.mark.parametrize(
     ("contacts", "next_step"),
@@ -612,9 +547,7 @@ def test_dns_failover_uses_configured_timeout(tmp_path):
         ([FLOW.format(3, 1), FLOW.format(2, 2)], "reply bob 430 {}"),
     ],
 )
-def test_no_other_address_or_flow_is_tried_after_cancel_or_6xx(
-    tmp_path, contacts, next_step, method, final_step
-):
+def test_no_other_address_or_flow_is_tried_after_cancel_or_6xx(tmp_path, contacts, next_step, method, final_step):
     flow = Flow(tmp_path)
     flow.run(["world names=two.example.net:192.0.2.2:5060+192.0.2.3:5060"])
     flow.run(["registered alice 192.0.2.1:5060", "registered desk 192.0.2.4:5060 user=bob"])
@@ -654,9 +587,7 @@ def test_branch_started_after_6xx_does_not_inherit_its_reason(tmp_path, timeout)
     _, declining, rings = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(declining, 603)
     kit.answer(kit.answer(rings, 486)[-1], 180)
-    assert {
-        datagram.header("Reason") for datagram in kit.advance(182) if "CANCEL" in datagram.line
-    } == {None}
+    assert {datagram.header("Reason") for datagram in kit.advance(182) if "CANCEL" in datagram.line} == {None}
 
 
 def test_6xx_crossing_2xx_is_ignored(tmp_path):
@@ -687,10 +618,7 @@ def test_local_in_dialog_response_does_not_leak_hidden_call_id(tmp_path):
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
     callee_sends(kit, invite, "INVITE", 1)
     datagram = kit.advance(1.1)[-1]
-    assert (datagram.line, datagram.header("Call-ID")) == (
-        "408 Request Timeout",
-        invite.header("Call-ID"),
-    )
+    assert (datagram.line, datagram.header("Call-ID")) == ("408 Request Timeout", invite.header("Call-ID"))
 
 
 def test_408_from_callee_keeps_its_reason_phrase(tmp_path):
@@ -711,12 +639,7 @@ def test_active_branches_count_against_max_breadth(tmp_path, breadth, phones):
 
 def test_additional_branch_needs_remaining_max_breadth(tmp_path):
     kit = kit_of(tmp_path, "for phone in request.lookup(): request.relay([phone])")
-    assert (
-        len(
-            called_hosts(kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "1"}))
-        )
-        == 1
-    )
+    assert len(called_hosts(kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "1"}))) == 1
 
 
 def test_late_2xx_to_reinvite_is_forwarded_after_408(tmp_path: Path) -> None:
@@ -752,9 +675,7 @@ def test_send_request_gets_distinct_branch_per_incoming_request(tmp_path):
     kit = with_policy(tmp_path, "await request.send_request('OPTIONS', 'sip:192.0.2.8')")
     changes = (b"", b""), (b"CSeq: 1", b"CSeq: 2"), (b"tag=a", b"tag=b")
     vias = [(f"192.0.2.1;branch=z9hG4bK{number}",) for number in range(3)]
-    datagrams = [
-        request("MESSAGE", vias=v).data.replace(*c) for v, c in zip(vias, changes, strict=True)
-    ]
+    datagrams = [request("MESSAGE", vias=v).data.replace(*c) for v, c in zip(vias, changes, strict=True)]
     assert len({kit.receive(datagram)[-1].message.branch for datagram in datagrams}) == 3
 
 
@@ -795,10 +716,7 @@ def test_200_to_update_refreshes_remote_target(tmp_path):
     (answer,) = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)
     kit.answer(kit.follow_up(answer, "UPDATE")[-1], 200, headers={"Contact": "<sip:new@192.0.2.2>"})
     ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
-    assert (
-        kit.world.worker.dialog_tracker.get_dialog(key).record().callees[0].contact
-        == b"sip:new@192.0.2.2"
-    )
+    assert kit.world.worker.dialog_tracker.get_dialog(key).record().callees[0].contact == b"sip:new@192.0.2.2"
 
 
 TWO_ADDRESSES = {"gw.example.net": ["192.0.2.50:5060", "192.0.2.51:5060"]}
@@ -887,9 +805,7 @@ def test_all_branches_are_cancelled_and_last_may_set_final_response(tmp_path, la
     sent = kit.hang_up() if last == 487 else kit.answer(final, last)
     reasons = [datagram.header("Reason") for datagram in sent if datagram.line.startswith("CANCEL")]
     assert reasons == ([None] * 5 if last == 487 else ['SIP;cause=600;text="Busy Everywhere"'] * 4)
-    sent = [output for datagram in others for output in kit.answer(datagram, 486)] + kit.answer(
-        final, last
-    )
+    sent = [output for datagram in others for output in kit.answer(datagram, 486)] + kit.answer(final, last)
     assert [datagram.line for datagram in sent if datagram.to != final.to][-1] == expected
 
 

@@ -8,11 +8,7 @@ from hypothesis import strategies as st
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS, WS
 from proxy.core.local_names import ServerIdentity
-from proxy.core.signing.flow_token import (
-    CALLEE_FLOW_TOKEN_PARAM,
-    CALLER_FLOW_TOKEN_PARAM,
-    build_flow_token,
-)
+from proxy.core.signing.flow_token import CALLEE_FLOW_TOKEN_PARAM, CALLER_FLOW_TOKEN_PARAM, build_flow_token
 from proxy.errors import BadMessage
 from proxy.limits.bounds import MAX_MEMOIZED_INPUT_BYTES
 from proxy.registrar.lookup import target_for
@@ -30,8 +26,7 @@ def test_forwarded_request_differs_only_where_required(tmp_path):
     forwarding = forwarding_state_of(world(tmp_path), message)
     sent = forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)
     assert sent.startswith(
-        b"INVITE sip:bob@192.0.2.2:5060 SIP/2.0\r\n"
-        b"Via: SIP/2.0/UDP 192.0.2.100:5060;branch=z9hG4bKx\r\n"
+        b"INVITE sip:bob@192.0.2.2:5060 SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.100:5060;branch=z9hG4bKx\r\n"
     )
     rest = sent.split(b"\r\n", 2)[2]
     expected = message.data.split(b"\r\n", 1)[1].replace(b"Max-Forwards: 10", b"Max-Forwards: 9")
@@ -46,19 +41,13 @@ def test_forwarded_request_differs_only_where_required(tmp_path):
         ("BYE INFO PRACK MESSAGE", b"<sip:a@10.0.0.1>"),  # not target refresh requests
     ],
 )
-def test_nated_contact_is_fixed_unless_policy_sets_another(
-    tmp_path, methods, contact, policy_contact
-):
+def test_nated_contact_is_fixed_unless_policy_sets_another(tmp_path, methods, contact, policy_contact):
     for method in methods.split():
         message = request(method, headers="Contact: <sip:a@10.0.0.1>", to_tag="b")
         forwarding = forwarding_state_of(world(tmp_path), message)
-        forwarding.header_changes().replace(
-            b"Contact" if policy_contact else b"X-New", policy_contact
-        )
+        forwarding.header_changes().replace(b"Contact" if policy_contact else b"X-New", policy_contact)
         forwarding.fix_contact_after_nat_change()
-        assert forwarding.header_changes().values_after_changes(b"Contact") == [
-            policy_contact or contact
-        ]
+        assert forwarding.header_changes().values_after_changes(b"Contact") == [policy_contact or contact]
 
 
 @pytest.mark.parametrize(
@@ -69,9 +58,7 @@ def test_nated_contact_is_fixed_unless_policy_sets_another(
     ],
 )
 def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_caller, own, other):
-    forwarding = forwarding_state_of(
-        world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b")
-    )
+    forwarding = forwarding_state_of(world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b"))
     forwarding.is_sent_by_caller, reach = from_caller, forwarding.source.hostport_with_uri_params
     for side, is_rewritten in ((own, False), (other, True)):
         forwarding.flow_tokens = build_flow_token(
@@ -82,15 +69,9 @@ def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_ca
 
 
 def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
-    forwarding = forwarding_state_of(
-        world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b")
-    )
+    forwarding = forwarding_state_of(world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b"))
     forwarding.flow_tokens = build_flow_token(
-        forwarding.worker.branch_and_route_signer,
-        CALLER_FLOW_TOKEN_PARAM,
-        b"c1",
-        b"sip:a@192.0.2.1",
-        b"1.2.3.4:5",
+        forwarding.worker.branch_and_route_signer, CALLER_FLOW_TOKEN_PARAM, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5"
     )
     forwarding.flow_tokens += b";names=forged"
     forwarding.fix_contact_after_nat_change()
@@ -99,19 +80,14 @@ def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
 
 
 def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
-    forwarding = forwarding_state_of(
-        world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1
-    )
+    forwarding = forwarding_state_of(world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1)
     sockets = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]
-    listeners = [
-        forwarding.select_listener(target_for(TARGET.uri, b"", sock), forwarding.source)
-        for sock in sockets
-    ]
+    listeners = [forwarding.select_listener(target_for(TARGET.uri, b"", sock), forwarding.source) for sock in sockets]
     assert listeners == [0, 1, 1]
     forwarding.outgoing_listener = 0
-    assert (
-        forwarding.select_listener(target_for(TARGET.uri, b"", sockets[1]), forwarding.source) == 0
-    ), "the call's outgoing listener takes precedence"
+    assert forwarding.select_listener(target_for(TARGET.uri, b"", sockets[1]), forwarding.source) == 0, (
+        "the call's outgoing listener takes precedence"
+    )
 
 
 def test_address_literal_cache_is_limited(tmp_path):
@@ -126,9 +102,7 @@ def test_address_literal_cache_is_limited(tmp_path):
 def test_numbers_at_one_host_share_a_cached_address(tmp_path):
     forwarding = forwarding_state_of(world(tmp_path), request())
     for number in (b"+4930123", b"089", b"7"):
-        assert (
-            forwarding.resolve_target(target_for(b"sip:%b@192.0.2.2:70" % number), None).port == 70
-        )
+        assert forwarding.resolve_target(target_for(b"sip:%b@192.0.2.2:70" % number), None).port == 70
     assert len(forwarding.worker.ip_literal_address_cache) == 1
     for uri in (b"sip:1 2@192.0.2.2:70", b"sip:1%@192.0.2.2:70", b"@192.0.2.2:70"):
         with pytest.raises(BadMessage):
@@ -147,9 +121,7 @@ def test_double_record_route_when_listeners_differ(tmp_path):
     one = parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).values(RECORD_ROUTE)
     assert len(one) == 1
     assert one[0].startswith(b"<sip:192.0.2.100:5060;lr;k=")
-    outgoing, incoming = parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 1, 0)).values(
-        RECORD_ROUTE
-    )
+    outgoing, incoming = parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 1, 0)).values(RECORD_ROUTE)
     assert outgoing.startswith(b"<sip:[2001:db8::100]:5060;lr;r2=on;k=")
     assert incoming.startswith(b"<sip:192.0.2.100:5060;lr;r2=on;k=")
 
@@ -160,19 +132,13 @@ def test_path_precedes_remaining_route_entries(tmp_path):
     target = register_target(node, "sip:bob@10.0.0.2:5060", "192.0.2.50:5060", path)
     forwarding = forwarding_state_of(node, request(headers="Route: <sip:192.0.2.60;lr>"))
     sent = parse(forwarding.build_branch_request(target, b"z9hG4bKx", 0, 0))
-    assert sent.values(ROUTE) == [
-        b"<sip:192.0.2.50;lr>",
-        b"<sip:10.0.0.9;lr>",
-        b"<sip:192.0.2.60;lr>",
-    ]
+    assert sent.values(ROUTE) == [b"<sip:192.0.2.50;lr>", b"<sip:10.0.0.9;lr>", b"<sip:192.0.2.60;lr>"]
     assert forwarding.next_hop(target).host == b"192.0.2.50"
 
 
 def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
     node, uri, nat = world(tmp_path), "sip:bob@10.0.0.2:5062", "203.0.113.5:40001"
-    plain, routed = (
-        forwarding_state_of(node, request(headers=h)) for h in ("", "Route: <sip:192.0.2.60;lr>")
-    )
+    plain, routed = (forwarding_state_of(node, request(headers=h)) for h in ("", "Route: <sip:192.0.2.60;lr>"))
     behind_nat, behind_proxy = (
         register_target(world(tmp_path), uri, nat, path) for path in ("", "<sip:192.0.2.50;lr>")
     )
@@ -185,9 +151,7 @@ def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
         (routed, behind_proxy, "192.0.2.50:5060"),
         (routed, behind_nat, "192.0.2.60:5060"),
     ]
-    for forwarding, target, expected in (
-        cases * 2
-    ):  # twice, to check that cached hops are not mixed up
+    for forwarding, target, expected in cases * 2:  # twice, to check that cached hops are not mixed up
         assert forwarding.resolve_target(target, None).hostport == expected.encode()
 
 
@@ -204,9 +168,7 @@ def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
 )
 def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, transport):
     node = world(tmp_path)
-    listeners = [
-        address_with_transport(node.listeners[0], transport) for transport in (TCP, TLS, WS)
-    ]
+    listeners = [address_with_transport(node.listeners[0], transport) for transport in (TCP, TLS, WS)]
     node.worker.server_identity = ServerIdentity(node.listeners, node.domains, tuple(listeners))
     forwarding = forwarding_state_of(node, request("BYE", to_tag="b"))
     target = target_for(uri)
@@ -216,9 +178,7 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
     assert (forwarding.get_cached_target_address(target) is None) == (listener > 0)
     forwarding.cache_target_address(target, node.listeners[0])
     forwarding.outgoing_listener = FIRST_STREAM_LISTENER_ID
-    assert (forwarding.get_cached_target_address(target) is None) == (
-        listener != FIRST_STREAM_LISTENER_ID
-    )
+    assert (forwarding.get_cached_target_address(target) is None) == (listener != FIRST_STREAM_LISTENER_ID)
 
 
 @pytest.mark.parametrize(
@@ -243,10 +203,7 @@ def test_max_breadth_of_forwarded_request(tmp_path, method, headers, given_bread
 
 @pytest.mark.parametrize(
     ("value", "breadth"),
-    [
-        *(("", 60), ("0", 0), ("7", 7), ("99999", 60)),
-        *((wrong, None) for wrong in ("-1", "1.5", "many", "999999")),
-    ],
+    [*(("", 60), ("0", 0), ("7", 7), ("99999", 60)), *((wrong, None) for wrong in ("-1", "1.5", "many", "999999"))],
 )
 def test_max_breadth_header_is_parsed(tmp_path, value, breadth):
     headers = f"Max-Breadth: {value}" if value else ""
@@ -270,14 +227,10 @@ def test_each_address_and_path_has_its_own_branch(tmp_path):
 def test_branch_depends_on_request_as_received(tmp_path):
     node = world(tmp_path)
     routes = [f"Route: <sip:192.0.2.60;lr>, <sip:192.0.2.{n};lr>" for n in (61, 61, 62)]
-    first, redirected, routed = (
-        forwarding_state_of(node, request(headers=route)) for route in routes
-    )
+    first, redirected, routed = (forwarding_state_of(node, request(headers=route)) for route in routes)
     redirected.set_request_uri(b"sip:carol@example.com")
     assert (
-        first.make_via_branch(TARGET, 0)
-        == redirected.make_via_branch(TARGET, 0)
-        != routed.make_via_branch(TARGET, 0)
+        first.make_via_branch(TARGET, 0) == redirected.make_via_branch(TARGET, 0) != routed.make_via_branch(TARGET, 0)
     )
 
 
@@ -298,12 +251,7 @@ def test_ack_and_cancel_get_the_branch_of_their_invite(tmp_path):
 
 
 route = st.sampled_from(
-    [
-        "<sip:192.0.2.60;lr>",
-        "<sip:192.0.2.61:5070;lr;x=1>",
-        '"P, one" <sip:192.0.2.62;lr>;y="a,b"',
-        "<sip:192.0.2.63>",
-    ]
+    ["<sip:192.0.2.60;lr>", "<sip:192.0.2.61:5070;lr;x=1>", '"P, one" <sip:192.0.2.62;lr>;y="a,b"', "<sip:192.0.2.63>"]
 )
 
 
@@ -327,17 +275,13 @@ def test_any_route_set_is_forwarded_intact(tmp_path, lines):
 @pytest.mark.parametrize(("received", "forwarded"), [("1", 0), ("2", 1), ("", 70)])
 def test_max_forwards_is_decremented(tmp_path, received, forwarded):
     forwarding = forwarding_state_of(world(tmp_path), request(max_forwards=received))
-    assert (
-        parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == forwarded
-    )
+    assert parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == forwarded
 
 
 def test_host_name_is_resolved_with_its_port(tmp_path):
     """With an explicit port, SRV records are not used (RFC 3263 §4.2)."""
     node, queries = world(tmp_path), []
     node.worker.next_hop_resolver = lambda *arguments: queries.append(arguments[:2])
-    register_target(
-        node, "sip:bob@pc.example.org:5070", "192.0.2.2:5070", "<sip:edge.example.org:5080;lr>"
-    )
+    register_target(node, "sip:bob@pc.example.org:5070", "192.0.2.2:5070", "<sip:edge.example.org:5080;lr>")
     node.deliver(request(uri="sip:bob@example.com").data, address("192.0.2.1:5060"))
     assert queries == [(b"edge.example.org", 5080)]

@@ -75,15 +75,7 @@ async def count_and_reply(request: Any) -> None:
 
 @pytest.mark.parametrize(
     "policy",
-    [
-        relay_and_reply,
-        wait_and_reply,
-        send_and_reply,
-        change_and_reply,
-        post_and_reply,
-        post_nothing,
-        count_and_reply,
-    ],
+    [relay_and_reply, wait_and_reply, send_and_reply, change_and_reply, post_and_reply, post_nothing, count_and_reply],
 )
 @pytest.mark.parametrize("uri", ["REGISTER sip:192.0.2.7", "OPTIONS sip:192.0.2.7"])
 def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
@@ -92,25 +84,14 @@ def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
         lambda *query: changed.append(query), world.counters, world.worker.log
     )
     world.worker.features[HttpLookupClient] = HttpLookupClient(
-        0,
-        0,
-        changed.append,
-        world.worker.pending_policy_operations,
-        world.counters,
-        world.worker.log,
+        0, 0, changed.append, world.worker.pending_policy_operations, world.counters, world.worker.log
     )
-    tables = world.worker.features[PolicyServices].tables = LazyKeyValueTables(
-        world.worker, tmp_path
-    )
+    tables = world.worker.features[PolicyServices].tables = LazyKeyValueTables(world.worker, tmp_path)
     elsewhere = FakeHandOver(world)
     data = alice.request(*uri.split())
     assert world.deliver(data, ALICE, 1) == []
     assert elsewhere.requests == [(1, ALICE.sockaddr, data)]
-    assert (world.transaction_and_timer_counts()[:2], changed, tables["seen"].get("requests")) == (
-        (0, 0),
-        [],
-        None,
-    )
+    assert (world.transaction_and_timer_counts()[:2], changed, tables["seen"].get("requests")) == ((0, 0), [], None)
     assert world.wait(40) == []
     assert not [event for event in world.log.events if event[0] == "error"]
 

@@ -13,16 +13,10 @@ from tests.support.calls.bench import CALLER, request
 def test_last_value_set_becomes_first_header_line():
     changes = HeaderChanges(request(headers="Contact: <sip:a>|m: <sip:b>"))
     changes.replace(b"Contact", b"<sip:c>")
-    assert (changes.new_header_value(CONTACT), changes.values_after_changes(b"m")) == (
-        b"<sip:c>",
-        [b"<sip:c>"],
-    )
+    assert (changes.new_header_value(CONTACT), changes.values_after_changes(b"m")) == (b"<sip:c>", [b"<sip:c>"])
     changes.remove(b"Contact")
     changes.add(b"m", b"<sip:d>")
-    assert (changes.new_header_value(CONTACT), changes.values_after_changes(b"Contact")) == (
-        b"<sip:d>",
-        [b"<sip:d>"],
-    )
+    assert (changes.new_header_value(CONTACT), changes.values_after_changes(b"Contact")) == (b"<sip:d>", [b"<sip:d>"])
 
 
 def test_content_type_given_with_body_overrides_added_header():

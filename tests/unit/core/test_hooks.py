@@ -50,15 +50,7 @@ def test_removed_feature_leaves_its_hooks():
     features = FeatureRegistry()
     features[Trusting] = Trusting()
     features[Trusting] = None
-    assert (
-        features.hooks_for_is_in_trust_domain,
-        features.get(Trusting),
-        Trusting in features,
-    ) == (
-        (),
-        None,
-        False,
-    )
+    assert (features.hooks_for_is_in_trust_domain, features.get(Trusting), Trusting in features) == ((), None, False)
 
 
 def test_feature_can_replace_the_policy_for_a_request(tmp_path):
@@ -73,7 +65,4 @@ def test_messages_pass_unchanged_without_a_topology_filter(tmp_path):
     worker.features[TopologyHiding] = None
     message = request()
     assert get_topology_hiding_hooks(worker).undo_hiding_in_request(message) is None
-    assert (
-        get_topology_hiding_hooks(worker).rewrite_response(message, b"datagram", None)
-        == b"datagram"
-    )
+    assert get_topology_hiding_hooks(worker).rewrite_response(message, b"datagram", None) == b"datagram"

@@ -7,10 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import TCP, UDP
-from proxy.core.next_hop.large_requests import (
-    TCP_UNAVAILABLE_CACHE_SIZE,
-    TcpFallbackForLargeRequests,
-)
+from proxy.core.next_hop.large_requests import TCP_UNAVAILABLE_CACHE_SIZE, TcpFallbackForLargeRequests
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.patching import build_response
@@ -68,9 +65,7 @@ def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, trans
 )
 def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
     target = target_for(b"sip:49301@192.0.2.50", next_hop)
-    tcp_address = TcpFallbackForLargeRequests(1_300).tcp_address_if_large(
-        request(to_tag=to_tag), target, CARRIER, 0.0
-    )
+    tcp_address = TcpFallbackForLargeRequests(1_300).tcp_address_if_large(request(to_tag=to_tag), target, CARRIER, 0.0)
     assert tcp_address == (address_with_transport(CARRIER, TCP) if by_tcp else None)
 
 
@@ -89,9 +84,7 @@ def test_udp_fallback_tries_both_addresses_of_a_name(node):
     assert sent.to == CARRIER
     full = build_response(sent.message, 503, b"Full", b"tag")
     assert [datagram.to for datagram in node.deliver(full, CARRIER)] == [BOB]
-    (again,) = node.send_message(
-        "sip:49301@gw.example.net"
-    )  # UDP at once: the TCP failure is cached
+    (again,) = node.send_message("sip:49301@gw.example.net")  # UDP at once: the TCP failure is cached
     node.deliver(build_response(again.message, 503, b"Full", b"tag"), CARRIER)
     assert node.send_message("sip:49301@192.0.2.2")[0].to == address_with_transport(BOB, TCP), (
         "TCP is still tried for an address that has not failed"
@@ -113,9 +106,4 @@ def test_tcp_failure_cache_is_limited():
     hops = [address(f"192.0.2.50:{port + 1}") for port in range(TCP_UNAVAILABLE_CACHE_SIZE + 1)]
     for hop in hops:
         large.mark_tcp_unavailable(hop, 0.0)
-    assert [
-        large.tcp_address_if_large(request(), target, hops[at], 1.0) is None for at in (0, -1)
-    ] == [
-        False,
-        True,
-    ]
+    assert [large.tcp_address_if_large(request(), target, hops[at], 1.0) is None for at in (0, -1)] == [False, True]

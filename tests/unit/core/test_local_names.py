@@ -14,9 +14,7 @@ LISTENERS = ["192.0.2.100:5060", "[2001:db8::100]:5060", "198.51.100.1:5080"]
 
 
 def identity(*listeners: str) -> ServerIdentity:
-    return ServerIdentity(
-        [address(hostport) for hostport in listeners or LISTENERS], (b"example.com",)
-    )
+    return ServerIdentity([address(hostport) for hostport in listeners or LISTENERS], (b"example.com",))
 
 
 @pytest.mark.parametrize(
@@ -51,12 +49,8 @@ def test_domain_is_local_at_default_port_and_named_at_any_port():
 
 
 def test_own_host_name_is_local():
-    one = ServerIdentity(
-        [address(listener) for listener in LISTENERS], (b"example.com",), local_host_ports=[b"sip1"]
-    )
-    is_local_by_port = {
-        port: one.is_ours(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")
-    }
+    one = ServerIdentity([address(listener) for listener in LISTENERS], (b"example.com",), local_host_ports=[b"sip1"])
+    is_local_by_port = {port: one.is_ours(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")}
     assert is_local_by_port == {b"": True, b":5080": True, b":5070": False}
 
 
@@ -93,20 +87,9 @@ def test_listener_is_chosen_by_destination(to, preferred, listener):
 
 
 def test_no_listener_for_address_family_or_transport():
-    assert (
-        identity("192.0.2.100:5060").find_compatible_listener(address("[2001:db8::9]:5060"), 0)
-        == -1
-    )
-    assert (
-        identity("[2001:db8::100]:5060").find_compatible_listener(address("192.0.2.9:5060"), 0)
-        == -1
-    )
-    assert (
-        identity().find_compatible_listener(
-            address_with_transport(address("192.0.2.9:5060"), TLS), 0
-        )
-        == -1
-    )
+    assert identity("192.0.2.100:5060").find_compatible_listener(address("[2001:db8::9]:5060"), 0) == -1
+    assert identity("[2001:db8::100]:5060").find_compatible_listener(address("192.0.2.9:5060"), 0) == -1
+    assert identity().find_compatible_listener(address_with_transport(address("192.0.2.9:5060"), TLS), 0) == -1
 
 
 def test_via_and_route_prefixes_are_prebuilt():
@@ -116,14 +99,10 @@ def test_via_and_route_prefixes_are_prebuilt():
 
 
 @pytest.mark.parametrize(
-    ("leading", "preferred", "listener"),
-    [(0, 0, 0), (0b011, 0, 0), (0b110, 0, 2), (0b010, 0, 1), (0b101, 1, 0)],
+    ("leading", "preferred", "listener"), [(0, 0, 0), (0b011, 0, 0), (0b110, 0, 2), (0b010, 0, 1), (0b101, 1, 0)]
 )
 def test_listener_with_route_to_destination_is_chosen(leading, preferred, listener):
-    listeners = [
-        address(hostport)
-        for hostport in ("192.0.2.1:5060", "198.51.100.1:5070", "198.51.100.1:5060")
-    ]
+    listeners = [address(hostport) for hostport in ("192.0.2.1:5060", "198.51.100.1:5070", "198.51.100.1:5060")]
     server = ServerIdentity(listeners, (), (), listeners, lambda _: leading)
     assert server.find_listener_with_ip_route(address("203.0.113.9:5060"), preferred) == listener
 
@@ -139,55 +118,35 @@ def test_advertised_address_is_local():
 
 def test_multihomed_listener_choice_for_every_transport():
     listeners = [address("10.0.0.5:5060"), address("203.0.113.5:5060")]
-    streams = tuple(
-        address_with_transport(listener, transport)
-        for transport in (TCP, TLS)
-        for listener in listeners
-    )
+    streams = tuple(address_with_transport(listener, transport) for transport in (TCP, TLS) for listener in listeners)
     outside = 0b10 | 0b1010 << FIRST_STREAM_LISTENER_ID
     server = ServerIdentity(listeners, (), streams, (), lambda _: outside)
     to = address("198.51.100.1:5060")
     assert server.find_listener_with_ip_route(to, 0) == 1
+    assert server.find_listener_with_ip_route(address_with_transport(to, TCP), 0) == FIRST_STREAM_LISTENER_ID + 1
     assert (
-        server.find_listener_with_ip_route(address_with_transport(to, TCP), 0)
-        == FIRST_STREAM_LISTENER_ID + 1
-    )
-    assert (
-        server.find_listener_with_ip_route(
-            address_with_transport(to, TLS), FIRST_STREAM_LISTENER_ID + 2
-        )
+        server.find_listener_with_ip_route(address_with_transport(to, TLS), FIRST_STREAM_LISTENER_ID + 2)
         == FIRST_STREAM_LISTENER_ID + 3
     )
     assert server.select_listener(to, 0, 1) == 0  # an explicitly chosen listener
     both = tuple(address_with_transport(address(listener), TCP) for listener in LISTENERS[1::-1])
     mixed = ServerIdentity([address(listener) for listener in LISTENERS[:2]], (), both)
-    assert (
-        mixed.find_compatible_listener(address_with_transport(to, TCP), 0)
-        == FIRST_STREAM_LISTENER_ID + 1
-    )
+    assert mixed.find_compatible_listener(address_with_transport(to, TCP), 0) == FIRST_STREAM_LISTENER_ID + 1
 
 
 def test_stream_listeners_use_advertised_address():
     listener, advertised = address("10.0.0.5:5060"), address("203.0.113.5:5060")
     by_tcp = address_with_transport(listener, TCP), address_with_transport(advertised, TCP)
     server = ServerIdentity([listener], (), by_tcp[:1], [advertised, by_tcp[1]])
-    assert (
-        server.via_prefixes[FIRST_STREAM_LISTENER_ID]
-        == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
-    )
-    assert (
-        server.contact_address(FIRST_STREAM_LISTENER_ID, b"") == b"203.0.113.5:5060;transport=tcp"
-    )
+    assert server.via_prefixes[FIRST_STREAM_LISTENER_ID] == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
+    assert server.contact_address(FIRST_STREAM_LISTENER_ID, b"") == b"203.0.113.5:5060;transport=tcp"
     assert [server.listener_by_socket[stream.hostport_with_uri_params] for stream in by_tcp] == [
         FIRST_STREAM_LISTENER_ID
     ] * 2
 
 
 def test_first_domain_is_default_domain():
-    assert (
-        ServerIdentity([address(LISTENERS[0])], (b"b.example", b"a.example")).default_host
-        == b"b.example"
-    )
+    assert ServerIdentity([address(LISTENERS[0])], (b"b.example", b"a.example")).default_host == b"b.example"
 
 
 def test_preferred_listener_wins_if_it_has_a_route():
@@ -199,14 +158,9 @@ def test_preferred_listener_wins_if_it_has_a_route():
 
 def test_our_name_aliases_are_local():
     listener = address("10.0.0.5:5060")
-    streams = (
-        address_with_transport(listener, TCP),
-        address_with_transport(address("10.0.0.5:5061"), TLS),
-    )
+    streams = (address_with_transport(listener, TCP), address_with_transport(address("10.0.0.5:5061"), TLS))
     server = ServerIdentity(
-        [listener],
-        (b"example.com",),
-        (*streams, address_with_transport(address("10.0.0.6:1"), TLS)),
+        [listener], (b"example.com",), (*streams, address_with_transport(address("10.0.0.6:1"), TLS))
     )
     server.add_host_names([b"SBC.example.net:5071", b"plain.example.net"])
     for uri, side in (
@@ -217,9 +171,7 @@ def test_our_name_aliases_are_local():
     ):
         assert server.is_ours(parse_uri(uri))
         assert server.listener_for_route_uri(parse_uri(uri), 7) == side
-    assert (
-        server.domains.aor_key_for_uri(parse_uri(b"sip:bob@sbc.example.net")) == b"bob@example.com"
-    )
+    assert server.domains.aor_key_for_uri(parse_uri(b"sip:bob@sbc.example.net")) == b"bob@example.com"
     assert server.is_listening_address(b"sbc.example.net", 5071)
     assert sorted(server.transports) == [b"tcp", b"tls", b"udp"]
     of_three = ServerIdentity([listener], (), streams, node=3)
@@ -229,18 +181,13 @@ def test_our_name_aliases_are_local():
     assert server.listener_for_route_uri(parse_uri(b"sip:10.0.0.5;lr"), 7) == 0
     assert server.find_compatible_listener(streams[1], 0) == FIRST_STREAM_LISTENER_ID + 1
     assert server.contact_address(FIRST_STREAM_LISTENER_ID + 1, b"sbc:1") == b"sbc:1;transport=tls"
-    assert (
-        server.via_prefix(FIRST_STREAM_LISTENER_ID + 1, b"sbc:1")
-        == b"Via: SIP/2.0/TLS sbc:1;branch="
-    )
+    assert server.via_prefix(FIRST_STREAM_LISTENER_ID + 1, b"sbc:1") == b"Via: SIP/2.0/TLS sbc:1;branch="
     # UDP responses are sent to the address
     assert server.via_prefix(0, b"sbc:1") == server.via_prefixes[0]
 
 
 def test_listener_of_other_address_family_is_not_chosen():
-    listeners = [
-        address(hostport) for hostport in ("[2001:db8::1]:5060", "192.0.2.1:5070", "192.0.2.2:5060")
-    ]
+    listeners = [address(hostport) for hostport in ("[2001:db8::1]:5060", "192.0.2.1:5070", "192.0.2.2:5060")]
     for leading, expected in ((0b101, 2), (0b001, 1)):
         server = ServerIdentity(listeners, (), (), listeners, lambda _, routes=leading: routes)
         assert server.find_listener_with_ip_route(address("203.0.113.9:5060"), 1) == expected

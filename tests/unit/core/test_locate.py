@@ -39,23 +39,16 @@ def test_next_hops_are_equal_only_if_all_fields_are():
     assert [[hop == other for hop in HOPS].count(True) for other in HOPS] == [1] * len(HOPS)
 
 
-@pytest.mark.parametrize(
-    ("transport_param", "port"), [(b"", 5060), (b"udp", 5060), (b"tcp", 5060), (b"tls", 5061)]
-)
+@pytest.mark.parametrize(("transport_param", "port"), [(b"", 5060), (b"udp", 5060), (b"tcp", 5060), (b"tls", 5061)])
 def test_default_port_per_transport(transport_param, port):
     assert hop_address_if_ip_literal(NextHop(b"192.0.2.7", 0, transport_param)).port == port
     address = hop_address_if_ip_literal(NextHop(b"192.0.2.7", 7, transport_param))
-    assert (address.port, address.tls_server_name) == (
-        7,
-        b"192.0.2.7" if transport_param == b"tls" else b"",
-    )
+    assert (address.port, address.tls_server_name) == (7, b"192.0.2.7" if transport_param == b"tls" else b"")
 
 
 def test_longest_name_is_normalised_for_query_and_certificate():
     name = b".".join([b"x" * 63] * 4)[:253]
-    located, _ = search(
-        NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): address_result(b"192.0.2.7")}
-    )
+    located, _ = search(NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): address_result(b"192.0.2.7")})
     assert [target.tls_server_name for target in located.targets] == [name]
 
 
@@ -110,10 +103,7 @@ def test_uri_without_transport_gets_default_transport():
         (b"sips:h;transport=ws", b"wss"),
         (b"sips:h;transport=wss", b"wss"),
     ):
-        assert (
-            next_hop(copy_uri_with_default_transport(parse_uri(uri), b"tcp"), served).transport
-            == transport
-        )
+        assert next_hop(copy_uri_with_default_transport(parse_uri(uri), b"tcp"), served).transport == transport
 
 
 @pytest.mark.parametrize(
@@ -169,9 +159,7 @@ def test_non_unicast_address_is_neither_used_nor_resolved(host):
 
 def test_explicit_port_skips_naptr_and_srv():
     nobody = b"224.0.1.75"
-    zone = {
-        (b"7.example.com", "A"): address_result(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")
-    }
+    zone = {(b"7.example.com", "A"): address_result(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")}
     located, dns_queries = search(NextHop(b"7.Example.COM.", 5070, b""), zone, ip_versions=(4,))
     assert hostports(located) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
     assert dns_queries == [DnsQuery(b"7.example.com", "A")]
@@ -266,25 +254,16 @@ def test_srv_failover_order_with_ports():
     ("hop", "zone", "reason"),
     [
         (NextHop(b"example.com", 5060, b""), {}, "no such host"),
+        (NextHop(b"example.com", 5060, b""), {(b"example.com", "A"): FAILED}, "DNS timeout"),
         (
-            NextHop(b"example.com", 5060, b""),
-            {(b"example.com", "A"): FAILED},
+            NextHop(b"example.com", 0, b"udp"),
+            {(b"_sip._udp.example.com", "SRV"): FAILED, (b"example.com", "A"): address_result(b"192.0.2.1")},
             "DNS timeout",
         ),
         (
             NextHop(b"example.com", 0, b"udp"),
             {
-                (b"_sip._udp.example.com", "SRV"): FAILED,
-                (b"example.com", "A"): address_result(b"192.0.2.1"),
-            },
-            "DNS timeout",
-        ),
-        (
-            NextHop(b"example.com", 0, b"udp"),
-            {
-                (b"_sip._udp.example.com", "SRV"): DnsResult(
-                    (Srv(0, 0, 0, b"example.com"), Srv(0, 0, 5060, b"")), 60
-                ),
+                (b"_sip._udp.example.com", "SRV"): DnsResult((Srv(0, 0, 0, b"example.com"), Srv(0, 0, 5060, b"")), 60),
                 (b"example.com", "A"): address_result(b"192.0.2.1"),
             },
             "offers no SIP over UDP",
@@ -307,9 +286,7 @@ def test_huge_dns_results_are_truncated():
     records = tuple(Srv(i, 0, 6000 + i, b"h%d.example.com" % i) for i in reversed(range(200)))
     zone: Zone = {(b"_sip._udp.example.com", "SRV"): DnsResult(records, 60)}
     for record in records:
-        zone[(record.target, "A")] = address_result(
-            *(b"10.0.%d.%d" % (record.priority, i) for i in range(200))
-        )
+        zone[(record.target, "A")] = address_result(*(b"10.0.%d.%d" % (record.priority, i) for i in range(200)))
     located, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, ip_versions=(4,))
     assert [target.port for target in located.targets] == [6000] * 8 + [6001] * 8
     assert [query.name for query in dns_queries[1:]] == [b"h%d.example.com" % i for i in range(8)]
@@ -317,21 +294,13 @@ def test_huge_dns_results_are_truncated():
 
 def test_srv_weights_determine_traffic_shares():
     records = [Srv(0, 60, 1, b"a"), Srv(0, 30, 1, b"b"), Srv(0, 10, 1, b"c"), Srv(0, 0, 1, b"z")]
-    marks = [
-        (number + 0.5) / 1_010 for number in range(1_010)
-    ]  # RFC 2782: 0 to their sum, inclusive
+    marks = [(number + 0.5) / 1_010 for number in range(1_010)]  # RFC 2782: 0 to their sum, inclusive
     firsts = Counter(order_srv_records(records, lambda mark=mark: mark)[0].target for mark in marks)
     assert firsts == {b"a": 600, b"b": 300, b"c": 100, b"z": 10}
 
 
 RECORDS = st.lists(
-    st.builds(
-        Srv,
-        st.sampled_from([0, 1, 15, 16, 100]),
-        st.integers(0, 65535),
-        st.just(1),
-        st.binary(max_size=3),
-    ),
+    st.builds(Srv, st.sampled_from([0, 1, 15, 16, 100]), st.integers(0, 65535), st.just(1), st.binary(max_size=3)),
     max_size=8,
 )
 
@@ -396,24 +365,18 @@ def test_naptr_chooses_among_supported_transports():
     }
     hop = NextHop(b"example.com", 0, b"")
     by_tls, _ = search(hop, zone, ip_versions=(4,), transports=(UDP, TCP, TLS))
-    assert [
-        (target.transport, target.port, target.tls_server_name) for target in by_tls.targets
-    ] == [(TLS, 5061, b"example.com")]
+    assert [(target.transport, target.port, target.tls_server_name) for target in by_tls.targets] == [
+        (TLS, 5061, b"example.com")
+    ]
     by_tcp, _ = search(hop, zone, ip_versions=(4,), transports=(UDP, TCP))
-    assert [
-        (target.transport, target.port, target.tls_server_name) for target in by_tcp.targets
-    ] == [(TCP, 5060, b"")]
+    assert [(target.transport, target.port, target.tls_server_name) for target in by_tcp.targets] == [(TCP, 5060, b"")]
 
 
 def test_statically_listed_host_uses_requested_transport():
-    (address,) = build_next_hop_addresses_without_dns(
-        NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"]
-    )
+    (address,) = build_next_hop_addresses_without_dns(NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"])
     assert address.hostport_with_uri_params == b"192.0.2.7:5061;transport=tls"
     assert address.tls_server_name == b"trunk.test"
     assert (
-        build_next_hop_addresses_without_dns(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[
-            0
-        ].hostport_with_uri_params
+        build_next_hop_addresses_without_dns(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[0].hostport_with_uri_params
         == b"192.0.2.7:7"
     )

@@ -70,9 +70,7 @@ def test_app_ringing_on_two_connections_is_cancelled_on_old_one(tmp_path):
     kit.advance(2)
     phones.register()
     new = phones.sent_to_mobile(kit.advance(0.3))
-    assert [(datagram.to, datagram.message.method) for datagram in kit.answer(old, 180)] == [
-        (old.to, "CANCEL")
-    ]
+    assert [(datagram.to, datagram.message.method) for datagram in kit.answer(old, 180)] == [(old.to, "CANCEL")]
     assert statuses(kit.answer(new, 486)) == [486]
     kit.advance(400)
     assert kit.world.transaction_and_timer_counts() == (0, 0, 0)

@@ -19,15 +19,8 @@ def test_names_token_is_readable_only_with_secret():
     token = encrypt_header_values_for_route(SIGNER, b"call", NAMES)
     assert parse_uri(b"sip:192.0.2.100;lr" + token).param(b"names")
     assert b"49301111" not in token
-    assert (
-        decrypt_header_values_from_route(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
-    )
-    assert (
-        decrypt_header_values_from_route(
-            BranchAndRouteSigner(b"another one of sixteen"), b"call", token
-        )
-        == []
-    )
+    assert decrypt_header_values_from_route(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
+    assert decrypt_header_values_from_route(BranchAndRouteSigner(b"another one of sixteen"), b"call", token) == []
 
 
 def test_another_node_decrypts_any_bytes_for_same_call_only():

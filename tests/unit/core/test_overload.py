@@ -58,9 +58,7 @@ def test_new_request_gets_503_with_random_retry_after(world, alice):
         assert (response.to, response.listener) == (ALICE, 1)
         seen.add(int(response.header("Retry-After") or ""))
     assert 10 <= min(seen) < max(seen) <= 20
-    times = {
-        retry_after_header(world.worker.load_shedder, random_value) for random_value in range(99)
-    }
+    times = {retry_after_header(world.worker.load_shedder, random_value) for random_value in range(99)}
     assert times == {b"Retry-After: %d\r\n" % seconds for seconds in range(10, 21)}
     assert world.count("sipherd:shed_options") == world.count("sipherd:shed_answered") == 20
     assert world.transaction_and_timer_counts() == (0, 0, 0)
@@ -179,16 +177,11 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
     authorization = phone.authorization(challenge)
 
     def kind(headers: bytes) -> int:
-        return classify_for_load_shedding(
-            node.worker, parse(phone.build_request(b"REGISTER", headers)), PHONE
-        )
+        return classify_for_load_shedding(node.worker, parse(phone.build_request(b"REGISTER", headers)), PHONE)
 
     assert kind(b"") == REQUEST_KIND_NEW_REGISTER
     assert kind(authorization) == REQUEST_KIND_REGISTER_REFRESH
-    assert (
-        kind(authorization.replace(challenge.nonce, b"0" * len(challenge.nonce)))
-        == REQUEST_KIND_NEW_REGISTER
-    )
+    assert kind(authorization.replace(challenge.nonce, b"0" * len(challenge.nonce))) == REQUEST_KIND_NEW_REGISTER
     assert kind(b"Authorization: Digest nonsense\r\n") == REQUEST_KIND_NEW_REGISTER
     node.wait(301)
     assert kind(authorization) == REQUEST_KIND_NEW_REGISTER, "the nonce has expired"
@@ -200,9 +193,7 @@ def test_shedding_decision_depends_on_salt(world, alice):
     requests, decisions = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
     for salt in (1, 2):
         world.worker.load_shedder.hash_salt = salt
-        decisions.append(
-            [world.deliver(request, ALICE)[0].header("Retry-After") for request in requests]
-        )
+        decisions.append([world.deliver(request, ALICE)[0].header("Retry-After") for request in requests])
     assert decisions[0] != decisions[1]
 
 

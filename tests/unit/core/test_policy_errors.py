@@ -100,9 +100,7 @@ UNAWAITED = {
 def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
     """An unawaited `authorize()` is truthy and would accept every request."""
     kit = authenticating_kit(tmp_path, UNAWAITED[name])
-    (response,) = kit.request(
-        "REGISTER", "sip:example.com", headers={"Contact": "<sip:a@192.0.2.1>"}
-    )
+    (response,) = kit.request("REGISTER", "sip:example.com", headers={"Contact": "<sip:a@192.0.2.1>"})
     assert response.line == "500 Server Internal Error"
     assert kit.count("sipherd:policy_errors") == 1
     (log_line,) = [line for line in kit.log if line.startswith("policy failed")]
@@ -112,18 +110,13 @@ def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
 
 def authenticating_kit(directory: Path, body: str) -> PolicyKit:
     script = directory / "routing.py"
-    script.write_text(
-        "async def is_allowed(request):\n    return False\n"
-        f"async def on_request(request):\n    {body}\n"
-    )
+    script.write_text(f"async def is_allowed(request):\n    return False\nasync def on_request(request):\n    {body}\n")
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     return PolicyKit(script, users={"alice": "secret"}, gateways=gateways)
 
 
 @pytest.mark.parametrize(("password", "status"), [("secret", 200), ("wrong", 401)])
-def test_lookup_may_be_started_before_it_is_awaited(
-    tmp_path: Path, password: str, status: int
-) -> None:
+def test_lookup_may_be_started_before_it_is_awaited(tmp_path: Path, password: str, status: int) -> None:
     """An unauthenticated request is rejected before the lookup is awaited, which is no error."""
     body = (
         "asked = request.http_get('http://x/')\n    if await request.authorize() is None:\n"
@@ -153,15 +146,11 @@ INVALID_CALLS = {
     "request.park('700', back_to='bob')": "b'bob' is not a SIP URI",
     "request.park('700', music='moh')": "b'moh' is not a SIP URI",
     "request.on_hang_up('tel:1')": "b'tel:1' is not a SIP URI",
-    "request.relay(); request.anchor_media()": (
-        "anchor_media() must be called before the first relay()"
-    ),
+    "request.relay(); request.anchor_media()": ("anchor_media() must be called before the first relay()"),
     "request.anchor_media(networks=('in',))": "networks must be two interface names",
     "request.anchor_media(codecs='PCMA')": "codecs must be a sequence of names",
     "request.anchor_media(caller='jabber')": "a media profile must be one of",
-    "request.log('called', level='loud')": (
-        "level must be one of debug, info, warning, error, not loud"
-    ),
+    "request.log('called', level='loud')": ("level must be one of debug, info, warning, error, not loud"),
     "await request.send_request('INVITE', 'sip:bob@192.0.2.2')": "a policy cannot originate INVITE",
     "target_for('sip:192.0.2.8', next_hop='192.0.2.9:5060')": "next_hop must be a SIP URI",
     "request.challenge()": "challenge() needs [auth] enabled = true",
@@ -190,9 +179,7 @@ def kit_with_failing_call(directory: Path, call: str, **options: Any) -> PolicyK
 @pytest.mark.parametrize("call", INVALID_CALLS)
 def test_invalid_api_call_is_explained_in_log(tmp_path: Path, call: str) -> None:
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
-    kit = kit_with_failing_call(
-        tmp_path, call, profiles=[], gateways=gateways, routes={"030": ["north"]}
-    )
+    kit = kit_with_failing_call(tmp_path, call, profiles=[], gateways=gateways, routes={"030": ["north"]})
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
     assert INVALID_CALLS[call] in kit.log[-1].replace("\\'", "'")
 
@@ -219,23 +206,14 @@ def test_use_of_disabled_feature_is_explained_in_log(tmp_path: Path, call: str) 
 
 def test_distinct_errors_beyond_limit_share_one_counter() -> None:
     faults = PolicyErrorCounter()
-    kinds = [
-        type(f"Error{number}", (Exception,), {}) for number in range(MAX_DISTINCT_POLICY_ERRORS + 9)
-    ]
-    assert [faults.record_error(kind())[0] for kind in kinds] == [
-        1
-    ] * MAX_DISTINCT_POLICY_ERRORS + [*range(1, 10)]
+    kinds = [type(f"Error{number}", (Exception,), {}) for number in range(MAX_DISTINCT_POLICY_ERRORS + 9)]
+    assert [faults.record_error(kind())[0] for kind in kinds] == [1] * MAX_DISTINCT_POLICY_ERRORS + [*range(1, 10)]
     assert len(faults.count_by_signature) == MAX_DISTINCT_POLICY_ERRORS + 1
     assert faults.record_error(kinds[0]())[0] == 2, "a known error keeps its own counter"
 
 
 def test_repeated_error_is_logged_at_powers_of_ten() -> None:
-    assert [times for times in range(1, 2_001) if should_log_nth_error(times)] == [
-        1,
-        10,
-        100,
-        1_000,
-    ]
+    assert [times for times in range(1, 2_001) if should_log_nth_error(times)] == [1, 10, 100, 1_000]
 
 
 DEEP_STACK_POLICY = """

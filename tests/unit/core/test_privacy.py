@@ -20,15 +20,11 @@ CARRIER = "198.51.100.50:5060"
 
 @pytest.mark.parametrize(("status", "crashes"), [(200, False), (486, False), (200, True)])
 @pytest.mark.parametrize("trusted", ["", "address", "gateway"])
-def test_withheld_identity_is_sent_only_to_trusted_peers(
-    trusted: str, status: int, crashes: bool
-) -> None:
+def test_withheld_identity_is_sent_only_to_trusted_peers(trusted: str, status: int, crashes: bool) -> None:
     carriers = {"north": {"uri": f"sip:{CARRIER}"}} if trusted == "gateway" else {}
     kit = PolicyKit(EXAMPLES.parent / "routing.py", gateways={"carriers": {"members": carriers}})
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    *_, invite = kit.request(
-        "INVITE", "sip:bob@example.com", source=CARRIER, headers=WITHHELD_IDENTITY
-    )
+    *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER, headers=WITHHELD_IDENTITY)
     assert invite.header("P-Asserted-Identity") is None
     if crashes:
         gateways = kit.world.worker.features.get(Gateways)
@@ -36,9 +32,7 @@ def test_withheld_identity_is_sent_only_to_trusted_peers(
         kit.world.worker.features[Gateways] = gateways
     if trusted == "address":
         kit.add_address(0, "198.51.100.50", port=5060)
-    *_, response = kit.answer(
-        invite, status, headers={**WITHHELD_IDENTITY, "Contact": "<sip:bob@10.0.0.7>"}
-    )
+    *_, response = kit.answer(invite, status, headers={**WITHHELD_IDENTITY, "Contact": "<sip:bob@10.0.0.7>"})
     assert (response.header("P-Asserted-Identity") is not None) == bool(trusted)
     assert (";callee=" in str(response.header("Record-Route"))) == (status == 200), (
         "the callee's public address is still recorded"
@@ -54,17 +48,13 @@ def test_merged_challenge_does_not_leak_withheld_identity(tmp_path: Path, handle
     for host in (2, 3):
         kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{host}:5060")
     for invite in kit.request("INVITE", "sip:bob@example.com", source=CARRIER)[1:]:
-        *_, response = kit.answer(
-            invite, 401, headers={**WITHHELD_IDENTITY, "WWW-Authenticate": "Digest a=b"}
-        )
+        *_, response = kit.answer(invite, 401, headers={**WITHHELD_IDENTITY, "WWW-Authenticate": "Digest a=b"})
     assert len(response.message.named(b"WWW-Authenticate")) == 2
     assert response.header("P-Asserted-Identity") is None
 
 
 @pytest.mark.parametrize(("work", "seen"), [("", "1"), ("; 1 / 0", None)])
-def test_on_reply_does_not_leak_withheld_identity(
-    tmp_path: Path, work: str, seen: str | None
-) -> None:
+def test_on_reply_does_not_leak_withheld_identity(tmp_path: Path, work: str, seen: str | None) -> None:
     """This also holds if the handler raises an exception."""
     handler = f"def on_reply(request, reply):\n    reply.add_header('X-Seen', '1'){work}\n"
     kit = with_policy(tmp_path, "request.relay(request.lookup())", handler)
@@ -76,12 +66,9 @@ def test_on_reply_does_not_leak_withheld_identity(
 
 
 @pytest.mark.parametrize(
-    ("trusted", "privacy", "is_disclosed"),
-    [(False, "id", False), (True, "id", True), (False, "none", True)],
+    ("trusted", "privacy", "is_disclosed"), [(False, "id", False), (True, "id", True), (False, "none", True)]
 )
-def test_privacy_applies_to_in_dialog_requests(
-    trusted: bool, privacy: str, is_disclosed: bool
-) -> None:
+def test_privacy_applies_to_in_dialog_requests(trusted: bool, privacy: str, is_disclosed: bool) -> None:
     kit = PolicyKit(EXAMPLES.parent / "routing.py")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     if trusted:
@@ -93,13 +80,12 @@ def test_privacy_applies_to_in_dialog_requests(
         "INFO sip:bob@192.0.2.2:5060 SIP/2.0\n"
         f"Via: SIP/2.0/UDP {CARRIER};branch=z9hG4bK-within\n"
         f"Max-Forwards: 70\nRoute: {response.header('Record-Route')}\n{names}CSeq: 9 INFO\n"
-        f"Privacy: {privacy}\n"
-        + "".join(f"{name}: <tel:+4930>\n" for name in IDENTITY_HEADER_NAMES),
+        f"Privacy: {privacy}\n" + "".join(f"{name}: <tel:+4930>\n" for name in IDENTITY_HEADER_NAMES),
         source=CARRIER,
     )
-    assert [sent.header(name) is not None for name in IDENTITY_HEADER_NAMES] == [
-        is_disclosed
-    ] * len(IDENTITY_HEADER_NAMES)
+    assert [sent.header(name) is not None for name in IDENTITY_HEADER_NAMES] == [is_disclosed] * len(
+        IDENTITY_HEADER_NAMES
+    )
 
 
 @pytest.mark.parametrize(
@@ -112,9 +98,7 @@ def test_privacy_applies_to_in_dialog_requests(
         (';privacy="name"', False),
     ],
 )
-def test_remote_party_id_is_withheld_by_its_privacy_parameter(
-    privacy: str, is_disclosed: bool
-) -> None:
+def test_remote_party_id_is_withheld_by_its_privacy_parameter(privacy: str, is_disclosed: bool) -> None:
     kit = PolicyKit(EXAMPLES.parent / "routing.py")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     kit.add_address(1, "198.51.100.50")
@@ -144,9 +128,7 @@ def test_which_privacy_values_withhold_identity(privacy: str, is_disclosed: bool
     assert (invite.header("P-Asserted-Identity") is not None) == is_disclosed
 
 
-@pytest.mark.parametrize(
-    "line", ["'Privacy', 'id'", f"'{IDENTITY_HEADER_NAMES[2]}', '<sip:1@a>;privacy=full'"]
-)
+@pytest.mark.parametrize("line", ["'Privacy', 'id'", f"'{IDENTITY_HEADER_NAMES[2]}', '<sip:1@a>;privacy=full'"])
 def test_privacy_added_by_policy_strips_only_identity_headers(tmp_path: Path, line: str) -> None:
     policy = f"""
     (phone,) = request.lookup()
@@ -163,9 +145,7 @@ def test_privacy_added_by_policy_strips_only_identity_headers(tmp_path: Path, li
     *_, phone, server = kit.request("INVITE", "sip:bob@example.com", headers=headers)
     seen = [phone.header(name) for name in ("X-New", "Subject", "X-Own", *IDENTITY_HEADER_NAMES)]
     assert seen == ["1", "2", "3", None, None, None]
-    assert server.header(IDENTITY_HEADER_NAMES[0]) == "<tel:+4930>", (
-        "a target that the policy trusts gets the identity"
-    )
+    assert server.header(IDENTITY_HEADER_NAMES[0]) == "<tel:+4930>", "a target that the policy trusts gets the identity"
 
 
 def test_identity_is_kept_for_initial_request_to_non_phone_target(tmp_path: Path) -> None:

@@ -34,18 +34,13 @@ def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
     node = world(tmp_path, *LISTENERS)
     node.worker.next_hop_resolver = raise_deeply_nested
     after = request("OPTIONS", uri="sip:example.com")
-    cookie = node.worker.branch_and_route_signer.sign_record_route(
-        after.call_id, after.from_tag
-    ).decode()
+    cookie = node.worker.branch_and_route_signer.sign_record_route(after.call_id, after.from_tag).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     crashing = [
-        request(method, uri="sip:bob@pc.example.org", headers=route, to_tag="b").data
-        for method in ("ACK", "CANCEL")
+        request(method, uri="sip:bob@pc.example.org", headers=route, to_tag="b").data for method in ("ACK", "CANCEL")
     ]
     node.core.receive_batch([(1, CALLER.sockaddr, 0, data) for data in (*crashing, after.data)])
-    responses = [
-        (datagram.message.status, datagram.listener) for datagram in node.collect_sent_messages()
-    ]
+    responses = [(datagram.message.status, datagram.listener) for datagram in node.collect_sent_messages()]
     assert responses == [(500, 1), (200, 1)], "an ACK gets no response"
     assert [node.count(name) for name in ("sipherd:internal_errors", "sl:5xx_replies")] == [2, 1]
     level, event, fields = node.log.events[0]
@@ -55,9 +50,7 @@ def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
     assert "in broken" in str(fields["trace"])
 
 
-@pytest.mark.parametrize(
-    ("method", "did", "routes"), [("NOTIFY", "", 1), ("INFO", "", 0), ("NOTIFY", "7.1", 0)]
-)
+@pytest.mark.parametrize(("method", "did", "routes"), [("NOTIFY", "", 1), ("INFO", "", 0), ("NOTIFY", "7.1", 0)])
 @pytest.mark.parametrize("more", ["", ", <sip:192.0.2.9;lr>"])
 def test_notify_outside_call_is_record_routed(tmp_path, method, did, routes, more):
     """A NOTIFY may create the subscriber's dialog (RFC 6665 §4.3), unless it is part of a call."""
@@ -104,8 +97,7 @@ PARSE_ERROR_COUNTERS = {"core:bad_msg_hdr", "sipherd:dropped_malformed"}
         (
             request("OPTIONS", uri="sip:a@b@example.com").data,
             b"SIP/2.0 400 ",
-            REJECTION_COUNTERS
-            | {"core:rcv_requests", "core:bad_URIs_rcvd", "sipherd:refusals_request"},
+            REJECTION_COUNTERS | {"core:rcv_requests", "core:bad_URIs_rcvd", "sipherd:refusals_request"},
         ),
     ],
 )
@@ -115,9 +107,7 @@ def test_non_sip_input_is_rejected_or_dropped_and_counted(tmp_path, data, respon
     sent = node.deliver(data, address("192.0.2.1:40001"), 1)
     output = [(datagram.to, datagram.listener, datagram.data[: len(response)]) for datagram in sent]
     assert output == [(CALLER, 1, response)] * bool(response)
-    assert {
-        name: n for name in SHM_COLUMN_BY_COUNTER_NAME if (n := node.count(name))
-    } == dict.fromkeys(counted, 1)
+    assert {name: n for name in SHM_COLUMN_BY_COUNTER_NAME if (n := node.count(name))} == dict.fromkeys(counted, 1)
     logged = [(event, fields["source"], [*fields]) for _, event, fields in node.log.events]
     malformed = ("malformed message", b"192.0.2.1:40001", ["source", "error"])
     assert logged == [malformed] * ("core:bad_msg_hdr" in counted)
@@ -143,9 +133,7 @@ def test_stateless_ack_splits_max_breadth_between_contacts(tmp_path):
     sent = node.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
     assert [datagram.header("Max-Breadth") for datagram in sent] == ["30", "30"]
     our_vias = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
-    spiralling = request(
-        "ACK", uri="sip:bob@example.com", vias=("192.0.2.1;branch=z9hG4bKb", *our_vias)
-    )
+    spiralling = request("ACK", uri="sip:bob@example.com", vias=("192.0.2.1;branch=z9hG4bKb", *our_vias))
     assert node.deliver(spiralling.data, CALLER) == []
 
 
@@ -180,11 +168,7 @@ def test_response_after_crash_returns_over_connection_of_request(tmp_path):
     *_, invite = node.deliver(request().data, caller, FIRST_STREAM_LISTENER_ID)
     node.start_worker()
     (response,) = node.deliver(build_response(invite.message, 200, b"OK", b"b"), invite.to)
-    assert (response.to, response.listener, response.line) == (
-        caller,
-        FIRST_STREAM_LISTENER_ID,
-        "200 OK",
-    )
+    assert (response.to, response.listener, response.line) == (caller, FIRST_STREAM_LISTENER_ID, "200 OK")
 
 
 def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
@@ -197,11 +181,7 @@ def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
     head += [b"To: <sip:bob@example.com>;tag=b", b"Call-ID: c1", b"CSeq: 1 INVITE", b"", b""]
     options = request("OPTIONS", uri="sip:example.com").data
     broken = options.replace(b"CSeq: 1", b"CSeq: one")
-    datagrams = [
-        (CALLER, options),
-        (CALLER, broken),
-        (address("192.0.2.2:5060"), b"\r\n".join(head)),
-    ]
+    datagrams = [(CALLER, options), (CALLER, broken), (address("192.0.2.2:5060"), b"\r\n".join(head))]
     datagrams += [(CALLER, options)] * 40  # more than are parsed at once
     node.core.receive_batch([(0, source.sockaddr, 0, data) for source, data in datagrams])
     responses = [b"180", b"200", b"400", *[b"200"] * 40]
@@ -256,7 +236,5 @@ def test_internal_message_reaches_its_handler_intact(tmp_path):
     node, received = world(tmp_path), []
     node.worker.internal_message_handlers[7] = received.append
     datagrams = b"\7" + b"x" * 60_000, b"\x08of a later version", b""
-    node.core.receive_batch(
-        [(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, datagram) for datagram in datagrams]
-    )
+    node.core.receive_batch([(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, datagram) for datagram in datagrams])
     assert (received, node.log.events) == ([datagrams[0][1:]], [])

@@ -52,10 +52,7 @@ MEMBERS = {
 }
 DESK_PHONES = {2: ("bob", "1"), 3: ("bob", "1"), 4: ("bob", "0.5"), 5: ("carol", "1")}
 FINALS = (0, 0, 0, 200, 200, 302, 302, 407, 408, 430, 486, 486, 503, 503, 603)  # 0: none
-HEADERS = {
-    302: {"Contact": "<sip:carol@example.com>"},
-    407: {"Proxy-Authenticate": 'Digest realm="r", nonce="n"'},
-}
+HEADERS = {302: {"Contact": "<sip:carol@example.com>"}, 407: {"Proxy-Authenticate": 'Digest realm="r", nonce="n"'}}
 
 
 def random_policy(rng: random.Random) -> str:
@@ -75,9 +72,7 @@ class RandomScenario(Phones):
         self.rng = rng = random.Random(seed)
         self.policy, more = random_policy(rng), rng.choice(("", ON_REPLY))
         sets = {"trunk": {"members": MEMBERS, "ringing_within": rng.choice((0, 2))}}
-        self.kit = with_policy(
-            directory, self.policy, more, names=NAMES, gateways=sets, profiles=["calls"]
-        )
+        self.kit = with_policy(directory, self.policy, more, names=NAMES, gateways=sets, profiles=["calls"])
         self.world = world = self.kit.world
         world.is_dns_delayed = rng.random() < 0.5
         world.unreachable_addresses = {address(f"192.0.2.{rng.randrange(2, 20)}:5060")}
@@ -105,10 +100,7 @@ class RandomScenario(Phones):
                 self.kit.register(f"sip:{user}@example.com", f"sip:{user}@192.0.2.{host}", q=q)
         if self.rng.random() < 0.4:
             self.register()
-            self.kit.web.answers[PUSH_NOTIFICATION_URL_MARKER] = (
-                self.rng.choice((200, 200, 410)),
-                b"",
-            )
+            self.kit.web.answers[PUSH_NOTIFICATION_URL_MARKER] = (self.rng.choice((200, 200, 410)), b"")
             self.schedule(self.sleep, self.rng.choice((0, 20)))
             self.schedule(self.register)
 
@@ -148,29 +140,19 @@ class RandomScenario(Phones):
             if sent_message is not None and datagram.data.startswith(b"CANCEL"):
                 self.ringing.discard(message.branch)
                 self.schedule(partial(self.kit.answer, datagram, choice((200, 200, 481))), 1)
-                self.schedule(
-                    partial(self.respond, sent_message, choice((487, 487, 487, 200, 0))), 2
-                )
-            elif sent_message is None and datagram.data.startswith(
-                (b"INVITE", b"MESSAGE", b"OPTIONS")
-            ):
+                self.schedule(partial(self.respond, sent_message, choice((487, 487, 487, 200, 0))), 2)
+            elif sent_message is None and datagram.data.startswith((b"INVITE", b"MESSAGE", b"OPTIONS")):
                 self.requests[message.branch] = datagram
-                self.schedule(
-                    partial(self.respond, datagram, choice((0, 0, 100, 180, 180, 183))), 5
-                )
+                self.schedule(partial(self.respond, datagram, choice((0, 0, 100, 180, 180, 183))), 5)
                 self.schedule(partial(self.respond, datagram, choice(FINALS)), choice((1, 10, 50)))
         if self.world.dns_queries:
             self.schedule(self.world.complete_dns_queries, 3)
 
     def final_statuses(self) -> list[int]:
         """Return the final statuses that the caller has received, without retransmissions."""
-        responses = {
-            datagram.data: datagram.message for datagram in self.sent if datagram.to == CALLER
-        }.values()
+        responses = {datagram.data: datagram.message for datagram in self.sent if datagram.to == CALLER}.values()
         return [
-            response.status
-            for response in responses
-            if response.status >= 200 and response.cseq_method == self.method
+            response.status for response in responses if response.status >= 200 and response.cseq_method == self.method
         ]
 
     def run(self) -> None:
@@ -182,9 +164,7 @@ class RandomScenario(Phones):
                 break
             self.schedule_responses(self.kit.advance(max(0, min(filter(None, times)) - world.now)))
             if self.due and self.due[0][0] <= world.now:
-                self.schedule_responses(
-                    (heapq.heappop(self.due)[2]() or []) + world.collect_sent_messages()
-                )
+                self.schedule_responses((heapq.heappop(self.due)[2]() or []) + world.collect_sent_messages())
         assert [event for event in world.log.events if event[0] == "error"] == []
         finals = self.final_statuses()
         if self.method == "INVITE":  # RFC 3261 §16.7 step 5: every 2xx is forwarded
@@ -192,11 +172,7 @@ class RandomScenario(Phones):
             assert set(finals[1:]) <= {200}
         else:  # RFC 4320 §4.2: no response instead of a 408
             assert len(finals) <= 1
-        assert (self.ringing, self.stored_request_count, world.transaction_and_timer_counts()) == (
-            set(),
-            0,
-            (0, 0, 0),
-        )
+        assert (self.ringing, self.stored_request_count, world.transaction_and_timer_counts()) == (set(), 0, (0, 0, 0))
         assert leaked_cycle_types() == []
 
 

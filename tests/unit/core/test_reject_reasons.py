@@ -70,10 +70,7 @@ def test_cdr_has_gateway_and_reason_phrase_of_carrier_rejection():
     sent = kit.request("INVITE", "sip:+4930123@example.com", password="pw")
     sent = kit.answer(sent[-1], 503)
     kit.answer(sent[-1], 403, "Destination not allowed")
-    assert rejection_fields(kit) == (
-        *(403, "gateway south", "Destination not allowed", "callee"),
-        "north south",
-    )
+    assert rejection_fields(kit) == (*(403, "gateway south", "Destination not allowed", "callee"), "north south")
     assert records(kit)[-1]["number"] == "004930123"
 
 
@@ -185,10 +182,7 @@ def test_policy_error_and_invalid_request_have_distinct_causes(tmp_path):
         )
     fill_pending_slots(kit.world.worker.pending_policy_operations)
     kit.request("INVITE", BOB)
-    assert (rejection_fields(kit)[:2], rejection_counts(kit)) == (
-        (503, "overload"),
-        {"overload": 1},
-    )
+    assert (rejection_fields(kit)[:2], rejection_counts(kit)) == ((503, "overload"), {"overload": 1})
 
 
 def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
@@ -209,18 +203,14 @@ def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
 
 
 def test_cancel_between_two_relays_ends_call_immediately(tmp_path):
-    kit = kit_with_policy(
-        tmp_path, "request.create_dialog()\nawait request.relay()\nawait request.sleep(9)"
-    )
+    kit = kit_with_policy(tmp_path, "request.create_dialog()\nawait request.relay()\nawait request.sleep(9)")
     kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 486)
     kit.hang_up()
     assert (rejection_fields(kit)[0], rejection_fields(kit)[3]) == (487, "caller")
 
 
 def test_cdr_of_dropped_call_keeps_dialled_number(tmp_path):
-    kit = kit_with_policy(
-        tmp_path, "request.create_dialog()\nawait request.relay()\nrequest.drop()"
-    )
+    kit = kit_with_policy(tmp_path, "request.create_dialog()\nawait request.relay()\nrequest.drop()")
     kit.answer(kit.request("INVITE", "sip:49@192.0.2.2")[-1], 486)
     assert records(kit)[-1]["number"] == "49"
 
@@ -254,9 +244,7 @@ def test_rejected_reinvite_is_not_a_failed_call():
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     response = kit.answer(kit.request("INVITE", BOB)[-1], 200)[-1]
     assert kit.answer(kit.follow_up(response, "INVITE")[-1], 488)[-1].message.status == 488
-    assert [
-        history_event for history_event in kit.world.worker.log.history_events if history_event.code
-    ] == []
+    assert [history_event for history_event in kit.world.worker.log.history_events if history_event.code] == []
 
 
 def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
@@ -265,21 +253,14 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
     for method in ("INVITE", "REGISTER", "MESSAGE"):
         kit.request(method, "sip:desk@example.com", to=BOB)
     alice, bob, source = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060"
-    parties_by_kind = {
-        EventKind.CALL: (alice, bob, source, b"kit-1"),
-        EventKind.REFUSED: (bob, b"", source, b""),
-    }
+    parties_by_kind = {EventKind.CALL: (alice, bob, source, b"kit-1"), EventKind.REFUSED: (bob, b"", source, b"")}
     cause, wall_ms = (b"policy", b"Not you"), kit.world.worker.wall_ms
-    expected = [
-        HistoryEvent(kind, wall_ms, *names, *cause, code=403)
-        for kind, names in parties_by_kind.items()
-    ]
+    expected = [HistoryEvent(kind, wall_ms, *names, *cause, code=403) for kind, names in parties_by_kind.items()]
     assert kit.world.worker.log.history_events == expected
     kit = with_policy(tmp_path, "request.save()")  # also a REGISTER that cannot be saved
     kit.request("REGISTER", BOB, headers={"Require": "telepathy"})
     assert [
-        (history_event.rejected_by, history_event.code)
-        for history_event in kit.world.worker.log.history_events
+        (history_event.rejected_by, history_event.code) for history_event in kit.world.worker.log.history_events
     ] == [(b"request", 420)]
 
 
@@ -308,14 +289,10 @@ def test_history_has_rejection_cause_number_and_status(tmp_path, policy, expecte
     [("desk@example.com", b"desk@example.com"), ("x@anonymous.invalid", b"alice@example.com")],
 )
 def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, from_address, account):
-    policy = (
-        "if await request.authorize('example.com', own=False): await request.relay_to('carriers')"
-    )
+    policy = "if await request.authorize('example.com', own=False): await request.relay_to('carriers')"
     kit = with_policy(tmp_path, policy, users={"alice": "pw"}, gateways=CARRIERS)
     kit.world.worker.features[CallTracker] = kit.world.worker.dialog_tracker = None
-    sent = kit.request(
-        "INVITE", BOB, password="pw", headers={"From": f"<sip:{from_address}>;tag=a"}
-    )
+    sent = kit.request("INVITE", BOB, password="pw", headers={"From": f"<sip:{from_address}>;tag=a"})
     kit.answer(kit.answer(sent[-1], 503)[-1], 404)
     assert [(event.user, event.gateways) for event in kit.world.worker.log.history_events] == [
         (account, b"north south")
@@ -337,9 +314,9 @@ def test_failures_of_tracked_calls_are_left_to_timekeeper(profiles, times):
     kit.answer(kit.request("INVITE", BOB)[-1], 486)
     names = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060", b"kit-2"
     failed = HistoryEvent(EventKind.CALL, wall_ms, *names, b"phone", b"Answer", code=486)
-    assert [
-        history_event for history_event in kit.world.worker.log.history_events if history_event.code
-    ] == [failed] * times
+    assert [history_event for history_event in kit.world.worker.log.history_events if history_event.code] == [
+        failed
+    ] * times
 
 
 def test_full_dialog_table_is_counted_as_overload(tmp_path):
@@ -379,10 +356,7 @@ def test_481_has_no_retry_after(tmp_path):
 
 
 def test_unroutable_request_with_privacy_is_not_a_policy_error(tmp_path):
-    kit, headers = (
-        with_policy(tmp_path, "request.relay()"),
-        {"To": f"<{BOB}>;tag=b", "Privacy": "id"},
-    )
+    kit, headers = (with_policy(tmp_path, "request.relay()"), {"To": f"<{BOB}>;tag=b", "Privacy": "id"})
     (response,) = kit.request("BYE", "sip:bob@192.0.2.2;transport=sctp", headers=headers)
     assert (response.message.status, kit.count("sipherd:policy_errors")) == (500, 0)
 
@@ -391,6 +365,5 @@ def test_483_is_attributed_to_the_request(tmp_path):
     kit = with_policy(tmp_path, "request.relay()")
     kit.request("INVITE", "sip:bob@192.0.2.2", headers={"Max-Forwards": "0"})
     assert [
-        (history_event.rejected_by, history_event.code)
-        for history_event in kit.world.worker.log.history_events
+        (history_event.rejected_by, history_event.code) for history_event in kit.world.worker.log.history_events
     ] == [(b"request", 483)]

@@ -47,15 +47,7 @@ def test_forwarded_request_is_identical_on_both_paths(node, headers, hops, via, 
     forwarding.own_route_count = dropped
     left = int(hops) - 1 if hops else 70
     expected = build_forwarded_request(
-        message,
-        URI,
-        node.worker.server_identity.via_prefixes[0],
-        forwarding.top_via,
-        left,
-        dropped,
-        b"",
-        (),
-        BRANCH,
+        message, URI, node.worker.server_identity.via_prefixes[0], forwarding.top_via, left, dropped, b"", (), BRANCH
     )
     assert forwarding.build_branch_request(target_for(URI), BRANCH, 0, 0) == expected
 
@@ -85,9 +77,7 @@ class PathPair:
 
     def to_both(self, data: bytes, phone: ScriptedPhone) -> list[bytes]:
         """Deliver a message to both nodes, assert equal output, and return it."""
-        outputs = [
-            [datagram.data for datagram in world.deliver(data, phone.at)] for world in self.worlds
-        ]
+        outputs = [[datagram.data for datagram in world.deliver(data, phone.at)] for world in self.worlds]
         assert outputs[0] == outputs[1]
         return outputs[0]
 
@@ -100,24 +90,16 @@ class PathPair:
         if not is_fast_path:
             assert snapshot(fast) == before
             handle_unmatched_ack(make_proxy_request(fast.worker, ack, ALICE, 0), BY_DEFAULT)
-        handle_unmatched_ack(
-            make_proxy_request(general.worker, parse(text.encode()), ALICE, 0), BY_DEFAULT
-        )
+        handle_unmatched_ack(make_proxy_request(general.worker, parse(text.encode()), ALICE, 0), BY_DEFAULT)
         assert snapshot(fast) == snapshot(general)
-        sent = [
-            [(datagram.data, datagram.to) for datagram in world.collect_sent_messages()]
-            for world in self.worlds
-        ]
+        sent = [[(datagram.data, datagram.to) for datagram in world.collect_sent_messages()] for world in self.worlds]
         assert sent[0] == sent[1]
         return is_fast_path, len(sent[0])
 
 
 def snapshot(world: World) -> tuple[object, ...]:
     """Return a snapshot of all state that an ACK may change."""
-    counts = [
-        world.counters.get(counters.shm_column_for_counter(at))
-        for at in range(len(counters.COUNTER_NAMES))
-    ]
+    counts = [world.counters.get(counters.shm_column_for_counter(at)) for at in range(len(counters.COUNTER_NAMES))]
     return counts, len(world.layer.outbox), len(world.layer.timers)
 
 

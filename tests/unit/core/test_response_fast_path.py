@@ -125,23 +125,17 @@ class PathPair:
         self.listener = 0
         if by_stream:
             self.listener = FIRST_STREAM_LISTENER_ID
-            self.alice.at, self.bob.at = (
-                address_with_transport(ALICE, TCP, 5),
-                address_with_transport(BOB, TCP, 6),
-            )
+            self.alice.at, self.bob.at = (address_with_transport(ALICE, TCP, 5), address_with_transport(BOB, TCP, 6))
             for world in self.worlds:
                 streams = (address_with_transport(world.listeners[0], TCP),)
-                world.worker.server_identity = ServerIdentity(
-                    world.listeners, world.domains, streams
-                )
+                world.worker.server_identity = ServerIdentity(world.listeners, world.domains, streams)
         self.to_both(self.bob.register(contact=f"<{contact}>"), self.bob)
         self.contact, self.vias = contact, vias
 
     def to_both(self, data: bytes, phone: ScriptedPhone) -> list[Message]:
         """Deliver a request to both nodes, assert equal output, and return it."""
         outputs = [
-            [datagram.data for datagram in world.deliver(data, phone.at, self.listener)]
-            for world in self.worlds
+            [datagram.data for datagram in world.deliver(data, phone.at, self.listener)] for world in self.worlds
         ]
         assert outputs[0] == outputs[1]
         return [parse(output) for output in outputs[0]]
@@ -151,9 +145,7 @@ class PathPair:
         sent = self.alice.request(method, "sip:bob@example.com", headers=self.vias)
         return self.to_both(sent, self.alice)[-1]
 
-    def build_response(
-        self, request: Message, status: int, changes: list[tuple[str, str]]
-    ) -> bytes:
+    def build_response(self, request: Message, status: int, changes: list[tuple[str, str]]) -> bytes:
         """Build bob's response to `request`, with the text replacements in `changes` applied."""
         self.bob.received.append(request)
         text = self.bob.reply(status, request.method, contact=self.contact).decode()
@@ -173,10 +165,7 @@ class PathPair:
             fast.core.receive(b"\r\n" + data, self.bob.at, self.listener)
         general.core.receive(b"\r\n" + data, self.bob.at, self.listener)
         assert snapshot(fast) == snapshot(general), data
-        sent = [
-            [(datagram.data, datagram.to) for datagram in world.collect_sent_messages()]
-            for world in self.worlds
-        ]
+        sent = [[(datagram.data, datagram.to) for datagram in world.collect_sent_messages()] for world in self.worlds]
         assert sent[0] == sent[1], data
         return is_fast_path
 
@@ -188,20 +177,9 @@ def snapshot(world: World) -> tuple[object, ...]:
         (transaction.state, transaction.datagram, transaction.transaction_user is None)
         for transaction in layer.all_transactions()
     ]
-    counts = [
-        world.counters.get(counters.shm_column_for_counter(at))
-        for at in range(len(counters.COUNTER_NAMES))
-    ]
+    counts = [world.counters.get(counters.shm_column_for_counter(at)) for at in range(len(counters.COUNTER_NAMES))]
     records = world.dialog_table.scan(0, 100)[0] if world.dialogs else []
-    return (
-        states,
-        counts,
-        len(layer.outbox),
-        len(layer.timers),
-        layer.get_stats(),
-        layer.capacity_slots_used,
-        records,
-    )
+    return (states, counts, len(layer.outbox), len(layer.timers), layer.get_stats(), layer.capacity_slots_used, records)
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
@@ -221,9 +199,7 @@ def test_ordinary_response_takes_fast_path(
 
 @pytest.mark.parametrize("contact", ["sip:bob@192.0.2.2:5060", INSIDE])
 @pytest.mark.parametrize("by_stream", [False, True])
-def test_response_to_bye_is_forwarded_identically(
-    tmp_path: Path, contact: str, by_stream: bool
-) -> None:
+def test_response_to_bye_is_forwarded_identically(tmp_path: Path, contact: str, by_stream: bool) -> None:
     path_pair = PathPair(tmp_path, contact, "", by_stream)
     answer = path_pair.build_response(path_pair.call(), 200, [])
     assert path_pair.compare_paths(answer)
@@ -237,9 +213,7 @@ def test_response_to_bye_is_forwarded_identically(
 
 @pytest.mark.parametrize("contact", ["sip:bob@192.0.2.2:5060", INSIDE])
 @pytest.mark.parametrize("by_stream", [False, True])
-def test_ordinary_responses_update_dialog_identically(
-    tmp_path: Path, contact: str, by_stream: bool
-) -> None:
+def test_ordinary_responses_update_dialog_identically(tmp_path: Path, contact: str, by_stream: bool) -> None:
     path_pair = PathPair(tmp_path, contact, "", by_stream, DialogSettings(enabled=True))
     request = path_pair.call()
     for status in (100, 180, 183, 200):
@@ -247,12 +221,8 @@ def test_ordinary_responses_update_dialog_identically(
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_unusual_responses_update_dialog_identically(
-    tmp_path: Path, change: tuple[str, str]
-) -> None:
-    path_pair = PathPair(
-        tmp_path, "sip:bob@192.0.2.2:5060", "", False, DialogSettings(enabled=True)
-    )
+def test_unusual_responses_update_dialog_identically(tmp_path: Path, change: tuple[str, str]) -> None:
+    path_pair = PathPair(tmp_path, "sip:bob@192.0.2.2:5060", "", False, DialogSettings(enabled=True))
     request = path_pair.call()
     for status in (180, 200):
         path_pair.compare_paths(path_pair.build_response(request, status, [change]))
@@ -273,9 +243,7 @@ def test_responses_after_cancel_are_forwarded_identically(tmp_path: Path) -> Non
     sent = path_pair.to_both(path_pair.alice.cancel(), path_pair.alice)
     cancel = next(message for message in sent if message.is_request)
     assert not path_pair.compare_paths(path_pair.build_response(cancel, 200, []))
-    path_pair.compare_paths(
-        path_pair.build_response(request, 200, [])
-    )  # the 200 has crossed the CANCEL
+    path_pair.compare_paths(path_pair.build_response(request, 200, []))  # the 200 has crossed the CANCEL
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])

@@ -20,8 +20,7 @@ async def call(request):
 def start_call(directory, restart):
     (directory / "routing.py").write_text(POLICY)
     (directory / "sipherd.toml").write_text(
-        f'[routing]\nscript = "routing.py"\nring_timeout_restart = "{restart}"\n'
-        "[dialog]\nenabled = true\n"
+        f'[routing]\nscript = "routing.py"\nring_timeout_restart = "{restart}"\n[dialog]\nenabled = true\n'
     )
     kit = PolicyKit(settings=directory / "sipherd.toml")
     invite = kit.request("INVITE", "sip:100@192.0.2.50")[-1]

@@ -56,30 +56,18 @@ def test_initial_request_with_preloaded_route(world, route, expected, waits):
 
 def test_name_is_resolved_with_port_and_transport_but_ip_is_not(world):
     queries = []
-    world.worker.next_hop_resolver = lambda *arguments: (
-        queries.append(arguments[:3]),
-        arguments[3](NextHopResult(())),
-    )
+    world.worker.next_hop_resolver = lambda *arguments: (queries.append(arguments[:3]), arguments[3](NextHopResult(())))
     for hostport in ("sip1.example.net:5070;transport=udp", "192.0.2.66"):
         route = f"Route: <sip:{hostport};lr>"
-        world.deliver(
-            ScriptedPhone(hostport[:3], ALICE).request(
-                "INVITE", "sip:bob@example.com", headers=route
-            ),
-            ALICE,
-        )
+        world.deliver(ScriptedPhone(hostport[:3], ALICE).request("INVITE", "sip:bob@example.com", headers=route), ALICE)
     assert queries == [(b"sip1.example.net", 5070, b"udp")]
 
 
-@pytest.mark.parametrize(
-    "route_uri", ["somebody@sip1.example.net", "sip1.example.net;transport=sctp"]
-)
+@pytest.mark.parametrize("route_uri", ["somebody@sip1.example.net", "sip1.example.net;transport=sctp"])
 def test_route_with_user_or_unsupported_transport_is_not_local(world, route_uri):
     route = f"Route: <sip:{route_uri};lr>"
     invite = ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=route)
-    assert [datagram.line for datagram in world.deliver(invite, ALICE)] == [
-        "403 Preload Route denied"
-    ]
+    assert [datagram.line for datagram in world.deliver(invite, ALICE)] == ["403 Preload Route denied"]
 
 
 def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):

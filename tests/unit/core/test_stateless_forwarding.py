@@ -48,9 +48,7 @@ def test_in_dialog_requests_reach_nated_callee_on_second_listener(tmp_path, cras
         ("OPTIONS", 200, None, False),
     ],
 )
-def test_stateless_response_contact_is_fixed_only_on_target_refresh(
-    tmp_path, method, status, profiles, is_changed
-):
+def test_stateless_response_contact_is_fixed_only_on_target_refresh(tmp_path, method, status, profiles, is_changed):
     kit = kit_of(tmp_path, profiles)
     (answer,) = kit.answer(kit.request("INVITE", BOB)[-1], 200)
     datagram = kit.follow_up(answer, method)[-1]
@@ -72,12 +70,9 @@ def test_stateful_contact_fix_applies_only_to_untracked_calls(tmp_path, profiles
 
 
 @pytest.mark.parametrize(
-    ("vias", "headers", "is_forwarded"),
-    [([], "", True), (SPIRAL_VIAS, "", False), ([], "Max-Breadth: 0", False)],
+    ("vias", "headers", "is_forwarded"), [([], "", True), (SPIRAL_VIAS, "", False), ([], "Max-Breadth: 0", False)]
 )
-def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(
-    tmp_path, vias, headers, is_forwarded
-):
+def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(tmp_path, vias, headers, is_forwarded):
     node = world(tmp_path)
     cookie = node.worker.branch_and_route_signer.sign_record_route(b"c1", b"a").decode()
     route, via = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>", "192.0.2.1;branch=z9hG4bKb"
@@ -92,27 +87,21 @@ def test_ack_to_cached_address_uses_listener_of_its_family(tmp_path, more, liste
     cookie = node.worker.branch_and_route_signer.sign_record_route(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     ack = request("ACK", "sip:bob@[2001:db8::2]", route, to_tag="b").data
-    assert [[datagram.listener for datagram in node.deliver(ack, CALLER)] for _ in range(2)] == [
-        listeners
-    ] * 2
+    assert [[datagram.listener for datagram in node.deliver(ack, CALLER)] for _ in range(2)] == [listeners] * 2
 
 
 @pytest.mark.parametrize("paths", [("", ""), ("<sip:192.0.2.70;lr>", "<sip:192.0.2.71;lr>")])
 def test_cancel_after_crash_has_right_branch_for_identical_contacts(tmp_path, paths):
     node = world(tmp_path)
     for number, path in enumerate(paths):
-        bob = ScriptedPhone(
-            "bob", address("192.0.2.70:5060" if path else f"203.0.113.{number}:4000")
-        )
+        bob = ScriptedPhone("bob", address("192.0.2.70:5060" if path else f"203.0.113.{number}:4000"))
         contact = f'<sip:bob@10.0.0.7>;+sip.instance="<urn:uuid:{number}>";reg-id=1'
         headers = f"Supported: path|Path: {path}" if path else ""
         node.deliver(bob.register(contact=contact, call_id=str(number), headers=headers), bob.at)
     _, *invites = node.deliver(request(uri="sip:bob@example.com").data, CALLER)
     node.start_worker()
     cancels = node.deliver(request("CANCEL", uri="sip:bob@example.com").data, CALLER)
-    before, after = (
-        {datagram.to: datagram.message.branch for datagram in sent} for sent in (invites, cancels)
-    )
+    before, after = ({datagram.to: datagram.message.branch for datagram in sent} for sent in (invites, cancels))
     assert (len(before), before) == (2, after)
 
 
@@ -142,12 +131,7 @@ def test_cancel_after_crash_reaches_all_branches_within_max_breadth(tmp_path):
     sent = []
     for method in ("INVITE", "CANCEL"):
         message = request(method, "sip:bob@example.com", "Max-Breadth: 3")
-        sent.append(
-            {
-                datagram.to: datagram.message.branch
-                for datagram in node.deliver(message.data, CALLER)[-3:]
-            }
-        )
+        sent.append({datagram.to: datagram.message.branch for datagram in node.deliver(message.data, CALLER)[-3:]})
         node.start_worker()
     assert (len(sent[0]), sent[0]) == (3, sent[1])
 
@@ -160,10 +144,7 @@ def test_response_after_crash_goes_to_previous_hop_and_updates_dialog(tmp_path):
     kit.world.wait(0.25)
     assert [datagram.to for datagram in kit.answer(invite, 200)] == [CALLER]
     (record,) = records(kit.world.dialog_table)
-    assert (record.callees[0].socket, record.answered_ms) == (
-        LISTENERS[1].encode(),
-        START_UNIX_TIME_MS + 250,
-    )
+    assert (record.callees[0].socket, record.answered_ms) == (LISTENERS[1].encode(), START_UNIX_TIME_MS + 250)
 
 
 def test_stateless_cancel_skips_phone_that_does_not_allow_invite(tmp_path):
@@ -178,14 +159,9 @@ def test_stateless_cancel_skips_phone_that_does_not_allow_invite(tmp_path):
 def test_any_registered_phone_of_user_may_cancel_external_call(tmp_path, host):
     node = world(tmp_path)
     for at in ("192.0.2.7:5060", "192.0.2.8:5060"):
-        node.deliver(
-            ScriptedPhone("alice", address(at)).register(call_id=at, headers="Allow: INVITE"),
-            address(at),
-        )
+        node.deliver(ScriptedPhone("alice", address(at)).register(call_id=at, headers="Allow: INVITE"), address(at))
     cancel = request("CANCEL", uri="sip:eve@198.51.100.9").data
-    assert [datagram.line[:6] for datagram in node.deliver(cancel, Address.parse(host, 5060))] == [
-        "CANCEL"
-    ]
+    assert [datagram.line[:6] for datagram in node.deliver(cancel, Address.parse(host, 5060))] == ["CANCEL"]
 
 
 @pytest.mark.parametrize("status", [180, 200])
@@ -202,9 +178,7 @@ def test_late_2xx_from_transfer_target_after_crash_gets_ack_and_bye(tmp_path, st
     for name in ("late", "late", "carol"):
         response = flow.phones[name].reply(status, "INVITE")
         for looped in flow.world.deliver(response, flow.phones[name].at):
-            methods += [
-                datagram.line[:3] for datagram in flow.world.deliver(looped.data, looped.to)
-            ]
+            methods += [datagram.line[:3] for datagram in flow.world.deliver(looped.data, looped.to)]
     assert methods == ["ACK", "BYE", "ACK"] * (status == 200)
     assert flow.run(["dialog carol INFO"])[0].startswith("alice <- INFO")
 
@@ -252,10 +226,7 @@ def test_late_failure_from_abandoned_address_is_dropped(tmp_path, first, method,
     assert kit.answer(slow, status) == []
     assert [datagram.line for datagram in kit.answer(second, 200)] == ["200 Answer"]
     assert kit.answer(slow, status) == []
-    assert (kit.count("core:drop_replies"), kit.world.dialog_table.count_early_and_active()[1]) == (
-        2,
-        seconds > 5,
-    )
+    assert (kit.count("core:drop_replies"), kit.world.dialog_table.count_early_and_active()[1]) == (2, seconds > 5)
 
 
 def test_topology_hidden_call_keeps_listener_of_each_party(tmp_path):

@@ -33,22 +33,14 @@ def kit() -> PolicyKit:
 def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back):
     """Bob transfers Alice to Carol; Refer-To has Carol's Contact and a Replaces for Bob's call."""
     if side == "callee":
-        invite = kit.request(
-            "INVITE", "sip:carol@example.com", caller="sip:bob@example.com", source=BOB
-        )[-1]
+        invite = kit.request("INVITE", "sip:carol@example.com", caller="sip:bob@example.com", source=BOB)[-1]
     else:
         kit.register("sip:bob@example.com", f"sip:bob@{BOB}")
         contact = {"Contact": f"<{SOFTPHONE}>"}
         invite = kit.request(
-            "INVITE",
-            "sip:bob@example.com",
-            caller="sip:carol@example.com",
-            source=OUTSIDE,
-            headers=contact,
+            "INVITE", "sip:bob@example.com", caller="sip:carol@example.com", source=OUTSIDE, headers=contact
         )[-1]
-    answer = kit.answer(
-        invite, 200, headers={"Contact": f"<{invite.message.request_uri.decode()}>"}
-    )
+    answer = kit.answer(invite, 200, headers={"Contact": f"<{invite.message.request_uri.decode()}>"})
     if came_back:  # Carol's connection has closed and she has registered again
         worker = kit.world.worker
         worker.open_connection_tables = FlowTables([FlowTable.create(0, 7)])
@@ -72,8 +64,7 @@ def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back)
 
 
 @pytest.mark.parametrize(
-    ("uri", "destination"),
-    [(SOFTPHONE, OUTSIDE), ("sip:zoe@198.51.100.9:5070", "198.51.100.9:5070")],
+    ("uri", "destination"), [(SOFTPHONE, OUTSIDE), ("sip:zoe@198.51.100.9:5070", "198.51.100.9:5070")]
 )
 def test_nat_address_is_used_only_for_contact_of_dialog_party(kit, uri, destination):
     call = {"caller": "sip:bob@example.com", "source": BOB}
@@ -111,9 +102,7 @@ def test_replaces_with_only_callers_tag_does_not_reroute(kit):
     assert sent.to == address("192.168.1.7:5060")
 
 
-@pytest.mark.parametrize(
-    ("registered", "called_port"), [("", ":5060"), (":5060", ""), (":7", ":7")]
-)
+@pytest.mark.parametrize(("registered", "called_port"), [("", ":5060"), (":5060", ""), (":7", ":7")])
 def test_contact_matches_with_or_without_default_port(kit, registered, called_port):
     for at, source in ((":5070", ALICE), (registered, OUTSIDE), (":5080", ALICE)):
         kit.register("sip:dave@example.com", f"sip:dave@192.168.1.9{at}", source=source)
@@ -131,12 +120,8 @@ def test_contact_matches_with_or_without_default_port(kit, registered, called_po
         ("198.51.100.9", "INVITE", {}, "198.51.100.9:5060"),
     ],
 )
-def test_only_private_contact_of_same_domain_user_maps_to_its_binding(
-    tmp_path, host, method, more, destination
-):
-    kit = with_policy(
-        tmp_path, "request.save() if request.method == 'REGISTER' else request.relay()"
-    )
+def test_only_private_contact_of_same_domain_user_maps_to_its_binding(tmp_path, host, method, more, destination):
+    kit = with_policy(tmp_path, "request.save() if request.method == 'REGISTER' else request.relay()")
     dave = {"Contact": f"<sip:dave@{host}>", "Allow": "INVITE"}
     aor = "sip:dave@example.com"
     kit.request("REGISTER", "sip:example.com", to=aor, caller=aor, headers=dave, source=OUTSIDE)
@@ -158,9 +143,7 @@ def test_reconnected_phone_is_matched_by_its_contact(kit, contact, expected):
         kit.register("sip:bob@example.com", f"sip:bob@10.0.0.{host}", source=source)
     worker = kit.world.worker
     worker.open_connection_tables = FlowTables([FlowTable.create(0, 7)])
-    assert (
-        party_address_after_reconnect(worker, b"sip:bob@example.com", contact, CLOSED) == expected
-    )
+    assert party_address_after_reconnect(worker, b"sip:bob@example.com", contact, CLOSED) == expected
 
 
 def test_phone_is_reached_over_its_connection_until_it_closes(kit):

@@ -28,9 +28,7 @@ def responses_after(pause: float, directory: Path, final_status: int) -> list[st
 
     world = World(directory, on_request)
     world.worker.trying_delay_s = 0.2
-    sent = world.deliver(
-        ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE
-    )
+    sent = world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     return [datagram.line for datagram in sent + world.wait(pause + 0.25)]
 
 
@@ -58,9 +56,7 @@ def test_100_is_delayed_three_seconds_during_dns_lookup(tmp_path):
     world.worker.trying_delay_s = 0.2
     queries = []
     world.worker.next_hop_resolver = lambda *arguments: queries.append(arguments)
-    sent = world.deliver(
-        ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE
-    )
+    sent = world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     assert len(queries) == 1
     assert sent + world.wait(1.0) == []
     assert [datagram.line for datagram in world.wait(2.5)] == ["100 Trying"]
@@ -73,9 +69,7 @@ def test_no_100_after_180(tmp_path):
     world.deliver(bob.register(), bob.at)
     (invite,) = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
     bob.received.append(invite.message)
-    assert [datagram.line for datagram in world.deliver(bob.reply(180, "INVITE"), bob.at)] == [
-        "180 Answer"
-    ]
+    assert [datagram.line for datagram in world.deliver(bob.reply(180, "INVITE"), bob.at)] == ["180 Answer"]
     assert world.wait(1) == []
 
 
@@ -85,9 +79,7 @@ def test_100_is_sent_once_any_branch_is_forwarded(tmp_path):
 
     world = World(tmp_path, on_request)
     world.worker.trying_delay_s, world.is_dns_delayed = 0.2, True
-    sent = world.deliver(
-        ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE
-    )
+    sent = world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     assert [datagram.line for datagram in sent + world.wait(0.25)] == [LINE, "100 Trying"]
 
 

@@ -4,11 +4,7 @@ import pytest
 
 from proxy.constants import OWN_VIA_BRANCH_LENGTH
 from proxy.core.signing.encryption import encrypt_token
-from proxy.core.signing.flow_token import (
-    CALLEE_FLOW_TOKEN_PARAM,
-    CALLER_FLOW_TOKEN_PARAM,
-    build_flow_token,
-)
+from proxy.core.signing.flow_token import CALLEE_FLOW_TOKEN_PARAM, CALLER_FLOW_TOKEN_PARAM, build_flow_token
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.core.signing.siphash import siphash
 from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
@@ -19,12 +15,7 @@ from proxy.sip.message import Message, parse
 
 KEY0, KEY1 = 0x0706050403020100, 0x0F0E0D0C0B0A0908
 # Aumasson and Bernstein, "SipHash", appendix A, and the reference implementation's first vectors
-VECTORS = {
-    8: 0x93F5F5799A932462,
-    15: 0xA129CA6149BE45E5,
-    16: 0x3F2ACC7F57C29BDB,
-    63: 0x958A324CEB064572,
-}
+VECTORS = {8: 0x93F5F5799A932462, 15: 0xA129CA6149BE45E5, 16: 0x3F2ACC7F57C29BDB, 63: 0x958A324CEB064572}
 
 HOST = b"192.0.2.1"
 
@@ -55,22 +46,14 @@ def response(branch: bytes, below: str = "z9hG4bKa", call_id: str = "c1", cseq: 
 
 
 def branch_of(
-    signer: BranchAndRouteSigner,
-    request: Message,
-    target: bytes = b"sip:bob@192.0.2.2",
-    origin: bytes = HOST,
+    signer: BranchAndRouteSigner, request: Message, target: bytes = b"sip:bob@192.0.2.2", origin: bytes = HOST
 ) -> bytes:
     loop = signer.loop_hash(request, request.request_uri, b"")
-    return signer.make_via_branch(
-        request, origin, loop, signer.hash_target_for_via_branch(target, b"", b"", 0)
-    )
+    return signer.make_via_branch(request, origin, loop, signer.hash_target_for_via_branch(target, b"", b"", 0))
 
 
 def test_same_request_gets_same_branch_from_any_worker():
-    one, other = (
-        BranchAndRouteSigner(b"a secret of the cluster"),
-        BranchAndRouteSigner(b"a secret of the cluster"),
-    )
+    one, other = (BranchAndRouteSigner(b"a secret of the cluster"), BranchAndRouteSigner(b"a secret of the cluster"))
     assert branch_of(one, invite()) == branch_of(other, invite())
     assert len(branch_of(one, invite())) == OWN_VIA_BRANCH_LENGTH
 
@@ -108,9 +91,7 @@ def test_only_our_own_responses_are_recognised():
     branch = branch_of(signer, invite())
     assert signer.verify_via_branch(branch, b"z9hG4bKa", HOST, response(branch))
     assert not signer.verify_via_branch(branch, b"z9hG4bKa", b"192.0.2.9", response(branch))
-    assert not signer.verify_via_branch(
-        branch, b"z9hG4bKb", HOST, response(branch, below="z9hG4bKb")
-    )
+    assert not signer.verify_via_branch(branch, b"z9hG4bKb", HOST, response(branch, below="z9hG4bKb"))
     assert not signer.verify_via_branch(branch, b"z9hG4bKa", HOST, response(branch, call_id="c2"))
     assert not signer.verify_via_branch(branch, b"z9hG4bKa", HOST, response(branch, cseq=2))
     forged = branch[:-1] + (b"0" if branch[-1:] != b"0" else b"1")
@@ -158,9 +139,7 @@ def signed_samples() -> dict[str, object]:
     """Return one sample of every signed value, computed with a fixed secret."""
     signer, call = BranchAndRouteSigner(b"a secret of the cluster"), b"c1"
     others = [parse(invite().data.replace(b"INVITE", method)) for method in (b"ACK", b"REGISTER")]
-    nonces = DigestNonceIssuer(
-        b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node_id=7
-    )
+    nonces = DigestNonceIssuer(b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node_id=7)
     hiding = TopologyHidingState(b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
     reach = b"203.0.113.8:5062;transport=tcp;flow=1f"
     loop, target = signer.loop_hash(invite(), b"sip:b@h", b"<sip:p;lr>"), (b"a", b"b", b"c", 1)
@@ -172,15 +151,9 @@ def signed_samples() -> dict[str, object]:
         "own": signer.via_branch_for_own_request(b"BYE 1"),
         "nonce issued at": nonces.verified_issue_time_ms(RELEASED_NONCE, b"example.com", 3, HOST),
         "twin": nonces.hash_datagram_and_source(b"REGISTER sip:example.com", b"192.0.2.1:5060"),
-        "flow": build_flow_token(
-            signer, CALLEE_FLOW_TOKEN_PARAM, call, b"sip:bob@10.0.0.1:5070;x", reach
-        ),
-        "name": build_flow_token(
-            signer, CALLER_FLOW_TOKEN_PARAM, call, b"sip:bob@pc.example", reach
-        ),
-        "texts": encrypt_token(
-            signer, call, [b"SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKa;rport=1", b""], True
-        ),
+        "flow": build_flow_token(signer, CALLEE_FLOW_TOKEN_PARAM, call, b"sip:bob@10.0.0.1:5070;x", reach),
+        "name": build_flow_token(signer, CALLER_FLOW_TOKEN_PARAM, call, b"sip:bob@pc.example", reach),
+        "texts": encrypt_token(signer, call, [b"SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKa;rport=1", b""], True),
         "call": external_call_id(signer, b"PBX", call, b"a"),
         "other side": encrypt_tag(signer, hiding, DIRECTION_TO_CALLER, b"a"),
     }

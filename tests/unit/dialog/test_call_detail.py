@@ -17,24 +17,12 @@ STARTED_MS = 1_700_000_000_000
 def call(**more: object) -> DialogRecord:
     """Return the record of a call that forked to two phones and ended after 61.5 s."""
     record = DialogRecord(
-        b"call\0from",
-        node=17,
-        dialog_id_epoch=26,
-        dialog_id_serial_number=0x99,
-        created_ms=STARTED_MS,
+        b"call\0from", node=17, dialog_id_epoch=26, dialog_id_serial_number=0x99, created_ms=STARTED_MS
     )
     record.ended_ms, record.end_reason = STARTED_MS + 61_500, EndReason.DOWNSTREAM_BYE
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
-    record.gateways_tried, record.outgoing_called_number, record.rejected_by = (
-        b"one two",
-        b"+49",
-        b"policy",
-    )
-    record.rejection_phrase, record.end_code, record.profiles = (
-        b"No",
-        480,
-        [(b"all", b"v"), (b"n", b"")],
-    )
+    record.gateways_tried, record.outgoing_called_number, record.rejected_by = (b"one two", b"+49", b"policy")
+    record.rejection_phrase, record.end_code, record.profiles = (b"No", 480, [(b"all", b"v"), (b"n", b"")])
     record.caller_account, record.forwarded_by, record.transferred_by = b"c@x", b"f@x", b"t@x"
     record.variables = {b"price": b"3", b"secret": b"4"}
     record.caller = Leg(b"from")
@@ -133,26 +121,17 @@ def test_cdr_durations_are_not_negative_under_clock_skew():
 @given(st.binary(max_size=12), st.integers(0, 10**9))
 @example(b'"\\\n\x7f\xff', 10)
 def test_line_is_what_a_json_library_writes(text, talked_ms):
-    record = call(
-        answered_ms=STARTED_MS + 1, ended_ms=STARTED_MS + 1 + talked_ms, outgoing_called_number=text
-    )
+    record = call(answered_ms=STARTED_MS + 1, ended_ms=STARTED_MS + 1 + talked_ms, outgoing_called_number=text)
     record.variables, record.media_stats = {text: text}, b'{"mos":\n4.25}'
     line = format_cdr(record.key, encode_dialog_record(record), (text, text))
     cdr, decoded = orjson.loads(line), text.decode("utf-8", "backslashreplace")
     assert line == orjson.dumps(cdr) + b"\n"
-    assert (cdr["number"], cdr["variables"], cdr["media"]) == (
-        decoded,
-        {decoded: decoded},
-        {"mos": 4.25},
-    )
+    assert (cdr["number"], cdr["variables"], cdr["media"]) == (decoded, {decoded: decoded}, {"mos": 4.25})
     assert cdr["duration"] == talked_ms / 1_000
 
 
 @pytest.mark.parametrize(
-    ("source", "payer"),
-    [(b"192.0.2.1:5060", "192.0.2.1"), (b"[2001:db8::1]:5061;x=a:b", "2001:db8::1"), (b"", "")],
+    ("source", "payer"), [(b"192.0.2.1:5060", "192.0.2.1"), (b"[2001:db8::1]:5061;x=a:b", "2001:db8::1"), (b"", "")]
 )
 def test_call_without_an_account_is_billed_to_its_source(source, payer):
-    assert (
-        build_cdr(call(source=source, caller_account=b"", forwarded_by=b""))["billed_to"] == payer
-    )
+    assert build_cdr(call(source=source, caller_account=b"", forwarded_by=b""))["billed_to"] == payer

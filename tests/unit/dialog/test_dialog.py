@@ -76,9 +76,7 @@ class TrackerPair:
     def tracker(self, row: int, **rules: Any) -> DialogTracker:
         profiles = DialogProfiles(self.members, ("caller",), ("all",))
         counters = self.slots.counters(row)
-        store = DialogStore(
-            self.table, profiles, DialogTrackingSettings(**rules), HybridClock(), counters
-        )
+        store = DialogStore(self.table, profiles, DialogTrackingSettings(**rules), HybridClock(), counters)
         store.set_time(WALL_MS)
         return DialogTracker(store)
 
@@ -114,18 +112,13 @@ def test_dialog_ids_are_never_reused(trackers, tmp_path):
     again = DialogTable.open_and_recover(str(tmp_path / "dialogs.table"))
     epoch = again.dialog_id_generator_seed()
     assert again.reseed_dialog_id_generator(5) == epoch + 1
-    assert again.reseed_dialog_id_generator(2**31) == 2**31, (
-        "a new file takes its epoch from the time"
-    )
+    assert again.reseed_dialog_id_generator(2**31) == 2**31, "a new file takes its epoch from the time"
     assert again.reserve_dialog_id_block() >= 30_000
 
 
 def test_dialog_id_consists_of_counter_epoch_and_node(trackers):
     """Each process allocates IDs from its own block of counter values."""
-    store, epoch = (
-        trackers.tracker(0, node_id=0xABCD).store,
-        trackers.table.dialog_id_generator_seed(),
-    )
+    store, epoch = (trackers.tracker(0, node_id=0xABCD).store, trackers.table.dialog_id_generator_seed())
     assert store.new_dialog_id()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
     other_id = trackers.other.store.new_dialog_id()
     assert other_id[:8] not in {store.new_dialog_id()[:8] for _ in range(DIALOG_IDS_PER_BLOCK)}
@@ -171,17 +164,11 @@ def test_new_record_contains_all_initial_call_data(trackers):
     dialog.staged_optional_fields = {b"phrase": b"Gone"}
     dialog.on_answer(response(200, cseq=7), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.caller_account, record.rejection_phrase, dialog.staged_optional_fields) == (
-        b"a@x",
-        b"Gone",
-        None,
-    )
+    assert (record.caller_account, record.rejection_phrase, dialog.staged_optional_fields) == (b"a@x", b"Gone", None)
     assert trackers.create(2).record().sharing_tag == b"usual"
     assert record.timeout_at == record.next_check_at == WALL_MS // 1_000 + 20
     dialog.update_optional_fields(lambda payload: {b"phrase": b"Back"})
-    assert dialog.end(
-        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, dialog_layout.BYE_PENDING_FLAGS
-    )
+    assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, dialog_layout.BYE_PENDING_FLAGS)
     assert (dialog.record().rejection_phrase, dialog.record().flags) == (
         b"Back",
         flags | dialog_layout.BYE_PENDING_FLAGS,
@@ -229,9 +216,7 @@ def test_watcher_is_notified_once_per_state_change(trackers):
     matched = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
     matched.on_ack()
     assert notifications == [(1, 3), (3, 4)]
-    assert matched.record().next_check_at == matched.record().timeout_at, (
-        "only the lifetime is still due"
-    )
+    assert matched.record().next_check_at == matched.record().timeout_at, "only the lifetime is still due"
 
 
 def test_second_call_with_same_key_has_later_creation_time(trackers):
@@ -263,9 +248,7 @@ def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(trackers, 
     assert trackers.table.count == count
 
 
-@pytest.mark.parametrize(
-    ("seconds", "refresher", "due"), [(90, b"", 60), (600, b"", 568), (600, b"INVITE", 300)]
-)
+@pytest.mark.parametrize(("seconds", "refresher", "due"), [(90, b"", 60), (600, b"", 568), (600, b"INVITE", 300)])
 def test_session_timer_refreshes_at_half_interval_and_ends_before_expiry(seconds, refresher, due):
     assert SessionTimer(seconds, 1_000, refresher).refresh_or_bye_due_at == 1_000 + due
 
@@ -319,9 +302,7 @@ def test_which_bye_responses_end_the_dialog(trackers):
     ends, call = set(), 1
     trackers.confirmed(call)
     for number, status in enumerate((200, *range(299, 700)), 2):
-        if trackers.one.match_dialog(
-            in_dialog_request(b"BYE", number, number=call)
-        ).on_bye_response(number, status):
+        if trackers.one.match_dialog(in_dialog_request(b"BYE", number, number=call)).on_bye_response(number, status):
             ends.add(status)
             call = number
             trackers.confirmed(call)
@@ -342,9 +323,7 @@ def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(trackers, bye_de
     assert (record.ended_ms, leg.ended_at_ms) == (WALL_MS + ended, WALL_MS + ended)
     assert record.end_reason == leg.end_reason == EndReason.DOWNSTREAM_BYE
     delay = trackers.one.store.rules.ended_dialog_retention_s
-    assert record.next_check_at == WALL_MS // 1_000 + 9 + delay, (
-        "the delete delay starts at the response"
-    )
+    assert record.next_check_at == WALL_MS // 1_000 + 9 + delay, "the delete delay starts at the response"
 
 
 @pytest.mark.parametrize("replicated", [True, False])
@@ -373,9 +352,7 @@ def test_ack_for_2xx_implies_call_was_answered(trackers, hangs_up):
     dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.join_profile(b"all", b"", 0)
-    assert not hangs_up or not trackers.one.match_dialog(
-        in_dialog_request(b"BYE", 2)
-    ).on_bye_response(2, 200)
+    assert not hangs_up or not trackers.one.match_dialog(in_dialog_request(b"BYE", 2)).on_bye_response(2, 200)
     ack = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
     ack.on_ack()
     assert ack.state == DialogState.EARLY
@@ -395,10 +372,7 @@ def test_remaining_fork_keeps_its_ack_timeout(trackers, lifetime, due):
     trackers.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
     matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2))
     assert not matched.on_bye_response(2, 200)
-    assert (matched.state, matched.record().next_check_at) == (
-        DialogState.CONFIRMED,
-        WALL_MS // 1_000 + due,
-    )
+    assert (matched.state, matched.record().next_check_at) == (DialogState.CONFIRMED, WALL_MS // 1_000 + due)
     trackers.one.store.set_time(WALL_MS + 9_000)
     last = trackers.one.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"c"))
     assert last.on_bye_response(2, 200)
@@ -410,9 +384,7 @@ def test_rejected_bye_does_not_end_dialog(trackers):
     matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2))
     assert not matched.on_bye_response(2, 503)
     assert matched.state == DialogState.CONFIRMED_NA
-    assert matched.record().callees[0].caller_cseq == 2, (
-        "the CSeq is stored although the BYE was rejected"
-    )
+    assert matched.record().callees[0].caller_cseq == 2, "the CSeq is stored although the BYE was rejected"
     assert matched.on_bye_response(3, 200)
 
 
@@ -443,13 +415,7 @@ def test_write_blocked_by_busy_lock_is_retried(trackers):
         store.retry_failed_commits(0.3)
         assert len(store.commit_retry_queue) == 0
 
-    where = (
-        b"s:2",
-        b"192.0.2.2:5060",
-        b"sip:there",
-        b"192.0.2.7:1",
-        dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL,
-    )
+    where = (b"s:2", b"192.0.2.2:5060", b"sip:there", b"192.0.2.7:1", dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL)
     blocked(lambda: dialog.on_answer(response(202), *where))
     (leg,) = dialog.record().callees
     assert (leg.socket, leg.destination, leg.contact, leg.nat_address, leg.flags) == where
@@ -508,20 +474,16 @@ def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
     assert (leg.tag, leg.cseq, leg.caller_cseq) == (b"b", 2, 7)
     assert store.remove_dialog_if_finished(call.key)
     waiting(call.did).on_bye_response(3, 200)
-    assert (
-        len(trackers.one.get_dialog(call.key).encoded_record) == dialog_layout.RECORD_HEADER_BYTES
-    ), "a tombstone is not revived"
-    responses = [
-        response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)
-    ]
+    assert len(trackers.one.get_dialog(call.key).encoded_record) == dialog_layout.RECORD_HEADER_BYTES, (
+        "a tombstone is not revived"
+    )
+    responses = [response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)]
     assert [trackers.other.match_dialog(parse(each)) is None for each in responses] == [True, False]
 
 
 def test_bye_waits_30_seconds_for_replicated_record(trackers):
     store = trackers.one.store
-    assert not make_placeholder_for_unreplicated_dialog(
-        store, b"call-1", b"a", b"b"
-    ).on_bye_response(2, 200)
+    assert not make_placeholder_for_unreplicated_dialog(store, b"call-1", b"a", b"b").on_bye_response(2, 200)
     for after_ms, waiting in ((29_999, 1), (30_000, 0)):
         store.set_time(WALL_MS + after_ms)
         store.retry_failed_commits(after_ms)
@@ -554,14 +516,10 @@ def test_deferred_changes_stop_at_first_one_deferred_again(trackers):
 def test_oldest_deferred_changes_are_dropped_when_queue_is_full(trackers):
     store = trackers.one.store
     for number in range(MAX_QUEUED_COMMIT_RETRIES + 1):
-        (
-            store.queue_commit_retry(partial(int, number)),
-            store.defer_change_until_dialog_arrives(partial(int, number)),
-        )
-    assert [
-        (len(queue), queue[0]())
-        for queue in (store.commit_retry_queue, store.changes_awaiting_replication)
-    ] == [(MAX_QUEUED_COMMIT_RETRIES, 1)] * 2
+        (store.queue_commit_retry(partial(int, number)), store.defer_change_until_dialog_arrives(partial(int, number)))
+    assert [(len(queue), queue[0]()) for queue in (store.commit_retry_queue, store.changes_awaiting_replication)] == [
+        (MAX_QUEUED_COMMIT_RETRIES, 1)
+    ] * 2
     store.retry_failed_commits(0.0)
     assert (len(store.commit_retry_queue), len(store.changes_awaiting_replication)) == (
         0,
@@ -579,21 +537,13 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
         call = trackers.create(number)
         assert call.join_profile(b"caller", b"%d" % number, 0)
         if number % 2:  # its worker crashes before the call leaves the profile
-            assert call.modify_record(
-                lambda record: not setattr(record, "state", DialogState.DELETED)
-            )
+            assert call.modify_record(lambda record: not setattr(record, "state", DialogState.DELETED))
             assert store.remove_dialog_if_finished(call.key)
-    trackers.members.store_peer_dialog_count(
-        b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000
-    )
+    trackers.members.store_peer_dialog_count(b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000)
     store.set_time(WALL_MS + 6_000)
-    removed = [
-        (sweep.remove_stale_profile_members(), sweep.sweep_tombstones(1 << 62)) for _ in range(200)
-    ]
+    removed = [(sweep.remove_stale_profile_members(), sweep.sweep_tombstones(1 << 62)) for _ in range(200)]
     assert [*map(sum, zip(*removed, strict=True))] == [20, 20]
-    assert not trackers.members.has_profile_entry(b"caller\0elsewhere"), (
-        "the peer's count has expired"
-    )
+    assert not trackers.members.has_profile_entry(b"caller\0elsewhere"), "the peer's count has expired"
 
 
 def test_sweep_yields_between_batches_of_calls(trackers):
@@ -618,9 +568,7 @@ def test_full_table_is_not_counted_as_lock_timeout(trackers):
     ended = calls[0]
     assert ended.on_failure(486)
     assert trackers.one.create(invite(0, cseq=2, branch=b"z9hG4bKnew"), b"s:1") is None
-    assert trackers.one.get_dialog(ended.key).did == ended.did, (
-        "the ended dialog is kept until it has been written"
-    )
+    assert trackers.one.get_dialog(ended.key).did == ended.did, "the ended dialog is kept until it has been written"
 
 
 def test_removed_record_rejects_changes(trackers):
@@ -648,9 +596,7 @@ def test_target_refresh_updates_both_parties(trackers, from_tag, to):
 
     def targets() -> dict[bytes, tuple[bytes, bytes]]:
         record = matched.record()
-        return {
-            side.tag: (side.contact, side.nat_address) for side in (record.caller, *record.callees)
-        }
+        return {side.tag: (side.contact, side.nat_address) for side in (record.caller, *record.callees)}
 
     matched.on_target_refresh(b"sip:own", b"own:1", b"sip:other", b"other:1")
     assert targets() == {from_tag: (b"sip:own", b"own:1"), to: (b"sip:other", b"other:1")}
@@ -675,9 +621,7 @@ def test_dialog_is_found_from_either_direction(trackers):
         "a request without a To tag does not match a callee without a tag"
     )
     answer = parse(response(200, b"c").data.replace(b"INVITE", b"BYE"))
-    assert trackers.other.match_dialog(answer) is None, (
-        "there is no peer that could replicate the dialog"
-    )
+    assert trackers.other.match_dialog(answer) is None, "there is no peer that could replicate the dialog"
 
 
 def test_new_invite_cannot_replace_established_call(trackers):
@@ -706,9 +650,7 @@ def test_retransmitted_invite_maps_to_same_dialog(trackers, first, second, is_sa
     assert trackers.count("dialog:processed_dialogs") == 2 - is_same
 
 
-@pytest.mark.parametrize(
-    ("flags", "is_same"), [(0, True), (dialog_layout.FLAG_CDR_WRITE_STARTED, False)]
-)
+@pytest.mark.parametrize(("flags", "is_same"), [(0, True), (dialog_layout.FLAG_CDR_WRITE_STARTED, False)])
 def test_retransmission_of_failed_invite_restarts_under_same_dialog_id(trackers, flags, is_same):
     """A new ID is used if the CDR is already being written."""
     dialog = trackers.create()
@@ -753,21 +695,12 @@ def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(trackers, ha
     for did in (dialog.did, other_dialog.did):
         matched_by_did = trackers.one.find_dialog_created_by_invite(response(180), b"z9hG4bKx", did)
         assert matched_by_did.did == did
-    assert (
-        trackers.one.find_dialog_created_by_invite(
-            response(180, cseq=2), b"z9hG4bKx", other_dialog.did
-        )
-        is None
-    )
+    assert trackers.one.find_dialog_created_by_invite(response(180, cseq=2), b"z9hG4bKx", other_dialog.did) is None
     assert trackers.one.find_dialog_created_by_invite(response(180), b"z9hG4bKother") is None
     first = trackers.one.get_dialog(dialog.key)
-    assert trackers.one.store.remove_record(first.key, first.cas_token), (
-        "the other dialog outlives this one"
-    )
+    assert trackers.one.store.remove_record(first.key, first.cas_token), "the other dialog outlives this one"
     (did,) = {dialog.did, other_dialog.did} - {first.did}
-    trackers.one.find_dialog_created_by_invite(response(180), b"", did).on_provisional(
-        response(180), b"s:2", b"d"
-    )
+    trackers.one.find_dialog_created_by_invite(response(180), b"", did).on_provisional(response(180), b"s:2", b"d")
     assert trackers.one.match_dialog(in_dialog_request(b"INFO", 2), did).did == did
 
 
@@ -794,27 +727,13 @@ def test_each_response_updates_callee_address(trackers, source, expected):
     """Fields that the response does not provide keep their values."""
     dialog = trackers.create()
     where = b"s:2", b"192.0.2.2:5060"
-    dialog.on_provisional(
-        response(180),
-        *where,
-        b"sip:here",
-        b"192.0.2.7:1",
-        dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL,
-    )
+    dialog.on_provisional(response(180), *where, b"sip:here", b"192.0.2.7:1", dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL)
     leg = Leg(
-        b"b",
-        b"sip:here",
-        b"",
-        b"s:2",
-        DialogState.EARLY,
-        dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL,
-        caller_cseq=1,
+        b"b", b"sip:here", b"", b"s:2", DialogState.EARLY, dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL, caller_cseq=1
     )
     leg.destination, leg.nat_address = b"192.0.2.2:5060", b"192.0.2.7:1"
     assert dialog.record().callees == [leg]
-    record_routes = (
-        b"Record-Route: <sip:p1;lr>\r\nRecord-Route: <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
-    )
+    record_routes = b"Record-Route: <sip:p1;lr>\r\nRecord-Route: <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
     reply = response(200, routes=record_routes % dialog.did)
     reply = parse(reply.data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
     dialog.on_answer(reply, *where, b"sip:there", source, dialog_layout.LEG_FLAG_STORE_SDP)
@@ -832,11 +751,7 @@ MULTIPART_BODY = b"--x\r\nContent-Type: application/sdp\r\n\r\nv=0\r\n--x--\r\n"
     [
         (b"application/sdp", b"v=0" + b" " * 4_093, 4_096),
         (b"application/sdp", b"v=0" + b" " * 4_094, 0),
-        (
-            b"multipart/mixed;boundary=x",
-            MULTIPART_BODY,
-            3,
-        ),  # as sent by carriers that encapsulate ISUP
+        (b"multipart/mixed;boundary=x", MULTIPART_BODY, 3),  # as sent by carriers that encapsulate ISUP
     ],
 )
 def test_stored_sdp_is_size_limited_and_extracted_from_multipart(kind, body, stored_bytes):
@@ -849,20 +764,10 @@ def test_callee_that_declined_can_ring_again(trackers):
     dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.modify_record(
-        partial(
-            end_early_dialogs_of_callee,
-            to_tag=b"b",
-            contact_and_destination=(b"", b""),
-            now_ms=WALL_MS,
-        )
+        partial(end_early_dialogs_of_callee, to_tag=b"b", contact_and_destination=(b"", b""), now_ms=WALL_MS)
     )
     assert not dialog.modify_record(
-        partial(
-            end_early_dialogs_of_callee,
-            to_tag=b"b",
-            contact_and_destination=(b"", b""),
-            now_ms=WALL_MS + 1,
-        )
+        partial(end_early_dialogs_of_callee, to_tag=b"b", contact_and_destination=(b"", b""), now_ms=WALL_MS + 1)
     )
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert [leg.state for leg in dialog.record().callees] == [DialogState.EARLY]
@@ -880,10 +785,7 @@ def test_race_between_2xx_and_cancel_is_flagged(trackers):
     dialog = trackers.create()
     dialog.cancelled = True
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-    assert (
-        dialog.record().flags
-        == dialog_layout.FLAG_CANCEL_CROSSED_2XX | dialog_layout.FLAG_CANCELLED
-    )
+    assert dialog.record().flags == dialog_layout.FLAG_CANCEL_CROSSED_2XX | dialog_layout.FLAG_CANCELLED
     trackers.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
     with pytest.raises(PolicyAborted):
         trackers.other.create(invite(), b"s:1")
@@ -897,19 +799,13 @@ def test_race_between_2xx_and_cancel_is_flagged(trackers):
 def test_2xx_is_tracked_when_early_legs_exceed_limit(trackers):
     dialog = trackers.create()
     for number in range(19):
-        dialog.on_provisional(
-            response(180, b"b%d" % number), b"s:2", b"192.0.2.2:5060", b"sip:rings"
-        )
+        dialog.on_provisional(response(180, b"b%d" % number), b"s:2", b"192.0.2.2:5060", b"sip:rings")
     assert len(dialog.record().callees) == 16
     routes = b"Record-Route: <sip:p;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n" % dialog.did
     answer = response(200, b"b99", routes=routes)
     dialog.on_answer(answer, b"s:3", b"192.0.2.9:5060", b"", b"192.0.2.9:1")
     leg = Leg(b"b99", TARGET, b"<sip:p;lr>", b"s:3", DialogState.CONFIRMED_NA, caller_cseq=1)
-    leg.destination, leg.nat_address, leg.answered_at_ms = (
-        b"192.0.2.9:5060",
-        b"192.0.2.9:1",
-        WALL_MS,
-    )
+    leg.destination, leg.nat_address, leg.answered_at_ms = (b"192.0.2.9:5060", b"192.0.2.9:1", WALL_MS)
     assert dialog.record().callees[-1] == leg
     assert dialog.state == DialogState.CONFIRMED_NA
     matched = trackers.other.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"b99"))
@@ -935,21 +831,15 @@ def test_callee_route_set_contains_only_downstream_hops(trackers):
     for tag, each in zip((b"b", b"c", b"d", b"e"), cases, strict=True):
         dialog.on_answer(response(200, tag, routes=each), b"s:2", b"192.0.2.2:5060")
     route_sets = [leg.route_set for leg in dialog.record().callees]
-    assert route_sets == [b"<sip:p1;lr>, <sip:p2;lr>", b"", longest, b""], (
-        "an overlong route set is not stored"
-    )
+    assert route_sets == [b"<sip:p1;lr>, <sip:p2;lr>", b"", longest, b""], "an overlong route set is not stored"
 
 
 @pytest.mark.parametrize("text", [b";did=%(other)b", b";not=%(did)b"])
 def test_record_route_of_another_sipherd_is_not_mistaken_for_own(trackers, text):
     dialog = trackers.create()
     text %= {b"did": dialog.did, b"other": b"x" * len(dialog.did)}
-    other_route, our_route = (
-        b"<sip:p;lr%b;k=0123456789abcdef>" % t for t in (text, b";did=" + dialog.did)
-    )
-    dialog.on_answer(
-        response(200, routes=b"Record-Route: %b, %b\r\n" % (other_route, our_route)), b"s", b"d"
-    )
+    other_route, our_route = (b"<sip:p;lr%b;k=0123456789abcdef>" % t for t in (text, b";did=" + dialog.did))
+    dialog.on_answer(response(200, routes=b"Record-Route: %b, %b\r\n" % (other_route, our_route)), b"s", b"d")
     assert dialog.record().callees[0].route_set == other_route
 
 
@@ -981,10 +871,7 @@ ROUTES = [b"<sip:p1;lr>", b"<sip:p2;lr>"]
 )
 def test_validate_checks_remote_target_and_route_set(trackers, target, routes, expected):
     dialog = trackers.create()
-    assert (
-        validate_in_dialog_request(dialog, in_dialog_request(b"INFO", 2), TARGET, [])
-        == Validity.NO_DIALOG
-    )
+    assert validate_in_dialog_request(dialog, in_dialog_request(b"INFO", 2), TARGET, []) == Validity.NO_DIALOG
     record_route = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
     dialog.on_answer(response(200, routes=record_route % dialog.did), b"s:2", b"192.0.2.2:5060")
     request = in_dialog_request(b"INFO", 2)
@@ -1009,20 +896,14 @@ def test_validate_requires_increasing_cseq_except_for_ack(trackers, method, numb
     trackers.one.match_dialog(earlier).on_in_dialog_request(earlier)
     request = in_dialog_request(method, number, *tags)
     target = TARGET if tags[0] == b"a" else b"sip:a@192.0.2.1"
-    assert (
-        validate_in_dialog_request(trackers.one.match_dialog(request), request, target, [])
-        == expected
-    )
+    assert validate_in_dialog_request(trackers.one.match_dialog(request), request, target, []) == expected
 
 
 def test_validate_accepts_any_target_if_party_sent_no_contact(trackers):
     dialog = trackers.one.create(invite(contact=b"*"), b"s:1")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     request = in_dialog_request(b"INFO", 1, b"b", b"a")
-    assert (
-        validate_in_dialog_request(trackers.one.match_dialog(request), request, TARGET, [])
-        == Validity.VALID
-    )
+    assert validate_in_dialog_request(trackers.one.match_dialog(request), request, TARGET, []) == Validity.VALID
 
 
 def test_dialog_variables_are_size_limited(trackers):
@@ -1057,17 +938,11 @@ def test_oversized_rewritten_uri_is_not_stored(trackers):
 def test_dialogs_join_and_leave_profiles(trackers):
     dialogs = [trackers.confirmed(number) for number in range(5)]
     profiles = trackers.one.store.profiles
-    assert [dialog.join_profile(b"caller", b"alice", 3) for dialog in dialogs] == [True] * 3 + [
-        False
-    ] * 2
+    assert [dialog.join_profile(b"caller", b"alice", 3) for dialog in dialogs] == [True] * 3 + [False] * 2
     assert dialogs[0].join_profile(b"caller", b"alice", 1), "it is already a member"
     assert all(dialog.join_profile(b"all", b"", 0) for dialog in dialogs)
     assert profiles.count_dialogs(b"all", None, 0) == 5
-    assert (
-        profiles.count_dialogs(b"caller", None, 0)
-        == profiles.count_dialogs(b"caller", b"alice", 0)
-        == 3
-    )
+    assert profiles.count_dialogs(b"caller", None, 0) == profiles.count_dialogs(b"caller", b"alice", 0) == 3
     assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 3)]
     assert len(profiles.local_dialog_ids(b"all", b"")) == 5
     trackers.members.store_peer_dialog_count(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
@@ -1079,9 +954,7 @@ def test_dialogs_join_and_leave_profiles(trackers):
     assert not dialogs[0].leave_profile(b"caller", b"alice")
     assert is_valid_dialog_record(dialogs[0].encoded_record), "peers accept the record"
     assert dialogs[1].end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
-    assert not dialogs[1].join_profile(b"caller", b"bob", 0), (
-        "an ended dialog cannot join a profile"
-    )
+    assert not dialogs[1].join_profile(b"caller", b"bob", 0), "an ended dialog cannot join a profile"
     assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 1)]
     assert profiles.count_dialogs(b"all", None, 0) == 4
     assert dialogs[2].profiles() == [(b"caller", b"alice"), (b"all", b"")]
@@ -1094,10 +967,7 @@ def test_concurrent_profile_joins_cause_no_duplicates_and_stop_at_eight(trackers
     elsewhere = trackers.other.get_dialog(dialog.key)
     assert all(elsewhere.join_profile(*membership, 0) for membership in memberships)
     assert dialog.join_profile(b"caller", value, 0) == is_in
-    assert (dialog.profiles(), trackers.one.store.profiles.count_dialogs(b"caller", None, 0)) == (
-        memberships,
-        8,
-    )
+    assert (dialog.profiles(), trackers.one.store.profiles.count_dialogs(b"caller", None, 0)) == (memberships, 8)
 
 
 def test_invalid_profile_name_or_value_is_rejected(trackers):
@@ -1124,9 +994,7 @@ def test_full_profile_table_is_counted_separately_from_profile_limit(trackers):
     assert not other.join_profile(b"caller", b"alice", 1)
     with suppress(TableFull):
         for number in range(10_000):
-            trackers.members.add_dialog_within_limit(
-                b"all\0%d" % number, number.to_bytes(16, "little"), 1, 0, 0
-            )
+            trackers.members.add_dialog_within_limit(b"all\0%d" % number, number.to_bytes(16, "little"), 1, 0, 0)
     assert not dialog.join_profile(b"all", b"", 0)
     counted = ("sipherd:profile_refusals", "sipherd:profiles_full")
     assert [trackers.count(name) for name in counted] == [1, 1]
@@ -1164,17 +1032,13 @@ def test_dialog_revived_by_late_2xx_rejoins_its_profiles(trackers):
     record = dialog.record()
     assert record.state == DialogState.CONFIRMED_NA
     assert (record.ended_ms, record.end_reason, record.end_code) == (0, EndReason.NONE, 200)
-    assert trackers.members.member_count(b"all\0", 0) == 2, (
-        "both calls are counted, regardless of the limit"
-    )
+    assert trackers.members.member_count(b"all\0", 0) == 2, "both calls are counted, regardless of the limit"
     assert trackers.members.member_count(b"caller\0alice", 0) == 1
 
 
 def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(trackers):
     dialog = trackers.create()
-    assert dialog.end(
-        DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, dialog_layout.FLAG_CDR_WRITE_STARTED
-    )
+    assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, dialog_layout.FLAG_CDR_WRITE_STARTED)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.state == DialogState.DELETED
 
@@ -1212,9 +1076,7 @@ def test_sweep_removes_profile_members_without_dialog(trackers):
     assert trackers.members.add_dialog_within_limit(
         b"all\0", read_dialog_id(ended.encoded_record), hash32, 0, WALL_MS // 1_000
     )
-    assert trackers.one.create(
-        invite(3, cseq=2, branch=b"z9hG4bKnew"), b"s:1"
-    )  # the caller retries
+    assert trackers.one.create(invite(3, cseq=2, branch=b"z9hG4bKnew"), b"s:1")  # the caller retries
     over = trackers.create(4)
     assert over.on_failure(486)
     member = read_dialog_id(over.encoded_record), trackers.table.hash_key(over.key)
@@ -1223,9 +1085,7 @@ def test_sweep_removes_profile_members_without_dialog(trackers):
     assert sweep.remove_stale_profile_members() == 0, "a member that has just joined is kept"
     trackers.other.store.set_time(WALL_MS + 6_000)
     assert sweep.remove_stale_profile_members() == 3
-    assert trackers.one.store.profiles.local_dialog_ids(b"all", b"") == [
-        read_dialog_id(live.encoded_record)
-    ]
+    assert trackers.one.store.profiles.local_dialog_ids(b"all", b"") == [read_dialog_id(live.encoded_record)]
     assert trackers.count("sipherd:profile_members_swept") == 3
 
 
@@ -1258,15 +1118,9 @@ def test_ended_dialog_is_removed_once_no_work_is_pending(trackers):
     store = trackers.other.store
     live, ended, terminating = trackers.create(1), trackers.create(2), trackers.confirmed(3)
     ended.on_failure(486)
-    terminating.end(
-        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, layout.BYE_PENDING_FLAGS
-    )
+    terminating.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, layout.BYE_PENDING_FLAGS)
     assert terminating.record().next_check_at == WALL_MS // 1_000 + 3
-    assert [store.remove_dialog_if_finished(call.key) for call in (live, ended, terminating)] == [
-        False,
-        True,
-        False,
-    ]
+    assert [store.remove_dialog_if_finished(call.key) for call in (live, ended, terminating)] == [False, True, False]
     assert not store.remove_dialog_if_finished(b"nobody")
     is_removed = [trackers.one.get_dialog(call.key) is None for call in (live, ended, terminating)]
     assert is_removed == [False, True, False]
@@ -1278,9 +1132,7 @@ def test_tombstone_version_exceeds_version_written_by_fast_clock(tmp_path):
     assert dialog.on_failure(486)
     ahead = dialog.record()
     ahead.version += 1 << 40
-    assert table.commit(
-        dialog.key, dialog.cas_token, encode_dialog_record(ahead), ahead.next_check_at, 0
-    )
+    assert table.commit(dialog.key, dialog.cas_token, encode_dialog_record(ahead), ahead.next_check_at, 0)
     assert trackers.other.store.remove_dialog_if_finished(dialog.key)
     left = trackers.one.get_dialog(dialog.key)
     assert is_dialog_tombstone(left.encoded_record)
@@ -1363,9 +1215,7 @@ def test_state_table_lists_every_state_and_event(state):
     ],
 )
 def test_state_transitions_per_event(event, states):
-    assert {
-        int(s): int(to) for s in DialogState if (to := DIALOG_TRANSITIONS[s][event]) is not None
-    } == states
+    assert {int(s): int(to) for s in DialogState if (to := DIALOG_TRANSITIONS[s][event]) is not None} == states
 
 
 def test_every_end_reason_has_a_text():
@@ -1378,10 +1228,7 @@ def test_every_end_reason_has_a_text():
 
 T0 = 1_700_000_000
 TIMER_SETTINGS = DialogTimerSettings(
-    options_ping_interval_s=30,
-    reinvite_ping_interval_s=300,
-    cancel_2xx_race_timeout_s=5,
-    ended_dialog_retention_s=7,
+    options_ping_interval_s=30, reinvite_ping_interval_s=300, cancel_2xx_race_timeout_s=5, ended_dialog_retention_s=7
 )
 
 
@@ -1409,13 +1256,9 @@ def test_one_confirmed_callee_prevents_ack_timeout():
 
 def test_bridged_end_of_dialog_is_not_pinged():
     """The transferor has left the call."""
-    record = confirmed_record(
-        dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE
-    )
+    record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE)
     record.bridge_state = Bridge(has_caller_left=1).encode()
-    assert list_due_keepalive_requests(record, T0 + 30, TIMER_SETTINGS) == [
-        DialogKeepalivePing(False, "OPTIONS")
-    ]
+    assert list_due_keepalive_requests(record, T0 + 30, TIMER_SETTINGS) == [DialogKeepalivePing(False, "OPTIONS")]
 
 
 def test_missing_session_refresh_ends_call():
@@ -1426,10 +1269,7 @@ def test_missing_session_refresh_ends_call():
     record, sides = confirmed_record(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
     record.session_timer_state = encode_session_timers(dict(zip((True, False), sides, strict=True)))
     record.next_check_at = next_dialog_timer_deadline(record, T0, TIMER_SETTINGS)
-    assert (
-        record.next_check_at,
-        list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS),
-    ) == (
+    assert (record.next_check_at, list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS)) == (
         T0 + 60,
         [],
     )
@@ -1437,10 +1277,7 @@ def test_missing_session_refresh_ends_call():
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
     record.bridge_state = Bridge(b"to").encode()
     record.next_check_at = next_dialog_timer_deadline(record, T0, TIMER_SETTINGS)
-    assert (
-        record.next_check_at,
-        reason_to_end_call_now(record, record.next_check_at, TIMER_SETTINGS),
-    ) == (
+    assert (record.next_check_at, reason_to_end_call_now(record, record.next_check_at, TIMER_SETTINGS)) == (
         T0 + 300,
         EndReason.NONE,
     )
@@ -1452,12 +1289,8 @@ def test_missing_session_refresh_ends_call():
 @pytest.mark.parametrize("method", ["UPDATE", "INVITE"])
 def test_options_ping_does_not_replace_session_refresh(method):
     """OPTIONS does not refresh a session (RFC 4028 §2), and both are often due together."""
-    record = confirmed_record(
-        dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE
-    )
-    record.session_timer_state = encode_session_timers(
-        {True: SessionTimer(600, T0, method.encode())}
-    )
+    record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE)
+    record.session_timer_state = encode_session_timers({True: SessionTimer(600, T0, method.encode())})
     record.next_check_at = next_dialog_timer_deadline(record, T0 + 270, TIMER_SETTINGS)
     assert list_due_keepalive_requests(record, T0 + 300, TIMER_SETTINGS) == [
         DialogKeepalivePing(True, method),
@@ -1471,28 +1304,17 @@ def test_options_ping_does_not_replace_session_refresh(method):
         (DialogState.CONFIRMED_NA, b"t", 20, {}, 2),  # the ACK may have been lost in a worker crash
         (DialogState.CONFIRMED_NA, b"t", 1, {}, 1),
         (DialogState.CONFIRMED_NA, b"", 20, {}, 20),  # another server plays the music on hold
-        (
-            DialogState.CONFIRMED_NA,
-            b"t",
-            20,
-            {"bridge_state": Bridge(has_caller_left=1).encode()},
-            20,
-        ),
+        (DialogState.CONFIRMED_NA, b"t", 20, {"bridge_state": Bridge(has_caller_left=1).encode()}, 20),
         (DialogState.CONFIRMED, b"t", 20, {}, 20),
         (DialogState.CONFIRMED, b"t", 1, {"transfer_state": b"x"}, 2),
     ],
 )
 def test_next_due_time_of_parked_call(state, tag, until, more, due):
     record = replace(confirmed_record(), state=state, **more)
-    record.parking_state = ParkingState(tag, expires_at=T0 + until).encode() + encode_pairs(
-        [(b"later", b"x")]
-    )
+    record.parking_state = ParkingState(tag, expires_at=T0 + until).encode() + encode_pairs([(b"later", b"x")])
     assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == T0 + due
     if "transfer_state" not in more:
-        assert [is_parked_call_check_due(record, T0 + now) for now in (due - 1, due)] == [
-            False,
-            True,
-        ]
+        assert [is_parked_call_check_due(record, T0 + now) for now in (due - 1, due)] == [False, True]
 
 
 @pytest.mark.parametrize("state", [s for s in DialogState if s != DialogState.CONFIRMED_NA])
@@ -1506,9 +1328,7 @@ def test_answered_call_ends_when_lifetime_expires(state):
 
 
 def test_due_time_of_zero_means_never():
-    record = replace(
-        confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER), timeout_at=0, next_check_at=0
-    )
+    record = replace(confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER), timeout_at=0, next_check_at=0)
     assert reason_to_end_call_now(record, T0 + 30, TIMER_SETTINGS) == EndReason.NONE
     assert list_due_keepalive_requests(record, T0 + 30, TIMER_SETTINGS) == []
     assert next_dialog_timer_deadline(replace(record, flags=0), T0, TIMER_SETTINGS) == 0
@@ -1533,9 +1353,7 @@ def test_pings_are_due_at_multiples_of_their_interval():
 
 def test_missed_pings_cause_one_ping_and_schedule_is_kept():
     record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
-    assert list_due_keepalive_requests(record, T0 + 101, TIMER_SETTINGS) == [
-        DialogKeepalivePing(True, "OPTIONS")
-    ]
+    assert list_due_keepalive_requests(record, T0 + 101, TIMER_SETTINGS) == [DialogKeepalivePing(True, "OPTIONS")]
     assert next_dialog_timer_deadline(record, T0 + 101, TIMER_SETTINGS) == T0 + 120
 
 
@@ -1559,8 +1377,7 @@ def test_unacknowledged_call_is_due_at_ack_timeout():
 
 def test_dialog_timers_use_configured_intervals(tmp_path):
     trackers = TrackerPair(
-        tmp_path,
-        timer_settings=DialogTimerSettings(options_ping_interval_s=17, ended_dialog_retention_s=9),
+        tmp_path, timer_settings=DialogTimerSettings(options_ping_interval_s=17, ended_dialog_retention_s=9)
     )
     dialog = trackers.one.create(invite(), b"s:1", dialog_layout.FLAG_OPTIONS_PING_CALLER)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
@@ -1579,16 +1396,12 @@ def test_dialog_due_for_another_reason_is_not_pinged(after):
 
 
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
-    record = confirmed_record(
-        dialog_layout.FLAG_CANCEL_CROSSED_2XX | dialog_layout.FLAG_END_IF_CANCEL_CROSSES_2XX
-    )
+    record = confirmed_record(dialog_layout.FLAG_CANCEL_CROSSED_2XX | dialog_layout.FLAG_END_IF_CANCEL_CROSSES_2XX)
     assert record.next_check_at == T0 + 5
     assert reason_to_end_call_now(record, T0 + 4, TIMER_SETTINGS) == EndReason.NONE
     assert reason_to_end_call_now(record, T0 + 5, TIMER_SETTINGS) == EndReason.SIP_RACE_CONDITION
     assert (
-        reason_to_end_call_now(
-            confirmed_record(dialog_layout.FLAG_CANCEL_CROSSED_2XX), T0 + 5, TIMER_SETTINGS
-        )
+        reason_to_end_call_now(confirmed_record(dialog_layout.FLAG_CANCEL_CROSSED_2XX), T0 + 5, TIMER_SETTINGS)
         == EndReason.NONE
     )
 
@@ -1615,10 +1428,7 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     """For a bridged leg of a transfer, the pending work is the next check by a worker."""
     record = DialogRecord(b"call\0tag", state=DialogState.DELETED, ended_ms=T0 * 1000)
     assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == T0 + 7
-    assert [is_dialog_removable(encode_dialog_record(record), T0 + now, 7) for now in (6, 7)] == [
-        False,
-        True,
-    ]
+    assert [is_dialog_removable(encode_dialog_record(record), T0 + now, 7) for now in (6, 7)] == [False, True]
     at_once = DialogTimerSettings(ended_dialog_retention_s=0)
     for flag, due, timeout_s in (
         (dialog_layout.BYE_PENDING_FLAGS, 12, 40),
@@ -1628,12 +1438,7 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
         record.flags = flag
         assert next_dialog_timer_deadline(record, T0 + 9, at_once) == T0 + due
         seconds = (timeout_s - 1, timeout_s)
-        assert [
-            is_dialog_removable(encode_dialog_record(record), T0 + now, 0) for now in seconds
-        ] == [
-            False,
-            True,
-        ]
+        assert [is_dialog_removable(encode_dialog_record(record), T0 + now, 0) for now in seconds] == [False, True]
 
 
 def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
@@ -1659,10 +1464,7 @@ def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
 def test_only_gateway_channels_are_divided_between_nodes(trackers):
     """An operator's profile with the same name as a built-in one keeps its declared behaviour."""
     profiles = DialogProfiles(trackers.members, ("user",), ("parked",), uses_gateway_quotas=True)
-    keys = [
-        profiles.make_table_key(*profile)
-        for profile in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))
-    ]
+    keys = [profiles.make_table_key(*profile) for profile in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))]
     assert [profiles.add_dialog(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
 
 

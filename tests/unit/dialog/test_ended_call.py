@@ -7,11 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.ended_call import (
-    build_call_history_entry,
-    encode_call_event,
-    extract_user_at_host,
-)
+from proxy.dialog.ended_call import build_call_history_entry, encode_call_event, extract_user_at_host
 from proxy.dialog.layout import FLAG_CALLER_ANONYMOUS
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import (
@@ -38,9 +34,7 @@ CALL_IDS = st.sampled_from([b"c1@x", b"+C1", b"c" * 119, b"c" * 200, b"@"])
 
 @given(URIS, URIS, SOURCES, CALL_IDS, st.integers(0, 1 << 33))
 @example(b"sip:a@x", b"sip:b@x", b"192.0.2.1:1", b"c", -1)  # ended by a node whose clock is behind
-def test_answered_call_is_stored_once_and_found_by_each_key(
-    caller, callee, source, call_id, talked_ms
-):
+def test_answered_call_is_stored_once_and_found_by_each_key(caller, callee, source, call_id, talked_ms):
     record = DialogRecord(call_id + b"\0tag", created_ms=1_700_000_000_000, owner_node=7)
     record.answered_ms = record.created_ms + 5_000
     record.ended_ms = record.answered_ms + talked_ms
@@ -48,20 +42,12 @@ def test_answered_call_is_stored_once_and_found_by_each_key(
     record.gateways_tried = b"south"
     history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     body = encode_call_event(record.key, encode_dialog_record(record), 7)
-    parties = (
-        extract_user_at_host(caller),
-        extract_user_at_host(callee),
-        source,
-        call_id[:MAX_BYTES_PER_TEXT_FIELD],
-    )
+    parties = (extract_user_at_host(caller), extract_user_at_host(callee), source, call_id[:MAX_BYTES_PER_TEXT_FIELD])
     duration_ms = min(max(talked_ms, 0), 0xFFFF_FFFF)
     event = HistoryEvent(EventKind.CALL, record.created_ms, *parties, gateways=b"south", code=200)
     event = event._replace(duration_ms=duration_ms, node=7)
     assert HistoryEvent.decode(body) == event
-    assert [add_answered_call_to_history(history.ring_buffer, body), history.add(event)] == [
-        True,
-        False,
-    ]
+    assert [add_answered_call_to_history(history.ring_buffer, body), history.add(event)] == [True, False]
     later = event._replace(at_ms=event.at_ms + 1)  # another call with the same key
     assert history.add(later)
     assert list(history.newest_events_in_category(EventCategory.GATEWAY_CALLS)) == [later, event]
@@ -73,11 +59,7 @@ def test_event_names_rejecting_party_unless_call_was_answered():
     record = DialogRecord(b"c\0t", created_ms=1_000, ended_ms=9_000, end_code=480)
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
     record.rejected_by, record.rejection_phrase, record.caller_account = b"policy", b"No", b"c@x"
-    record.gateways_tried, record.outgoing_called_number, record.transferred_by = (
-        b"one two",
-        b"+49",
-        b"t@x",
-    )
+    record.gateways_tried, record.outgoing_called_number, record.transferred_by = (b"one two", b"+49", b"t@x")
     texts = b"a@x", b"b@x", b"192.0.2.1:5060", b"c", b"policy", b"No", b"one two", b"+49"
     event = HistoryEvent(EventKind.CALL, 1_000, *texts, 480, account=b"c@x", transferred_by=b"t@x")
     assert build_call_history_entry(record) == event

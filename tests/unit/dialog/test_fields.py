@@ -9,13 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.dialog import layout
-from proxy.dialog.decoded import (
-    DIALOG_LAYOUT,
-    DialogRecord,
-    Leg,
-    decode_dialog_record,
-    encode_dialog_record,
-)
+from proxy.dialog.decoded import DIALOG_LAYOUT, DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.record import replace_dialog_field
 from proxy.dialog.replica_merge import make_dialog_tombstone
@@ -58,10 +52,7 @@ def test_tombstone_with_a_length_but_no_data_has_no_fields():
 def test_truncated_list_and_oversized_value_are_rejected():
     with pytest.raises(CorruptRecord):
         read_optional_field_value(
-            replace_dialog_field(
-                encode_dialog_record(full_record()), layout.OPTIONAL_FIELDS_INDEX, b"no"
-            ),
-            b"media",
+            replace_dialog_field(encode_dialog_record(full_record()), layout.OPTIONAL_FIELDS_INDEX, b"no"), b"media"
         )
     with pytest.raises(CorruptRecord):
         copy_with_optional_field(encode_dialog_record(full_record()), b"media", bytes(0xFFFF))
@@ -72,19 +63,13 @@ def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
     dialog = node.tracker.create(invite(), b"s:1")
     node.dialog().set_optional_field(b"media", b"relay")
     dialog.set_optional_field(b"branches", b"two")
-    assert dialog.edit_encoded_record(
-        lambda payload: copy_with_optional_field(payload, b"number", b"1")
-    )
+    assert dialog.edit_encoded_record(lambda payload: copy_with_optional_field(payload, b"number", b"1"))
     assert not dialog.edit_encoded_record(lambda payload: payload)
     assert dialog.get_optional_field(b"branches") == b"two"
     dialog.queue_optional_field_for_next_write(b"branches", b"")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (
-        record.media_relay_state,
-        record.outgoing_called_number,
-        record.unknown_optional_fields,
-    ) == (
+    assert (record.media_relay_state, record.outgoing_called_number, record.unknown_optional_fields) == (
         b"relay",
         b"1",
         [],

@@ -15,11 +15,7 @@ from proxy.dialog.bridge import (
     last_received_cseq,
     last_sent_cseq,
 )
-from proxy.dialog.cseq_shift import (
-    allocate_cseq,
-    cseq_before_forwarding,
-    translate_cseq_for_forwarding,
-)
+from proxy.dialog.cseq_shift import allocate_cseq, cseq_before_forwarding, translate_cseq_for_forwarding
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
@@ -54,9 +50,7 @@ def build_request(record: DialogRecord, to_caller: bool, method: str, **content:
     callee = record.callees[0]
     routing = in_dialog_destination_of(record.caller if to_caller else callee)
     return parse(
-        build_in_dialog_request(
-            record, callee, to_caller, method, 17, routing, VIA, HeadersAndBody(**content)
-        )
+        build_in_dialog_request(record, callee, to_caller, method, 17, routing, VIA, HeadersAndBody(**content))
     )
 
 
@@ -94,18 +88,14 @@ def test_each_party_gets_the_dialog_identifiers_it_knows(to_caller, names, conta
 
 
 def test_body_uses_given_content_type():
-    notify = build_request(
-        call(), True, "NOTIFY", body=b"SIP/2.0 200 OK", content_type=b"message/sipfrag"
-    )
+    notify = build_request(call(), True, "NOTIFY", body=b"SIP/2.0 200 OK", content_type=b"message/sipfrag")
     assert b"\r\nContent-Type: message/sipfrag\r\n" in notify.data
 
 
 @pytest.mark.parametrize(("to_caller", "user", "side"), [(True, b"bob", 2), (False, b"alice", 1)])
 def test_contact_in_topology_hidden_call_identifies_other_party(to_caller, user, side):
     record = call()
-    record.topology_hiding = encode_pairs(
-        [(b"", b"tu "), (b"b-tag", b"<sip:192.0.2.100;lr;did=1.2>")]
-    )
+    record.topology_hiding = encode_pairs([(b"", b"tu "), (b"b-tag", b"<sip:192.0.2.100;lr;did=1.2>")])
     contact = build_request(record, to_caller, "UPDATE").header(CONTACT)
     assert contact == b"<sip:%b@192.0.2.100;did=1.2;th=%d>" % (user, side)
 
@@ -131,9 +121,7 @@ def test_strict_router_becomes_request_uri():
 def test_party_without_contact_is_unreachable():
     with pytest.raises(BadMessage):
         in_dialog_destination_of(call(contact=b"").callees[0])
-    assert not build_request(call(contact=b""), True, "OPTIONS").has(CONTACT), (
-        "the request has no Contact either"
-    )
+    assert not build_request(call(contact=b""), True, "OPTIONS").has(CONTACT), "the request has no Contact either"
 
 
 def test_external_music_server_of_parked_call_is_an_ordinary_callee():
@@ -151,14 +139,7 @@ def test_rfc2543_party_has_no_tag():
 def test_only_complete_header_lines_are_accepted():
     for lines in (b"X-Why: 1\r\n", b"Reason: Q.850;cause=16\r\nX-Why:\r\n"):
         assert HEADER_LINES_PATTERN.fullmatch(lines)
-    for lines in (
-        b"",
-        b"X-Why: 1",
-        b"X-Why: 1\r\n\r\n",
-        b"X Why: 1\r\n",
-        b"X: \0\r\n",
-        b"X: 1\n\r\n",
-    ):
+    for lines in (b"", b"X-Why: 1", b"X-Why: 1\r\n\r\n", b"X Why: 1\r\n", b"X: \0\r\n", b"X: 1\n\r\n"):
         assert not HEADER_LINES_PATTERN.fullmatch(lines)
 
 
@@ -256,9 +237,7 @@ def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
 def test_cseq_generation_stops_at_maximum(to_caller):
     leg = Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)
     assert [allocate_cseq(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
-    assert is_valid_dialog_record(encode_dialog_record(DialogRecord(KEY, callees=[leg]))), (
-        "peers accept the record"
-    )
+    assert is_valid_dialog_record(encode_dialog_record(DialogRecord(KEY, callees=[leg]))), "peers accept the record"
 
 
 @pytest.mark.parametrize("to_caller", [True, False])
@@ -273,9 +252,7 @@ def test_response_to_resent_request_gets_original_cseq(to_caller):
 def test_cseq_offset_continues_from_renumbered_invite():
     record = call()
     payload = bytes(_dialog_record_with_cseq_offset(b"b-tag", 5, 9, encode_dialog_record(record)))
-    assert _dialog_record_with_cseq_offset(b"b-tag", 6, 20, payload) is None, (
-        "the offset is already stored"
-    )
+    assert _dialog_record_with_cseq_offset(b"b-tag", 6, 20, payload) is None, "the offset is already stored"
     assert _dialog_record_with_cseq_offset(b"nobody", 5, 9, payload) is None
     assert last_sent_cseq(decode_dialog_record(record.key, payload).callees[0], False) == 9
     for number, sent in ((5, 9), (6, 10), (8, 12)):
@@ -286,16 +263,12 @@ def test_cseq_offset_continues_from_renumbered_invite():
 @pytest.mark.parametrize("to_caller", [False, True])
 @pytest.mark.parametrize(("last", "since"), [(9, 4), (4, 9)])
 def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, since):
-    leg = Leg(
-        caller_cseq=2, cseq=3, previous_cseq_offset_to_callee=5, previous_cseq_offset_to_caller=5
-    )
+    leg = Leg(caller_cseq=2, cseq=3, previous_cseq_offset_to_callee=5, previous_cseq_offset_to_caller=5)
     assert (last_received_cseq(leg, True), last_received_cseq(leg, False)) == (2, 3)
     assert last_sent_cseq(leg, to_caller) == last_received_cseq(leg, not to_caller)
     adjust_cseq_offset_after_transfer(leg, to_caller, last, since)
     payload = encode_dialog_record(DialogRecord(KEY, callees=[leg]))
-    assert [
-        translate_cseq_for_forwarding(payload, LEG_AT, to_caller, since + n) for n in (0, 1)
-    ] == [since, 10]
+    assert [translate_cseq_for_forwarding(payload, LEG_AT, to_caller, since + n) for n in (0, 1)] == [since, 10]
     assert last_sent_cseq(leg, to_caller) == 9
     assert allocate_cseq(leg, to_caller) == 10
     assert last_sent_cseq(leg, to_caller) == 10
@@ -311,10 +284,7 @@ def test_each_party_sees_from_and_to_of_its_own_invite():
     record = call()
     record.mangled_from_uri, record.mangled_to_uri = b"sip:x@y", b"sip:z@y"
     callee = record.callees[0]
-    assert build_from_and_to_headers(record, callee, False) == (
-        b"<sip:x@y>;tag=a-tag",
-        b"<sip:z@y>;tag=b-tag",
-    )
+    assert build_from_and_to_headers(record, callee, False) == (b"<sip:x@y>;tag=a-tag", b"<sip:z@y>;tag=b-tag")
     assert build_from_and_to_headers(record, callee, True) == (
         b"<sip:bob@example.com>;tag=b-tag",
         b"<sip:alice@example.com>;tag=a-tag",

@@ -4,12 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.nat import (
-    caller_nat_address,
-    is_private_address,
-    nat_address_for_contact,
-    sender_nat_address,
-)
+from proxy.dialog.nat import caller_nat_address, is_private_address, nat_address_for_contact, sender_nat_address
 from tests.support.calls.bench import request
 from tests.support.calls.world import address
 
@@ -28,12 +23,7 @@ CONNECTED = f"{PUBLIC};transport=tcp;flow=7"
         (b"sip:a@[fd00::1]", b"", PUBLIC, PUBLIC),
         (b"sip:a@[2001:db8::1]", b"", PUBLIC, ""),
         (b"sip:a@203.0.113.7:1024", b"sip:203.0.113.7:1024", PUBLIC, ""),
-        (
-            b"sip:a@203.0.113.7",
-            b"sip:203.0.113.7",
-            PUBLIC,
-            PUBLIC,
-        ),  # the NAT has mapped another port
+        (b"sip:a@203.0.113.7", b"sip:203.0.113.7", PUBLIC, PUBLIC),  # the NAT has mapped another port
         (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7:5062", PUBLIC, PUBLIC),
         # the phone uses another port for calls
         (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7", PUBLIC, ""),
@@ -91,7 +81,5 @@ def test_private_address_ranges():
     inside += b" 100.127.0.1 ::1 [fe80::1] febf::1 fd00::1"
     assert [host for host in inside.split() if not is_private_address(host)] == []
     outside = b"11.0.0.1 169.255.1.1 172.15.0.1 172.32.0.1 192.169.0.1 100.63.0.1 100.128.0.1"
-    outside += (
-        b" 101.64.0.1 203.0.113.1 h \xff 10.1 10.pbx.example.com 172.x.0.1 100.x.0.1 2001:db8::1"
-    )
+    outside += b" 101.64.0.1 203.0.113.1 h \xff 10.1 10.pbx.example.com 172.x.0.1 100.x.0.1 2001:db8::1"
     assert [host for host in (b"", *outside.split()) if is_private_address(host)] == []

@@ -91,16 +91,12 @@ def test_dialog_id_text_is_same_from_payload_and_record(counter, epoch, node):
     """A counter with the highest bit set is an OpenSIPS `dlg_id`."""
     edges = 0x8000_0010_0000_0010, 0x8000_000F_0000_000F
     for number in (counter & ~(1 << 63), counter | 1 << 63, *edges):
-        record = DialogRecord(
-            KEY, node=node, dialog_id_epoch=epoch, dialog_id_serial_number=number, state=1
-        )
+        record = DialogRecord(KEY, node=node, dialog_id_epoch=epoch, dialog_id_serial_number=number, state=1)
         assert format_dialog_id(encode_dialog_record(record)) == record.did.encode()
 
 
 def test_new_payload_equals_encoded_record():
-    strings = (b"sip:alice@example.com", b"sip:bob@example.com", b"sip:a@h", b"", b"s:1") + (
-        b"",
-    ) * 3
+    strings = (b"sip:alice@example.com", b"sip:bob@example.com", b"sip:a@h", b"", b"s:1") + (b"",) * 3
     wide, narrow = (2**63 + 11, 2**15 + 3, 2**40 + 12), [2**31 - n for n in range(13, 18)]
     payload = new_dialog_record(bytes(range(14)) + b"\0\0", *wide, *narrow, strings)
     record = decode_dialog_record(KEY, payload)
@@ -117,14 +113,10 @@ def test_new_payload_equals_encoded_record():
 
 
 def test_legs_are_added_and_found():
-    payload = new_dialog_record(
-        bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"from", b"to", b"", b"", b"", b"", b"", b"")
-    )
+    payload = new_dialog_record(bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"from", b"to", b"", b"", b"", b"", b"", b""))
     assert find_leg_offset(payload, b"") == -1
     for number in range(5):
-        payload = copy_with_added_leg(
-            payload, 2, number, number, b"tag%d" % number, b"c", b"", b"s", b"d", b""
-        )
+        payload = copy_with_added_leg(payload, 2, number, number, b"tag%d" % number, b"c", b"", b"s", b"d", b"")
         assert is_record_well_formed(payload)
     for number in range(5):
         at = find_leg_offset(payload, b"tag%d" % number)
@@ -157,12 +149,8 @@ def test_record_may_exceed_64_kib():
     beyond = bytearray(payload)
     beyond[leg + layout.LEG_STRINGS_OFFSET + 2] += 1
     assert not is_record_well_formed(bytes(beyond))
-    assert DialogCodec().is_valid_body(
-        bytes(make_dialog_tombstone(encode_dialog_record(replace(record, state=5))))
-    )
-    assert is_record_well_formed(
-        new_dialog_record(bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"x" * 40_000,) * 2)
-    )
+    assert DialogCodec().is_valid_body(bytes(make_dialog_tombstone(encode_dialog_record(replace(record, state=5)))))
+    assert is_record_well_formed(new_dialog_record(bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"x" * 40_000,) * 2))
 
 
 def test_any_string_field_can_be_replaced_in_payload():
@@ -171,8 +159,7 @@ def test_any_string_field_can_be_replaced_in_payload():
     for _ in range(300):
         record = full_record()
         record.callees = [
-            Leg(b"t%d" % n, *(bytes(rng.choice((0, 0, 3)) * [65]) for _ in range(3)))
-            for n in range(rng.randrange(4))
+            Leg(b"t%d" % n, *(bytes(rng.choice((0, 0, 3)) * [65]) for _ in range(3))) for n in range(rng.randrange(4))
         ]
         record.sharing_tag = bytes(rng.choice((0, 2)))
         record.variables = {}
@@ -183,10 +170,7 @@ def test_any_string_field_can_be_replaced_in_payload():
             leg_index = rng.randrange(len(record.callees))
             field, name = rng.choice(((1, "contact"), (2, "route_set"), (3, "socket")))
             payload = replace_leg_field(
-                payload,
-                layout.RECORD_HEADER_BYTES + leg_index * layout.LEG_HEADER_BYTES,
-                field,
-                value,
+                payload, layout.RECORD_HEADER_BYTES + leg_index * layout.LEG_HEADER_BYTES, field, value
             )
             setattr(record.callees[leg_index], name, value)
         else:
@@ -209,31 +193,21 @@ def test_optional_field_is_preserved_by_versions_that_do_not_know_it():
     record = full_record()
     record.callees = [Leg(b"bob", unknown_optional_fields=decode_pairs(texts[-1]))]
     record.unknown_optional_fields = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
-    payload = copy_with_added_leg(
-        encode_dialog_record(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b""
-    )
+    payload = copy_with_added_leg(encode_dialog_record(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
     payload = replace_dialog_field(
-        replace_dialog_field(payload, layout.TO_URI_INDEX, b"x" * 99),
-        layout.CALLER_SDP_INDEX,
-        b"",
+        replace_dialog_field(payload, layout.TO_URI_INDEX, b"x" * 99), layout.CALLER_SDP_INDEX, b""
     )
     assert is_valid_dialog_record(payload)
     dialog_record = decode_dialog_record(KEY, payload)
     assert dialog_record.unknown_optional_fields == record.unknown_optional_fields
-    assert [leg.unknown_optional_fields for leg in dialog_record.callees] == [
-        [(b"colour", b"red")],
-        [],
-    ]
+    assert [leg.unknown_optional_fields for leg in dialog_record.callees] == [[(b"colour", b"red")], []]
     assert decode_dialog_record(KEY, encode_dialog_record(dialog_record)) == dialog_record
     read = form.decode_fields(
-        bytes(layout.LEG_HEADER_BYTES),
-        lambda at: read_leg_field(payload, layout.RECORD_HEADER_BYTES, at),
+        bytes(layout.LEG_HEADER_BYTES), lambda at: read_leg_field(payload, layout.RECORD_HEADER_BYTES, at)
     )
     assert NextLeg(**read).colour == b"red"
     for encoded in (payload, encode_dialog_record(DialogRecord(KEY))):
-        assert not is_valid_dialog_record(
-            replace_dialog_field(encoded, layout.OPTIONAL_FIELDS_INDEX, b"no list")
-        )
+        assert not is_valid_dialog_record(replace_dialog_field(encoded, layout.OPTIONAL_FIELDS_INDEX, b"no list"))
 
 
 def test_tombstone_written_by_0_1_0_is_read_as_ended():
@@ -251,10 +225,7 @@ def test_corruption_is_detected():
     payload = encode_dialog_record(full_record())
     for size in range(len(payload)):
         assert not is_record_well_formed(payload[:size])
-    for where in (
-        layout.STATE_OFFSET,
-        layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES + layout.LEG_STATE_OFFSET,
-    ):
+    for where in (layout.STATE_OFFSET, layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES + layout.LEG_STATE_OFFSET):
         states = [payload[:where] + bytes([state]) + payload[where + 1 :] for state in range(7)]
         assert [*map(is_record_well_formed, states)] == [False, *[True] * 5, False]
     rng = random.Random(4)
@@ -287,13 +258,8 @@ def test_oversized_fields_are_rejected():
         )
         with pytest.raises(CorruptRecord, match="longer than 65535"):
             replace_dialog_field(payload, field, long)
-    assert (
-        decode_dialog_record(KEY, encode_dialog_record(DialogRecord(KEY, to_uri=long[1:]))).to_uri
-        == long[1:]
-    )
-    assert is_record_well_formed(
-        copy_with_added_leg(payload, 2, 1, 1, b"tag", b"", long[1:], b"", b"", b"")
-    )
+    assert decode_dialog_record(KEY, encode_dialog_record(DialogRecord(KEY, to_uri=long[1:]))).to_uri == long[1:]
+    assert is_record_well_formed(copy_with_added_leg(payload, 2, 1, 1, b"tag", b"", long[1:], b"", b"", b""))
     with pytest.raises(CorruptRecord, match="longer than 65535"):
         copy_with_added_leg(payload, 2, 1, 1, b"tag", b"", long, b"", b"", b"")
     for name, value in (("from_uri", long), ("profiles", [(b"p", b"%d" % n) for n in range(256)])):
@@ -306,9 +272,7 @@ def test_oversized_fields_are_rejected():
 def test_name_value_list_encoding():
     pairs = [(b"a", b"1"), (b"", b""), (b"b" * 255, b"\0" * 0xFFFF)]
     assert decode_pairs(encode_pairs(pairs)) == pairs
-    assert [find_value_by_name(encode_pairs(pairs), name) for name, _ in pairs] == [
-        value for _, value in pairs
-    ]
+    assert [find_value_by_name(encode_pairs(pairs), name) for name, _ in pairs] == [value for _, value in pairs]
     assert find_value_by_name(encode_pairs(pairs), b"c") is None
     for size in range(1, 7):
         for read in (decode_pairs, partial(find_value_by_name, name=b"ab")):
@@ -321,24 +285,11 @@ def test_name_value_list_encoding():
 def test_peers_accept_record_with_maximum_length_names():
     record = full_record()
     record.variables = {b"n" * 255: b"v"}
-    name, value = (
-        b"p" * bounds.MAX_DIALOG_PROFILE_NAME_BYTES,
-        b"v" * bounds.MAX_DIALOG_PROFILE_VALUE_BYTES,
-    )
-    for profile, is_taken in (
-        ((name, value), 1),
-        ((name + b"p", b""), 0),
-        ((b"", value + b"v"), 0),
-    ):
+    name, value = (b"p" * bounds.MAX_DIALOG_PROFILE_NAME_BYTES, b"v" * bounds.MAX_DIALOG_PROFILE_VALUE_BYTES)
+    for profile, is_taken in (((name, value), 1), ((name + b"p", b""), 0), ((b"", value + b"v"), 0)):
         record.profiles = [profile]
         assert is_valid_dialog_record(encode_dialog_record(record)) == is_taken
 
 
 def test_gauge_units_per_dialog_state():
-    assert [packed_early_and_active_count(state) for state in range(1, 6)] == [
-        0,
-        1,
-        1 << 16,
-        1 << 16,
-        0,
-    ]
+    assert [packed_early_and_active_count(state) for state in range(1, 6)] == [0, 1, 1 << 16, 1 << 16, 0]

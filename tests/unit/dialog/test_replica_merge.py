@@ -76,9 +76,7 @@ def ended(**more: Any) -> bytes:
     return body(state=DialogState.DELETED, end_reason=EndReason.UPSTREAM_BYE, **more)
 
 
-def record_of(
-    version: int, owner: int, created: int, counter: int, answered: bool, end: int, flags: int
-) -> bytes:
+def record_of(version: int, owner: int, created: int, counter: int, answered: bool, end: int, flags: int) -> bytes:
     encoded = body(
         version=version,
         owner_node=owner,
@@ -125,9 +123,7 @@ def test_merge_is_idempotent(a, b):
 
 @given(BODIES, BODIES)
 def test_different_records_have_different_fingerprints(a, b):
-    assert (CODEC.data_and_tombstone_checksums(a) == CODEC.data_and_tombstone_checksums(b)) == (
-        a == b
-    )
+    assert (CODEC.data_and_tombstone_checksums(a) == CODEC.data_and_tombstone_checksums(b)) == (a == b)
     live, dead = CODEC.data_and_tombstone_checksums(a)
     is_over = decode_dialog_record(KEY, a).state == DialogState.DELETED
     assert (live == 0, dead == 0) == (is_over, not is_over)
@@ -145,19 +141,13 @@ def test_different_records_have_different_fingerprints(a, b):
         (body(version=1), ended(version=2, answered_ms=0)),
         # the CDR is being written, so updates from a node unaware of that are ignored
         (ended(version=1, flags=layout.FLAG_CDR_WRITE_STARTED), body(version=2)),
-        (
-            bytes(make_dialog_tombstone(ended(version=1))),
-            ended(version=2, flags=layout.FLAG_CDR_WRITE_STARTED),
-        ),
+        (bytes(make_dialog_tombstone(ended(version=1))), ended(version=2, flags=layout.FLAG_CDR_WRITE_STARTED)),
         # a new call with the same key
         (body(version=1, created_ms=CREATED + 1), bytes(make_dialog_tombstone(ended(version=2)))),
         # in the same millisecond, on two nodes
         (body(version=1, node=2, answered_ms=0), body(version=2)),
         (body(version=1, dialog_id_serial_number=4, answered_ms=0), body(version=2)),
-        (
-            body(dialog_id_serial_number=4),
-            ended(callees=[Leg(b"to", state=5, flags=layout.LEG_FLAG_BYE_SEEN)]),
-        ),
+        (body(dialog_id_serial_number=4), ended(callees=[Leg(b"to", state=5, flags=layout.LEG_FLAG_BYE_SEEN)])),
     ],
 )
 def test_merge_prefers_more_advanced_record(winner, loser):
@@ -202,18 +192,14 @@ def test_merged_call_ends_with_its_last_callee(late):
     ends[late] += 2_000
     live = body(version=9, callees=[answered_leg(), replace(answered_leg(), tag=b"x")])
     legs = [ended_leg(ended_ms=ends[0]), replace(ended_leg(ended_ms=ends[1]), tag=b"x")]
-    dialog_record = decode_dialog_record(
-        KEY, CODEC.merge(live, body(version=2, owner_node=2, callees=legs))
-    )
+    dialog_record = decode_dialog_record(KEY, CODEC.merge(live, body(version=2, owner_node=2, callees=legs)))
     assert (dialog_record.state, dialog_record.ended_ms) == (DialogState.DELETED, HUNG_UP + 2_000)
 
 
 def test_branch_that_failed_later_does_not_set_the_end_of_a_merged_call():
     busy = Leg(b"x", state=DialogState.DELETED, ended_at_ms=HUNG_UP + 9_000)
     live = body(version=9, callees=[busy, answered_leg()])
-    dialog_record = decode_dialog_record(
-        KEY, CODEC.merge(live, ended(version=2, owner_node=2, callees=[ended_leg()]))
-    )
+    dialog_record = decode_dialog_record(KEY, CODEC.merge(live, ended(version=2, owner_node=2, callees=[ended_leg()])))
     assert (dialog_record.ended_ms, dialog_record.end_reason) == (HUNG_UP, EndReason.UPSTREAM_BYE)
 
 
@@ -237,21 +223,11 @@ def call_of(version: int, owner: int, callees: list[Leg]) -> bytes:
     states = [leg.state for leg in callees if leg.is_confirmed]
     answered = min((leg.answered_at_ms for leg in callees if leg.answered_at_ms), default=0)
     state = max(states, default=DialogState.DELETED if answered else DialogState.EARLY)
-    return body(
-        version=version,
-        owner_node=owner,
-        state=state,
-        answered_ms=answered,
-        callees=callees,
-        next_check_at=9,
-    )
+    return body(version=version, owner_node=owner, state=state, answered_ms=answered, callees=callees, next_check_at=9)
 
 
 CALLS = st.builds(
-    call_of,
-    st.integers(1, 9),
-    st.integers(1, 3),
-    st.lists(CALLEES, max_size=2, unique_by=lambda leg: leg.tag),
+    call_of, st.integers(1, 9), st.integers(1, 3), st.lists(CALLEES, max_size=2, unique_by=lambda leg: leg.tag)
 )
 
 
@@ -260,9 +236,7 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
     nodes.table.set_opensips_hash_size(4_096)
     dialogs = []
     for tracker in (nodes.one, nodes.two):
-        tracker.store.rules = DialogTrackingSettings(
-            node_id=tracker.store.rules.node_id, is_anycast_cluster=True
-        )
+        tracker.store.rules = DialogTrackingSettings(node_id=tracker.store.rules.node_id, is_anycast_cluster=True)
         dialog = tracker.create(invite(), b"s:1")
         dialogs.append((dialog.did, dialog.encoded_record))
         # not yet replicated to the other node
@@ -294,29 +268,19 @@ def test_ack_survives_merge():
     waits = body(version=9, state=3, callees=[answered_leg(DialogState.CONFIRMED_NA), second])
     both = CODEC.merge(waits, body(version=2, callees=[answered_leg()]))
     dialog_record = decode_dialog_record(KEY, both)
-    assert (dialog_record.state, dialog_record.callees[0].state) == (
-        DialogState.CONFIRMED,
-        DialogState.CONFIRMED,
-    )
+    assert (dialog_record.state, dialog_record.callees[0].state) == (DialogState.CONFIRMED, DialogState.CONFIRMED)
 
 
 @pytest.mark.parametrize("known_legs", [[Leg(b"to", state=DialogState.EARLY)], []])
 def test_bye_that_overtakes_2xx_survives_merge(known_legs):
     """The node that sees the 2xx last has the higher version because its clock is ahead."""
     over = {"ended_at_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
-    hung_up = Leg(
-        b"to", state=DialogState.EARLY, flags=layout.LEG_FLAG_BYE_SEEN, caller_cseq=7, **over
-    )
+    hung_up = Leg(b"to", state=DialogState.EARLY, flags=layout.LEG_FLAG_BYE_SEEN, caller_cseq=7, **over)
     ringing = {"state": DialogState.EARLY, "answered_ms": 0}
-    both = CODEC.merge(
-        body(version=9, callees=known_legs, **ringing),
-        body(version=2, callees=[hung_up], **ringing),
-    )
+    both = CODEC.merge(body(version=9, callees=known_legs, **ringing), body(version=2, callees=[hung_up], **ringing))
     dialog_record = decode_dialog_record(KEY, both)
     assert (dialog_record.version, dialog_record.state) == (9, DialogState.EARLY)
-    assert [(leg.state, leg.flags) for leg in dialog_record.callees] == [
-        (DialogState.EARLY, layout.LEG_FLAG_BYE_SEEN)
-    ]
+    assert [(leg.state, leg.flags) for leg in dialog_record.callees] == [(DialogState.EARLY, layout.LEG_FLAG_BYE_SEEN)]
     assert known_legs or dialog_record.callees[0].caller_cseq == 7
     answered = CODEC.merge(both, body(version=10, callees=[answered_leg()]))
     assert decode_dialog_record(KEY, answered).state == DialogState.DELETED
@@ -325,14 +289,7 @@ def test_bye_that_overtakes_2xx_survives_merge(known_legs):
 @pytest.mark.parametrize("others", [15, 16])
 def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
     routing = b"sip:b@h", b"<sip:p;lr>", LISTENER
-    leg = Leg(
-        b"to",
-        *routing,
-        DialogState.EARLY,
-        layout.LEG_FLAG_BYE_SEEN,
-        destination=b"d:1",
-        nat_address=b"r:1",
-    )
+    leg = Leg(b"to", *routing, DialogState.EARLY, layout.LEG_FLAG_BYE_SEEN, destination=b"d:1", nat_address=b"r:1")
     ringing = [Leg(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
     early = partial(body, state=DialogState.EARLY, answered_ms=0)
     both = CODEC.merge(early(version=9, callees=ringing), early(version=2, callees=[leg]))
@@ -368,10 +325,7 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
     left, was = decode_dialog_record(KEY, tombstone), decode_dialog_record(KEY, full)
     assert (left.did, left.version, left.created_ms) == (was.did, was.version, was.created_ms)
     assert (left.answered_ms, left.end_reason, left.invite_branch_hash) == (was.answered_ms, 1, 77)
-    assert (
-        left.flags
-        == layout.FLAG_CANCEL_CROSSED_2XX | layout.FLAG_CDR_WRITE_STARTED | layout.FLAG_CDR_WRITTEN
-    )
+    assert left.flags == layout.FLAG_CANCEL_CROSSED_2XX | layout.FLAG_CDR_WRITE_STARTED | layout.FLAG_CDR_WRITTEN
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
     assert left.next_check_at == layout.NO_DEADLINE
     hung_up = Leg(b"to", state=DialogState.DELETED, flags=layout.LEG_FLAG_BYE_SEEN)
@@ -381,21 +335,10 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
 def test_tombstone_is_pruned_once_all_nodes_have_it():
     tombstone = bytes(make_dialog_tombstone(ended(version=7)))
     for before, is_kept in ((7, True), (8, False)):
-        assert (
-            CODEC.copy_without_expired_entries(tombstone, 1, 10**9, 0, before) is tombstone
-        ) == is_kept
-        assert (
-            merge_peer_record(CODEC, None, tombstone, RecordExpiryCutoffs(1, 0, 0, before))
-            is tombstone
-        ) == is_kept
-    for other in (
-        body(version=7),
-        ended(version=7),
-        ended(version=7, flags=layout.FLAG_CDR_WRITE_STARTED),
-    ):
-        assert CODEC.copy_without_expired_entries(other, 1, 10**9, 0, 8) is other, (
-            "kept until its CDR is written"
-        )
+        assert (CODEC.copy_without_expired_entries(tombstone, 1, 10**9, 0, before) is tombstone) == is_kept
+        assert (merge_peer_record(CODEC, None, tombstone, RecordExpiryCutoffs(1, 0, 0, before)) is tombstone) == is_kept
+    for other in (body(version=7), ended(version=7), ended(version=7, flags=layout.FLAG_CDR_WRITE_STARTED)):
+        assert CODEC.copy_without_expired_entries(other, 1, 10**9, 0, 8) is other, "kept until its CDR is written"
 
 
 def corrupt_body(where: int, value: int) -> bytes:
@@ -434,15 +377,10 @@ def leg_with(**more: Any) -> bytes:
         corrupt_body(layout.PROFILE_COUNT_OFFSET, 1),
         corrupt_body(layout.STATE_OFFSET, 6),
         corrupt_body(
-            layout.RECORD_HEADER_BYTES
-            + layout.LEG_STRING_LENGTHS_OFFSET
-            + 2 * layout.LEG_OPTIONAL_FIELDS_INDEX,
-            9_999,
+            layout.RECORD_HEADER_BYTES + layout.LEG_STRING_LENGTHS_OFFSET + 2 * layout.LEG_OPTIONAL_FIELDS_INDEX, 9_999
         ),
         # overlaps the strings of other fields
-        corrupt_body(
-            layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES + layout.LEG_STRINGS_OFFSET, 0
-        ),
+        corrupt_body(layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES + layout.LEG_STRINGS_OFFSET, 0),
         leg_with(route_set=b"<sip:p;lr>\nRoute: <sip:q>"),
         leg_with(tag=b"t" * (bounds.MAX_FROM_TO_TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
@@ -463,12 +401,7 @@ def test_impossible_record_is_rejected(hostile):
 
 def test_record_with_maximum_values_is_accepted():
     last, text = 0xFFFFFFFF * 1_000, b"x" * 512
-    sides = {
-        "contact": text,
-        "route_set": b"r" * 2_048,
-        "socket": b"s" * 64,
-        "sdp": b"\r\n" + b"v" * 4_094,
-    }
+    sides = {"contact": text, "route_set": b"r" * 2_048, "socket": b"s" * 64, "sdp": b"\r\n" + b"v" * 4_094}
     numbers = dict.fromkeys(
         ("cseq", "caller_cseq", "proxy_cseq_to_callee", "previous_cseq_offset_to_caller"), 2**31 - 1
     )
@@ -486,23 +419,15 @@ def test_record_with_maximum_values_is_accepted():
         callees=[replace(leg, **times)] * 16,
     )
     assert CODEC.is_valid_body(largest)
-    assert not is_dialog_abandoned(body(timeout_at=0), 2**31), (
-        "a dialog without a timeout is never overdue"
-    )
+    assert not is_dialog_abandoned(body(timeout_at=0), 2**31), "a dialog without a timeout is never overdue"
 
 
 def test_unterminated_lists_are_rejected():
-    for field, blob in (
-        (layout.PROFILES_INDEX, b"\x05n"),
-        (layout.VARIABLES_INDEX, b"\x01n\xff\xff"),
-        (6, b"\x09"),
-    ):
+    for field, blob in ((layout.PROFILES_INDEX, b"\x05n"), (layout.VARIABLES_INDEX, b"\x01n\xff\xff"), (6, b"\x09")):
         whole = body(variables={b"0123456789": b""}, profiles=[(b"0123456789", b"")])
         start = layout.RECORD_HEADER_BYTES + 2 * layout.LEG_HEADER_BYTES
         for before in range(field):
-            start += int.from_bytes(
-                whole[layout.STRING_LENGTHS_OFFSET + 2 * before :][:2], "little"
-            )
+            start += int.from_bytes(whole[layout.STRING_LENGTHS_OFFSET + 2 * before :][:2], "little")
         hostile = bytearray(whole)
         hostile[start : start + len(blob)] = blob
         assert CODEC.is_valid_body(whole)
@@ -602,11 +527,7 @@ def test_standalone_node_is_responsible_for_all_calls(tmp_path):
     nodes = TwoNodes(tmp_path)
     store = nodes.one.store
     standalone = DialogStore(
-        store.table,
-        store.profiles,
-        DialogTrackingSettings(node_id=9),
-        HybridClock(),
-        store.counters,
+        store.table, store.profiles, DialogTrackingSettings(node_id=9), HybridClock(), store.counters
     )
     assert standalone.is_owned_by_this_node(nodes.call().encoded_record)
     assert standalone.is_owned_by_this_node(nodes.call(b"vip").encoded_record)
@@ -624,9 +545,7 @@ def test_last_writer_is_responsible_for_untagged_call(untagged):
 
 
 def test_profile_with_only_remote_counts_expires(untagged):
-    untagged.members.store_peer_dialog_count(
-        b"all\0", 2, 1, 4, WALL_MS // 1_000 + 9, WALL_MS // 1_000
-    )
+    untagged.members.store_peer_dialog_count(b"all\0", 2, 1, 4, WALL_MS // 1_000 + 9, WALL_MS // 1_000)
     for seconds in (8, 9):
         untagged.one.store.set_time(WALL_MS + seconds * 1_000)
         DialogSweep(untagged.one).remove_stale_profile_members()
@@ -644,9 +563,7 @@ def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
     for late, is_responsible in ((9, [True, False]), (10, [False, True])):
         for store in stores:
             store.set_time(WALL_MS + (store.rules.ended_dialog_retention_s + late) * 1000)
-        assert [
-            store.is_owned_by_this_node(call.encoded_record) for store in stores
-        ] == is_responsible
+        assert [store.is_owned_by_this_node(call.encoded_record) for store in stores] == is_responsible
     cdr_started = bytearray(call.encoded_record)
     put_u32(cdr_started, layout.FLAGS_OFFSET, layout.FLAG_CDR_WRITE_STARTED)
     stores[0].set_time(WALL_MS)
@@ -667,16 +584,12 @@ def test_node_active_for_sharing_tag_is_responsible(tagged):
     assert tagged.sweep(1, LIFETIME + 30) == 0
 
 
-@pytest.mark.parametrize(
-    ("tag", "is_responsible"), [(b"vip", [False, True]), (b"former", [True, False])]
-)
+@pytest.mark.parametrize(("tag", "is_responsible"), [(b"vip", [False, True]), (b"former", [True, False])])
 def test_call_may_have_its_own_sharing_tag(untagged, tag, is_responsible):
     """A tag that is no longer configured is treated as no tag."""
     payload = untagged.call(tag).encoded_record
     untagged.pages[1].set_sharing_tag_state(b"vip", 1, is_active=True)
-    assert [
-        node.store.is_owned_by_this_node(payload) for node in (untagged.one, untagged.two)
-    ] == is_responsible
+    assert [node.store.is_owned_by_this_node(payload) for node in (untagged.one, untagged.two)] == is_responsible
 
 
 def test_call_of_failed_node_is_adopted_after_ten_minutes(untagged):
@@ -692,15 +605,11 @@ def test_call_with_sharing_tag_is_never_adopted(tagged):
 
 
 @pytest.mark.parametrize(
-    ("state", "due_s"),
-    [("answered", LIFETIME), ("up", LIFETIME), ("invited", SETUP), ("ended", 5), ("wanted", 0)],
+    ("state", "due_s"), [("answered", LIFETIME), ("up", LIFETIME), ("invited", SETUP), ("ended", 5), ("wanted", 0)]
 )
 def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, state, due_s):
     """Overdue pings do not count. A call is adopted only to end it and write its CDR."""
-    dialog, wall = (
-        untagged.one.create(invite(), b"s:1", layout.FLAG_OPTIONS_PING_CALLER),
-        WALL_MS // 1000,
-    )
+    dialog, wall = (untagged.one.create(invite(), b"s:1", layout.FLAG_OPTIONS_PING_CALLER), WALL_MS // 1000)
     if state != "invited":
         dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     if state == "up":
@@ -710,9 +619,7 @@ def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, state, due_s):
         dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
         assert not untagged.two.store.remove_dialog_if_finished(dialog.key)
     assert state != "wanted" or dialog.modify_record(partial(mark_dialog_for_termination, now=wall))
-    assert [
-        is_dialog_abandoned(dialog.encoded_record, wall + due_s + late) for late in (599, 600)
-    ] == [False, True]
+    assert [is_dialog_abandoned(dialog.encoded_record, wall + due_s + late) for late in (599, 600)] == [False, True]
 
 
 def test_active_node_detects_intermediate_failover(tagged):

@@ -40,9 +40,9 @@ from proxy.storage.schema import dialog_table
 
 LISTENER = b"192.0.2.9:5060"
 TEXT = st.binary(max_size=30)
-URI = st.text(
-    st.characters(codec="utf-8", min_codepoint=32, exclude_characters="\x7f"), max_size=100
-).map(lambda text: text.encode())
+URI = st.text(st.characters(codec="utf-8", min_codepoint=32, exclude_characters="\x7f"), max_size=100).map(
+    lambda text: text.encode()
+)
 
 
 def confirmed_record(**more: Any) -> DialogRecord:
@@ -97,21 +97,13 @@ def test_columns_match_opensips_schema():
     variables = b"|Cct#1#|cct#1#|account#1#1\\#7\\|\\\\|#1#\0|uCSDP#1#v=0\r\n|"
     assert row["vars"].endswith(variables), "includes the variables that OpenSIPS needs for pings"
     assert 0 < row["dlg_id"] < 2**63
-    assert (
-        row["dlg_id"]
-        == confirmed_record(version=1).db_id
-        != confirmed_record(dialog_id_serial_number=1).db_id
-    )
+    assert row["dlg_id"] == confirmed_record(version=1).db_id != confirmed_record(dialog_id_serial_number=1).db_id
     assert {confirmed_record(dialog_id_serial_number=n).db_id >> 32 for n in range(9)} == {
         opensips_hash(b"call@host") & 4_095
     }
-    silent = confirmed_record(
-        profiles=[], caller=Leg(b"from", socket=LISTENER), callees=[Leg(b"to", socket=LISTENER)]
-    )
+    silent = confirmed_record(profiles=[], caller=Leg(b"from", socket=LISTENER), callees=[Leg(b"to", socket=LISTENER)])
     assert "" not in dialog_record_to_sql_row(silent).values(), "missing values are NULL"
-    ringing = confirmed_record(
-        callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=LISTENER)]
-    )
+    ringing = confirmed_record(callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=LISTENER)])
     assert dialog_record_to_sql_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
 
 
@@ -120,9 +112,7 @@ def test_long_text_is_truncated_to_column_width():
     record.callees[1].sdp = b"v=1"
     row = dialog_record_to_sql_row(record)
     assert row["from_uri"] == "\ufffd" + "x" * 254
-    assert dict(parse_opensips_list(row["vars"]))[b"ucSDP"] == b"v=1", (
-        "the SDP of the callee that answered"
-    )
+    assert dict(parse_opensips_list(row["vars"]))[b"ucSDP"] == b"v=1", "the SDP of the callee that answered"
     long = b"x" * 400
     sides = {"caller": Leg(long, long, long), "callees": [Leg(long, long, long)]}
     names = dict.fromkeys(("from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"), long)
@@ -143,16 +133,12 @@ def test_policy_variable_cannot_spoof_version():
 
 
 def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
-    assert (
-        dialog_record_to_sql_row(confirmed_record(profiles=[(b"n", b"a\0")]))["profiles"]
-        == "n#1#a\ufffd|"
-    )
+    assert dialog_record_to_sql_row(confirmed_record(profiles=[(b"n", b"a\0")]))["profiles"] == "n#1#a\ufffd|"
     record = confirmed_record(variables={})
     record.caller.route_set += b" "
     assert (
         dialog_record_from_row(
-            dialog_record_to_sql_row(record)
-            | {"caller_route_set": confirmed_record().caller.route_set}
+            dialog_record_to_sql_row(record) | {"caller_route_set": confirmed_record().caller.route_set}
         )
         == record
     )
@@ -195,15 +181,9 @@ def test_column_changed_by_opensips_overrides_stored_record():
         "profiles": "caller/b#bob|",
         "flags": (1 << 5) | (1 << 17),
     }
-    dialog_record = dialog_record_from_row(
-        dialog_record_to_sql_row(confirmed_record(variables={})) | changed
-    )
-    assert dialog_record.variables.pop(VARIABLE_NAME_FOR_OPENSIPS_DATA), (
-        "keeps the OpenSIPS-specific data"
-    )
-    record = confirmed_record(
-        variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005
-    )
+    dialog_record = dialog_record_from_row(dialog_record_to_sql_row(confirmed_record(variables={})) | changed)
+    assert dialog_record.variables.pop(VARIABLE_NAME_FOR_OPENSIPS_DATA), "keeps the OpenSIPS-specific data"
+    record = confirmed_record(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005)
     record.profiles, record.flags = (
         [(b"caller", b"bob")],
         layout.FLAG_OPTIONS_PING_CALLER | layout.FLAG_CANCEL_CROSSED_2XX,
@@ -222,26 +202,16 @@ def test_row_written_only_by_opensips_is_read():
         "callee_contact": "<sip:b@h>",
     }
     dialog_record = dialog_record_from_row(row)
-    assert (dialog_record.dialog_id_epoch, dialog_record.version, read_row_version(row)) == (
-        0,
-        0,
-        0,
-    )
+    assert (dialog_record.dialog_id_epoch, dialog_record.version, read_row_version(row)) == (0, 0, 0)
     assert (dialog_record.call_id, dialog_record.caller.tag, dialog_record.callees[0].tag) == (
         b"call@host",
         b"from",
         b"to",
     )
-    assert (dialog_record.caller.contact, dialog_record.callees[0].contact) == (
-        b"sip:a@h",
-        b"sip:b@h",
-    )
+    assert (dialog_record.caller.contact, dialog_record.callees[0].contact) == (b"sip:a@h", b"sip:b@h")
     assert dialog_record.variables == {b"account": b"4711"}
     assert dialog_record.callees[0].caller_cseq == dialog_record.invite_cseq == 9
-    assert (
-        decode_dialog_record(dialog_record.key, encode_dialog_record(dialog_record)).timeout_at
-        == 1_700_040_000
-    )
+    assert decode_dialog_record(dialog_record.key, encode_dialog_record(dialog_record)).timeout_at == 1_700_040_000
 
 
 def test_all_fields_of_opensips_row_are_read():
@@ -271,32 +241,21 @@ def test_all_fields_of_opensips_row_are_read():
         **names,
         variables={
             b"count": b"many",
-            VARIABLE_NAME_FOR_OPENSIPS_DATA: dialog_record.variables[
-                VARIABLE_NAME_FOR_OPENSIPS_DATA
-            ],
+            VARIABLE_NAME_FOR_OPENSIPS_DATA: dialog_record.variables[VARIABLE_NAME_FOR_OPENSIPS_DATA],
         },
         profiles=confirmed_record().profiles,
         caller=caller,
         callees=[callee],
     )
     again = {
-        name: kind
-        for name, kind, _ in parse_opensips_dialog_variables(
-            dialog_record_to_sql_row(dialog_record)["vars"]
-        )
+        name: kind for name, kind, _ in parse_opensips_dialog_variables(dialog_record_to_sql_row(dialog_record)["vars"])
     }
-    assert again[b"count"] == again[b"uCSDP"] == b"1", (
-        "stored as a string, even if it looks like a number"
-    )
+    assert again[b"count"] == again[b"uCSDP"] == b"1", "stored as a string, even if it looks like a number"
 
 
 def test_row_values_are_read_up_to_their_limits():
     longest = b"v" * bounds.MAX_DIALOG_SDP_BYTES
-    row = dialog_record_to_sql_row(confirmed_record()) | {
-        "flags": 1 << 12,
-        "dlg_id": 2**64 - 1,
-        "caller_cseq": "-1",
-    }
+    row = dialog_record_to_sql_row(confirmed_record()) | {"flags": 1 << 12, "dlg_id": 2**64 - 1, "caller_cseq": "-1"}
     row |= {"vars": b"uCSDP#1#%b|ucSDP#1#%b0|" % (longest, longest), "callee_cseq": "9" * 10}
     parsed = dialog_record_from_row(row)
     (leg,) = parsed.callees
@@ -318,14 +277,10 @@ def test_row_values_are_read_up_to_their_limits():
     assert [*dialog_record_from_row(row).variables] == [b"all"]
     names = [b"%016d" % number for number in range(256)]
     row["vars"] = encode_opensips_name_value_pairs([(name, b"") for name in names])
-    assert [*dialog_record_from_row(row).variables] == names[:255], (
-        "each variable has a size overhead"
-    )
+    assert [*dialog_record_from_row(row).variables] == names[:255], "each variable has a size overhead"
     uris = "from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"
     numbers = dict.fromkeys(("caller_cseq", "caller_ping_cseq", "callee_ping_cseq"), 2**32 - 1)
-    parsed = dialog_record_from_row(
-        row | dict.fromkeys(uris, "u" * 999) | numbers | {"timeout": float("inf")}
-    )
+    parsed = dialog_record_from_row(row | dict.fromkeys(uris, "u" * 999) | numbers | {"timeout": float("inf")})
     (leg,) = parsed.callees
     assert {len(getattr(parsed, name)) for name in uris} == {bounds.MAX_DIALOG_URI_BYTES}
     assert {leg.cseq, leg.proxy_cseq_to_caller, leg.proxy_cseq_to_callee} == {bounds.MAX_CSEQ}
@@ -341,9 +296,7 @@ def test_oversized_variable_does_not_displace_later_ones():
 
 
 def test_plain_row_contains_only_ascii():
-    row = ascii_only_row(
-        dialog_record_to_sql_row(confirmed_record(from_uri="sip:jörg@example.com".encode()))
-    )
+    row = ascii_only_row(dialog_record_to_sql_row(confirmed_record(from_uri="sip:jörg@example.com".encode())))
     assert row["from_uri"] == "sip:j?rg@example.com"
 
 
@@ -354,9 +307,7 @@ def test_profiles_are_read_up_to_their_limits():
         "profiles": encode_opensips_name_value_pairs(pairs).decode(),
     }
     assert dialog_record_from_row(row).profiles == pairs[::2]
-    row["profiles"] = encode_opensips_name_value_pairs(
-        [(b"n", b"%d" % number) for number in range(9)]
-    ).decode()
+    row["profiles"] = encode_opensips_name_value_pairs([(b"n", b"%d" % number) for number in range(9)]).decode()
     assert len(dialog_record_from_row(row).profiles) == 8
     assert dialog_record_from_row(row | {"profiles": "n#1#v|n/s/x#1#v|"}).profiles == [(b"n", b"v")]
 
@@ -406,9 +357,7 @@ def test_arbitrary_bytes_in_vars_are_tolerated(blob):
     for vars_ in (
         blob,
         b"_v#" + blob,
-        encode_opensips_name_value_pairs(
-            [(DIALOG_VAR_FOR_ENCODED_RECORD, b64encode(b"\0\0" + blob))]
-        ),
+        encode_opensips_name_value_pairs([(DIALOG_VAR_FOR_ENCODED_RECORD, b64encode(b"\0\0" + blob))]),
         b"_v#0000000000000001|" + DIALOG_VAR_FOR_ENCODED_RECORD + b"#" + blob,
         None,
         "text",
@@ -424,9 +373,7 @@ def test_opensips_list_format_round_trip(pairs):
 
 
 def test_entries_without_name_or_opensips_type_are_skipped():
-    assert [*parse_opensips_dialog_variables(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [
-        (b"d", b"2", b"7")
-    ]
+    assert [*parse_opensips_dialog_variables(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [(b"d", b"2", b"7")]
     numbers = [(b"a", b"-7"), (b"b", b"7x"), (b"c", b"7")]
     assert encode_opensips_name_value_pairs(numbers, (b"a", b"b")) == b"a#2#-7|b#1#7x|c#1#7|"
 
@@ -436,22 +383,13 @@ def test_preserved_opensips_values_may_be_malformed(number):
     preserved = [(b"flags", number), (b"module_flags", number), (b"rt_on_answer", b"\xff")]
     row = dialog_record_to_sql_row(
         confirmed_record(
-            flags=0,
-            variables={
-                VARIABLE_NAME_FOR_OPENSIPS_DATA: encode_opensips_name_value_pairs(preserved)
-            },
+            flags=0, variables={VARIABLE_NAME_FOR_OPENSIPS_DATA: encode_opensips_name_value_pairs(preserved)}
         )
     )
-    assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (
-        OPENSIPS_REQUIRED_FLAGS,
-        0,
-        "\ufffd",
-    )
+    assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (OPENSIPS_REQUIRED_FLAGS, 0, "\ufffd")
     assert (
         VARIABLE_NAME_FOR_OPENSIPS_DATA
-        not in dialog_record_from_row(
-            dialog_record_to_sql_row(confirmed_record()) | {"module_flags": "0"}
-        ).variables
+        not in dialog_record_from_row(dialog_record_to_sql_row(confirmed_record()) | {"module_flags": "0"}).variables
     )
 
 
@@ -497,10 +435,7 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
     record = confirmed_record(variables={b"account": b"17"})
     row = dialog_record_to_sql_row(record)
     rewritten = encode_opensips_name_value_pairs(list(parse_opensips_list(row["vars"]))[::-1])
-    assert (read_row_version(row), read_row_version(row | {"vars": rewritten})) == (
-        record.version,
-        0,
-    )
+    assert (read_row_version(row), read_row_version(row | {"vars": rewritten})) == (record.version, 0)
     assert read_last_version_written_by_sipherd(row | {"vars": rewritten}) == record.version
     for dropped in (None, b"_v#1#17|", b"_v#1#17", b"_v#1#%b|" % (b"x" * 16)):
         assert (
@@ -509,34 +444,21 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
             == 0
         )
     assert read_last_version_written_by_sipherd(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
-    assert dialog_record_from_row(row | {"vars": rewritten}) == record, (
-        "the rewritten row has no new data"
-    )
+    assert dialog_record_from_row(row | {"vars": rewritten}) == record, "the rewritten row has no new data"
     changed = rewritten.replace(b"account#1#17", b"account#1#18")
-    assert dialog_record_from_row(row | {"vars": changed}) == confirmed_record(
-        variables={b"account": b"18"}, version=0
-    )
+    assert dialog_record_from_row(row | {"vars": changed}) == confirmed_record(variables={b"account": b"18"}, version=0)
 
 
 def test_columns_cleared_by_opensips_are_restored_from_known_record():
     """OpenSIPS clears them on every update unless `db_flush_vals_profiles` is set."""
     record = confirmed_record(variables={b"account": b"17"})
     record.caller.contact = b"sip:" + b"x" * 300  # longer than its column
-    row = dialog_record_to_sql_row(record) | {
-        "vars": None,
-        "profiles": None,
-        "caller_cseq": "30",
-        "flags": 1 << 5,
-    }
+    row = dialog_record_to_sql_row(record) | {"vars": None, "profiles": None, "caller_cseq": "30", "flags": 1 << 5}
     dialog_record = dialog_record_from_row(row, deepcopy(record))
     assert dialog_record.flags == layout.FLAG_OPTIONS_PING_CALLER
     assert dialog_record.caller == record.caller
     assert (dialog_record.variables, dialog_record.profiles) == (record.variables, record.profiles)
-    assert (dialog_record.did, dialog_record.version, dialog_record.callees[1].cseq) == (
-        record.did,
-        0,
-        30,
-    )
+    assert (dialog_record.did, dialog_record.version, dialog_record.callees[1].cseq) == (record.did, 0, 30)
     assert dialog_record_from_row(row).profiles == []
 
 
@@ -555,23 +477,17 @@ def test_opensips_only_values_are_written_back():
     assert dialog_record.did == "ca7.b156abf5"
     assert dialog_record.profiles == [(b"all", b""), (b"caller", "jörg".encode()), (b"trunk", b"")]
     variables = {
-        name: value
-        for name, value in dialog_record.variables.items()
-        if name != VARIABLE_NAME_FOR_OPENSIPS_DATA
+        name: value for name, value in dialog_record.variables.items() if name != VARIABLE_NAME_FOR_OPENSIPS_DATA
     }
     assert variables == {b"units": b"42", b"plan": b"gold|x", b"n": b"7"}
     dialog_record.node, dialog_record.version = 7, 9
-    again = dialog_record_to_sql_row(
-        decode_dialog_record(dialog_record.key, encode_dialog_record(dialog_record))
-    )
+    again = dialog_record_to_sql_row(decode_dialog_record(dialog_record.key, encode_dialog_record(dialog_record)))
     assert {name: again[name] for name in opensips_values} == opensips_values | {
         "flags": 24856 & ~(1 << 8) | 1 << 20,
         "vars": again["vars"],
     }
     assert dialog_record_to_sql_row(replace(dialog_record, profiles=[]))["profiles"] is None
-    kinds = {
-        name: (kind, value) for name, kind, value in parse_opensips_dialog_variables(again["vars"])
-    }
+    kinds = {name: (kind, value) for name, kind, value in parse_opensips_dialog_variables(again["vars"])}
     assert (kinds[b"units"], kinds[b"n"]) == ((b"2", b"42"), (b"2", b"7"))
     assert kinds[b"Cct"] == (b"1", b"Contact: <sip:x>")
     assert b"uCSDP" not in kinds
@@ -581,10 +497,7 @@ def test_row_written_by_0_1_0_is_read_completely():
     record = confirmed_record(variables={b"account": b"1#7|\\"})
     row = dialog_record_to_sql_row(record)
     text = dict(parse_opensips_list(row["vars"]))
-    old_vars = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (
-        record.version,
-        text[DIALOG_VAR_FOR_ENCODED_RECORD],
-    )
+    old_vars = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (record.version, text[DIALOG_VAR_FOR_ENCODED_RECORD])
     row |= {"vars": old_vars, "profiles": "caller#alice|all#|", "dlg_id": 5}
     assert read_row_version(row) == record.version
     assert dialog_record_from_row(row) == record
@@ -597,9 +510,7 @@ def test_sockets_use_opensips_transport_names():
     row = dialog_record_to_sql_row(record)
     assert row["caller_sock"] == "tcp:192.0.2.9:5060"
     assert dialog_record_from_row(row | {"vars": None}).caller.socket == record.caller.socket
-    dialog_record = dialog_record_from_row(
-        row | {"vars": None, "callee_sock": "udp:192.0.2.10:5070"}
-    )
+    dialog_record = dialog_record_from_row(row | {"vars": None, "callee_sock": "udp:192.0.2.10:5070"})
     assert [leg.socket for leg in dialog_record.callees] == [b"192.0.2.10:5070"]
 
 
@@ -613,7 +524,6 @@ def test_text_columns_may_be_read_as_bytes():
 
 def test_wrong_column_type_or_encoding_does_not_lose_call():
     dialog_record = dialog_record_from_row(
-        dialog_record_to_sql_row(confirmed_record())
-        | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"}
+        dialog_record_to_sql_row(confirmed_record()) | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"}
     )
     assert (dialog_record.callees[1].cseq, dialog_record.caller.contact) == (0, b"sip:?@x")

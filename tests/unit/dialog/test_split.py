@@ -71,9 +71,7 @@ class TaggedNode(Node):
         """Return the handle to which the call tracker reports an ACK or BYE."""
         tags = (b"a", tag) if by_caller else (tag, b"a")
         dialog = self.tracker.match_dialog(in_dialog_request(b"BYE", 2, *tags), did)
-        return dialog or make_placeholder_for_unreplicated_dialog(
-            self.store, b"call-1", b"a", tag, by_caller, did
-        )
+        return dialog or make_placeholder_for_unreplicated_dialog(self.store, b"call-1", b"a", tag, by_caller, did)
 
 
 class Pair:
@@ -149,9 +147,7 @@ def pair(tmp_path: Path) -> Pair:
     ("is_known", "answering", "ends", "by_caller", "active"),
     list(product((True, False), (0, 1), (0, 1), (True, False), (1, 2))),
 )
-def test_call_is_billed_once_whichever_node_sees_each_message(
-    pair, is_known, answering, ends, by_caller, active
-):
+def test_call_is_billed_once_whichever_node_sees_each_message(pair, is_known, answering, ends, by_caller, active):
     """A node that has missed the answer times the call out meanwhile."""
     if not is_known:
         pair.split()
@@ -173,9 +169,7 @@ def test_failure_that_both_nodes_see_gets_one_cdr(pair):
     """The callee repeats its response for the node that has taken the call over."""
     pair.ring()
     for node in pair.nodes:
-        DialogReplicationTimestamps(node.table).on_dialogs_synced_with_peers(
-            node.store.wall_ms, 0, 0
-        )
+        DialogReplicationTimestamps(node.table).on_dialogs_synced_with_peers(node.store.wall_ms, 0, 0)
     pair.split()
     for node in pair.nodes:
         node.dialog().on_failure(486)
@@ -236,8 +230,7 @@ def test_observed_outcome_is_billed_while_the_peer_is_missing(pair):
 
 
 @pytest.mark.parametrize(
-    ("cseq", "branch", "code"),
-    [(1, b"z9hG4bKx", 486), (2, b"z9hG4bKx", 480), (1, b"z9hG4bKy", 480)],
+    ("cseq", "branch", "code"), [(1, b"z9hG4bKx", 486), (2, b"z9hG4bKx", 480), (1, b"z9hG4bKy", 480)]
 )
 def test_failure_forwarded_by_the_other_node_replaces_a_timeout(pair, cseq, branch, code):
     pair.split()
@@ -281,9 +274,7 @@ def test_cdr_written_after_the_wait_is_superseded(pair, guess):
     if guess == "end":
         pair.hang_up(pair.one)
     pair.wait(12)
-    assert pair.billed() == (
-        [(200, 0.0), (200, 12.0)] if guess == "answer" else [(480, 0.0), (200, 23.0)]
-    )
+    assert pair.billed() == ([(200, 0.0), (200, 12.0)] if guess == "answer" else [(480, 0.0), (200, 23.0)])
     first, second = pair.cdrs
     assert (first["did"], first["inferred"]) == (second["did"], [guess])
     assert rank_duplicate_cdr(second) > rank_duplicate_cdr(first)
@@ -302,9 +293,7 @@ def test_ack_on_the_other_node_keeps_what_was_stored_with_the_2xx(pair, is_ended
         assert pair.one.body() == pair.two.body()
     pair.hang_up(pair.two, tag=b"c")
     pair.wait(8)
-    assert [(cdr["gateways"], cdr["destination"]) for cdr in pair.cdrs] == [
-        ("north", "192.0.2.3:5060")
-    ]
+    assert [(cdr["gateways"], cdr["destination"]) for cdr in pair.cdrs] == [("north", "192.0.2.3:5060")]
 
 
 @pytest.mark.parametrize("is_known", [False, True])
@@ -387,9 +376,7 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
     assert [node.sweep.sweep_tombstones(1 << 63, 1 << 63) for node in pair.nodes] == [1, 1]
     marks = DialogReplicationTimestamps(pair.one.table)
     marks.on_dialogs_synced_with_peers(WALL_MS + 90_000, WALL_MS + 30_000, 2)
-    set_intact_since_timestamp_if_unset(
-        pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100)
-    )
+    set_intact_since_timestamp_if_unset(pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100))
     assert marks.replicated_until_ms(3) == 0, "a new peer has calls that were never replicated"
     pair.one.adapter.get_stale_call_cutoff_ms = lambda: marks.replicated_until_ms(2)
     assert pair.two.merge(KEY, snapshot)
@@ -401,9 +388,7 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
 
 def test_full_table_keeps_the_ends_that_an_absent_peer_needs(pair):
     pair.ring()
-    DialogReplicationTimestamps(pair.one.table).on_dialogs_synced_with_peers(
-        pair.one.store.wall_ms, 0, 0
-    )
+    DialogReplicationTimestamps(pair.one.table).on_dialogs_synced_with_peers(pair.one.store.wall_ms, 0, 0)
     pair.split()
     pair.one.dialog().on_failure(486)
     pair.wait(6)

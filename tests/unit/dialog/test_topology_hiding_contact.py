@@ -55,9 +55,7 @@ def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
 def test_missing_contact_yields_no_user_part():
     """The other party still receives its BYE."""
     assert (
-        build_topology_hiding_contact(
-            TopologyHidingState(b"tub", server_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, b""
-        )
+        build_topology_hiding_contact(TopologyHidingState(b"tub", server_routes=OUR_ROUTE), DIRECTION_TO_CALLEE, b"")
         == b"<sip:192.0.2.100>"
     )
 
@@ -67,8 +65,7 @@ def test_each_party_sees_proxy_address_on_its_own_network():
         b"t", server_routes=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>"
     )
     to_caller, to_callee = (
-        build_topology_hiding_contact(hiding, to, CONTACT)
-        for to in (DIRECTION_TO_CALLER, DIRECTION_TO_CALLEE)
+        build_topology_hiding_contact(hiding, to, CONTACT) for to in (DIRECTION_TO_CALLER, DIRECTION_TO_CALLEE)
     )
     assert to_caller == b"<sip:10.0.0.1;did=1.2.3;th=1>", "this Contact is sent to the callee"
     assert to_callee == b"<sip:203.0.113.1:50601;did=1.2.3;th=2>"
@@ -84,9 +81,7 @@ def test_cseq_offset_is_tracked_per_direction():
     assert (hiding.cseq_offset(to_callee=True), hiding.cseq_offset(to_callee=False)) == (7, 3)
     assert TopologyHidingState(b"tb7").cseq_offset(to_callee=False) == 0
     assert TopologyHidingState(b"t7/3").cseq_offset(to_callee=True) == 0
-    assert [
-        TopologyHidingState(flags).needs_callee_cseq_offset() for flags in (b"tb7", b"tb7/3", b"t7")
-    ] == [1, 0, 0]
+    assert [TopologyHidingState(flags).needs_callee_cseq_offset() for flags in (b"tb7", b"tb7/3", b"t7")] == [1, 0, 0]
 
 
 @pytest.mark.parametrize(("generated", "used"), [(0, 69), (5, 0)])
@@ -98,11 +93,7 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
         encode_dialog_record(record),
         OPTIONAL_FIELDS_INDEX,
         encode_pairs(
-            list(
-                build_fields_for_cseq_renumbering(
-                    encode_dialog_record(record), RECORD_HEADER_BYTES, 70
-                ).items()
-            )
+            list(build_fields_for_cseq_renumbering(encode_dialog_record(record), RECORD_HEADER_BYTES, 70).items())
         ),
     )
     hiding = read_hiding_state(payload, RECORD_HEADER_BYTES)
@@ -113,24 +104,17 @@ def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
     for our_route in (b"<sip:early;lr>", OUR_ROUTE):
         hiding = TopologyHidingState(b"t", b"pbx", our_route)
-        record.topology_hiding = encode_topology_hiding_state(
-            b"b", hiding, b"", encode_dialog_record(record)
-        )[b"hidden"]
-    assert (
-        read_hiding_state(encode_dialog_record(record), RECORD_HEADER_BYTES).to_fields()
-        == hiding.to_fields()
-    )
+        record.topology_hiding = encode_topology_hiding_state(b"b", hiding, b"", encode_dialog_record(record))[
+            b"hidden"
+        ]
+    assert read_hiding_state(encode_dialog_record(record), RECORD_HEADER_BYTES).to_fields() == hiding.to_fields()
     assert encode_topology_hiding_state(b"b", hiding, b"", encode_dialog_record(record)) == {}
-    assert not is_dialog_in_b2bua_mode(encode_dialog_record(record)), (
-        "letters in a prefix are not parsed as flags"
-    )
+    assert not is_dialog_in_b2bua_mode(encode_dialog_record(record)), "letters in a prefix are not parsed as flags"
 
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
     routes = [OUR_ROUTE, b"<sip:caller;lr>", b"<sip:callee;lr>"]
-    assert topology_hiding_state_after_transfer(
-        TopologyHidingState(b"tub7", b"th", *routes)
-    ).to_fields() == [
+    assert topology_hiding_state_after_transfer(TopologyHidingState(b"tub7", b"th", *routes)).to_fields() == [
         b"t",
         b"",
         *routes,
@@ -142,10 +126,7 @@ def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
     for number in range(100):
         fields = encode_topology_hiding_state(
-            b"%d" % number,
-            TopologyHidingState(b"tb", server_routes=OUR_ROUTE),
-            b"",
-            encode_dialog_record(record),
+            b"%d" % number, TopologyHidingState(b"tb", server_routes=OUR_ROUTE), b"", encode_dialog_record(record)
         )
         record.topology_hiding = fields[b"hidden"]
     stored = dict(decode_pairs(record.topology_hiding))

@@ -24,6 +24,4 @@ def test_spiralled_request_may_pass_twice_with_same_cseq(number, passes):
     kit.receive(alice.ack(kit.answer(invite, 200)[-1].message))
     kit.receive(alice.in_dialog("INFO", cseq="7"))
     (datagram,) = kit.receive(alice.in_dialog("INFO", cseq=number))
-    assert str(datagram) == (
-        f"{BOB} INFO sip:bob@{BOB}" if passes else f"{alice.address} 403 Out of order"
-    )
+    assert str(datagram) == (f"{BOB} INFO sip:bob@{BOB}" if passes else f"{alice.address} 403 Out of order")

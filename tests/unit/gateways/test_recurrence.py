@@ -37,10 +37,7 @@ def changes(text: str) -> str:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (
-            "20260105t080000 | 20260105T180000| |WEEKLY|||MO, we",
-            "01.08 01.18 03.08 03.18 08.08 08.18 10.08 10.18",
-        ),
+        ("20260105t080000 | 20260105T180000| |WEEKLY|||MO, we", "01.08 01.18 03.08 03.18 08.08 08.18 10.08 10.18"),
         ("20260105T080000|20260105T180000||WEEKLY|20260603T070000||MO,WE", "01.08 01.18"),  # until
         ("20260105T080000|20260105T180000||WEEKLY||2|MO", "08.08 08.18"),  # every other week
         ("20260101T080000||PT6H|daily||5", "05.08 05.14 10.08 10.14"),
@@ -93,14 +90,8 @@ def changes(text: str) -> str:
         # Combinations of several recurrences.
         (OFFICE + "/|20260612T060000Z||2H", "01.08 01.18 08.08 08.18 12.08 12.10"),
         (OFFICE + "/20260612T060000Z/20260613T060000Z", "01.08 01.18 08.08 08.18 12.08"),
-        (
-            OFFICE + " & !" + BERLIN + LUNCH + "&" + BERLIN + OFFICE,
-            "01.08 01.12 01.14 01.18 08.08 08.12 08.14 08.18",
-        ),
-        (
-            LUNCH + "/" + BERLIN + ONCE + "&" + BERLIN + OFFICE,
-            "01.12 01.14 05.12 05.14 08.10 08.16 12.12 12.14",
-        ),
+        (OFFICE + " & !" + BERLIN + LUNCH + "&" + BERLIN + OFFICE, "01.08 01.12 01.14 01.18 08.08 08.12 08.14 08.18"),
+        (LUNCH + "/" + BERLIN + ONCE + "&" + BERLIN + OFFICE, "01.12 01.14 05.12 05.14 08.10 08.16 12.12 12.14"),
         (f"{OFFICE}&!{BERLIN}{LUNCH}&{BERLIN}{ONCE}", "08.10 08.12 08.14 08.16"),
         (f"{OFFICE} & ( {BERLIN}{LUNCH} / {BERLIN}{ONCE} ) ", "01.12 01.14 08.10 08.16"),
     ],
@@ -144,9 +135,7 @@ def test_local_time_zone_is_used_with_and_without_dst(month, monkeypatch):
     time.tzset()
     try:
         matches = parse_timerec("20260105T080000|20260105T180000||DAILY")
-        day = [
-            datetime(2026, month, 5, hour, tzinfo=ZoneInfo("Europe/Berlin")) for hour in range(24)
-        ]
+        day = [datetime(2026, month, 5, hour, tzinfo=ZoneInfo("Europe/Berlin")) for hour in range(24)]
         assert [now.hour for now in day if matches(now)] == list(range(8, 18))
         assert all(map(parse_timerec("||||MONTHLY||||5"), day))
         once = parse_timerec(f"20251005T080000|2026{month:02}05T180000")
@@ -206,9 +195,7 @@ def test_impossible_date_is_not_searched_indefinitely(text, monkeypatch):
     never, years = parse_timerec(f"UTC|20260101T000000||1H|{text}"), [2026]
     rebuild = rrule._iterinfo.rebuild
     monkeypatch.setattr(
-        rrule._iterinfo,
-        "rebuild",
-        lambda *arguments: (years.append(arguments[1]), rebuild(*arguments)),
+        rrule._iterinfo, "rebuild", lambda *arguments: (years.append(arguments[1]), rebuild(*arguments))
     )
     assert not never(LEAP_MONDAY)
     assert max(years) < 2100

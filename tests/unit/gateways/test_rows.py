@@ -17,11 +17,7 @@ from workers.runtime.gateways import build_gateway_set_definitions, decode_routi
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.media import MAX_MEDIA_RELAYS
 from workers.settings.value_types import Endpoint
-from workers.storage.gateway_rows import (
-    GatewayRowParser,
-    parse_prefix_column,
-    resolve_socket_to_listener,
-)
+from workers.storage.gateway_rows import GatewayRowParser, parse_prefix_column, resolve_socket_to_listener
 
 OPENSIPS = {
     "id": 7,
@@ -48,11 +44,7 @@ GATEWAY = {"id": 1, "gwid": "gw1", "type": 0, "address": "192.0.2.70", "strip": 
 
 
 LISTENERS = {
-    "udp": [
-        Endpoint("192.0.2.1", 5060),
-        Endpoint("192.0.2.2", 5070),
-        Endpoint("2001:db8::1", 5060),
-    ],
+    "udp": [Endpoint("192.0.2.1", 5060), Endpoint("192.0.2.2", 5070), Endpoint("2001:db8::1", 5060)],
     "tls": [Endpoint("192.0.2.1", 5061)],
     "tcp": [Endpoint("192.0.2.1", 5060)],
 }
@@ -118,9 +110,7 @@ COLUMNS: dict[str, dict[str, tuple[Any, Any]]] = {
 # fmt: on
 
 
-@pytest.mark.parametrize(
-    ("table", "column"), [(table, column) for table, row in COLUMNS.items() for column in row]
-)
+@pytest.mark.parametrize(("table", "column"), [(table, column) for table, row in COLUMNS.items() for column in row])
 def test_every_column_affects_the_result(table: str, column: str) -> None:
     row = {name: values[0] for name, values in COLUMNS[table].items()}
     other = row | {column: COLUMNS[table][column][1]}
@@ -142,9 +132,7 @@ def test_every_column_affects_the_result(table: str, column: str) -> None:
         ("dr_gateways", {"gwid": "a", "address": "sip:a"}, {"name": "a", "probing": PROBE_NEVER}),
     ],
 )
-def test_omitted_columns_get_opensips_defaults(
-    table: str, columns: dict[str, str], expected: dict[str, Any]
-) -> None:
+def test_omitted_columns_get_opensips_defaults(table: str, columns: dict[str, str], expected: dict[str, Any]) -> None:
     schema = METADATA.tables[table]
     with create_engine("sqlite://").begin() as connection:
         schema.create(connection)
@@ -154,10 +142,7 @@ def test_omitted_columns_get_opensips_defaults(
 
 
 def test_sloppy_but_unambiguous_values_are_accepted() -> None:
-    assert (
-        only_gateway("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri
-        == "sip:192.0.2.70"
-    )
+    assert only_gateway("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri == "sip:192.0.2.70"
     row = {**GATEWAY, "gwid": "X" * MAX_GATEWAY_NAME_BYTES, "pri_prefix": 0, "strip": " +2 "}
     entry = only_gateway("dr_gateways", row)
     assert (entry.name, entry.prefix, entry.strip) == (row["gwid"], "0", 2)
@@ -170,13 +155,8 @@ def test_sloppy_but_unambiguous_values_are_accepted() -> None:
     users = [{"id": 4, "username": "Bob", "groupid": 0}, {"id": 5, "groupid": None}]
     assert reader.parse_user_groups(users) == {"Bob": 0}
     assert reader.errors == [("dr_groups", 5, "groupid is empty")]
-    sets = reader.parse_gateway_sets(
-        "dispatcher", [OPENSIPS | {"id": at, "setid": at % 2} for at in (1, 2, 3)]
-    )
-    assert {at: [gateway_entry.number for gateway_entry in sets[at]] for at in sets} == {
-        0: [2],
-        1: [1, 3],
-    }
+    sets = reader.parse_gateway_sets("dispatcher", [OPENSIPS | {"id": at, "setid": at % 2} for at in (1, 2, 3)])
+    assert {at: [gateway_entry.number for gateway_entry in sets[at]] for at in sets} == {0: [2], 1: [1, 3]}
 
 
 def test_gateway_in_opensips_probing_state_stays_enabled() -> None:
@@ -188,19 +168,13 @@ def test_gateway_in_opensips_probing_state_stays_enabled() -> None:
 def test_load_balancer_capacity_is_that_of_scarcest_resource() -> None:
     expected = {"resource": "transc= 100; ;conf=32;pstn=30;", "number": 13, "probing": PROBE_ALWAYS}
     row = {"id": 13, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": expected["resource"]}
-    assert only_gateway("load_balancer", row) == GatewayEntry(
-        "lb13", "sip:192.0.2.5", calls=30, **expected
-    )
+    assert only_gateway("load_balancer", row) == GatewayEntry("lb13", "sip:192.0.2.5", calls=30, **expected)
 
 
 @pytest.mark.parametrize(
     ("table", "row", "reason"),
     [
-        (
-            "dispatcher",
-            {**OPENSIPS, "destination": "sip:a b"},
-            "destination 'sip:a b' is not a SIP",
-        ),
+        ("dispatcher", {**OPENSIPS, "destination": "sip:a b"}, "destination 'sip:a b' is not a SIP"),
         ("dispatcher", {**OPENSIPS, "weight": "fs://x"}, "FreeSWITCH"),
         ("dispatcher", {**OPENSIPS, "weight": "many"}, "many"),
         ("dispatcher", {**OPENSIPS, "weight": "1.05"}, "weight '1.05'"),
@@ -222,16 +196,10 @@ def test_load_balancer_capacity_is_that_of_scarcest_resource() -> None:
         ("dispatcher", {**OPENSIPS, "priority": -1 << 31}, "priority '-2147483648'"),
         ("dr_gateways", {**GATEWAY, "id": 7, "pri_prefix": "4.9E+3"}, "pri_prefix '4.9E+3'"),
         ("dr_gateways", {**GATEWAY, "id": 7, "probe_mode": 3}, "probe_mode 3"),
-        (
-            "dr_gateways",
-            {**GATEWAY, "id": 7, "gwid": "b", "socket": "udp:eth0"},
-            "is not an IP address",
-        ),
+        ("dr_gateways", {**GATEWAY, "id": 7, "gwid": "b", "socket": "udp:eth0"}, "is not an IP address"),
     ],
 )
-def test_invalid_row_is_reported_and_other_rows_are_loaded(
-    table: str, row: Any, reason: str
-) -> None:
+def test_invalid_row_is_reported_and_other_rows_are_loaded(table: str, row: Any, reason: str) -> None:
     reader = GatewayRowParser(LISTENERS)
     good = {"dispatcher": KAMAILIO, "load_balancer": {"id": 1, "dst_uri": "a", "resources": "a=1"}}
     sets = reader.parse_gateway_sets(table, [good.get(table, GATEWAY), row])
@@ -243,9 +211,7 @@ def test_invalid_row_is_reported_and_other_rows_are_loaded(
 
 def test_socket_of_another_node_falls_back_to_default_listener():
     reader = GatewayRowParser(LISTENERS)
-    ((entry,),) = reader.parse_gateway_sets(
-        "dr_gateways", [{**GATEWAY, "socket": "udp:192.0.2.7"}]
-    ).values()
+    ((entry,),) = reader.parse_gateway_sets("dr_gateways", [{**GATEWAY, "socket": "udp:192.0.2.7"}]).values()
     assert entry.socket == ""
     assert reader.errors == []
     (loss,) = reader.warnings
@@ -298,9 +264,7 @@ def test_each_of_many_rules_is_found() -> None:
     assert {key: route_table.lookup_prefix(*key) for key in rules} == rules
     assert [route_table.lookup_prefix(0, b"%d" % (7 * n + 1)) for n in range(900)] == [None] * 900
     assert route_table.encoded_metadata == b"text"
-    small_table = RouteTable.create_table_file(
-        None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b""
-    )
+    small_table = RouteTable.create_table_file(None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b"")
     assert small_table.lookup_prefix(0, b"8") is None
 
 
@@ -310,18 +274,13 @@ def test_ambiguous_prefix_is_rejected(written: str) -> None:
         parse_prefix_column({"prefix": written}, "prefix")
 
 
-def router(
-    rules: list[dict[str, Any]], carriers: list[dict[str, Any]] | None = None
-) -> DynamicRouter:
+def router(rules: list[dict[str, Any]], carriers: list[dict[str, Any]] | None = None) -> DynamicRouter:
     reader = GatewayRowParser()
     names = {"gw1", "gw2", "gw3"}
     parsed_carriers = reader.parse_carriers(carriers or [], names)
     rows = [{"ruleid": n, "groupid": "0", "priority": 0, **rule} for n, rule in enumerate(rules)]
     route_table = RouteTable.create_table_file(
-        None,
-        reader.parse_rules(rows, names, parsed_carriers),
-        len(reader.routing_rule_time_conditions),
-        b"{}",
+        None, reader.parse_rules(rows, names, parsed_carriers), len(reader.routing_rule_time_conditions), b"{}"
     )
     assert not reader.errors, reader.errors
     gateways = {name: Gateway(GatewayEntry(name, f"sip:{name}"), 0) for name in sorted(names)}
@@ -334,10 +293,7 @@ def router(
 
 
 def route_names(dynamic_router: DynamicRouter, number: str, group: int = 0) -> list[str]:
-    return [
-        member.name
-        for member in dynamic_router.select_gateways(number, group, random.random).members
-    ]
+    return [member.name for member in dynamic_router.select_gateways(number, group, random.random).members]
 
 
 def test_longest_currently_active_prefix_wins() -> None:
@@ -365,10 +321,7 @@ def test_longest_currently_active_prefix_wins() -> None:
 
 def test_prefix_with_plus_takes_precedence_over_same_digits() -> None:
     dynamic_router = router([{"prefix": "+49", "gwlist": "gw1"}, {"prefix": "49", "gwlist": "gw2"}])
-    assert [route_names(dynamic_router, number) for number in ("+4930", "4930")] == [
-        ["gw1"],
-        ["gw2"],
-    ]
+    assert [route_names(dynamic_router, number) for number in ("+4930", "4930")] == [["gw1"], ["gw2"]]
 
 
 def test_each_time_recurrence_is_evaluated_separately() -> None:
@@ -428,9 +381,7 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
 def test_rule_with_several_groups_is_sorted_by_priority_in_each() -> None:
     rows = [{"ruleid": n, "priority": n, "groupid": "1,2,3", "gwlist": "gw1"} for n in range(4)]
     rules = GatewayRowParser().parse_rules(rows, {"gw1"}, ())
-    priorities = {
-        key: [rule.priority for rule in decode_routing_rules(text)] for key, text in rules.items()
-    }
+    priorities = {key: [rule.priority for rule in decode_routing_rules(text)] for key, text in rules.items()}
     assert priorities == {(group, b""): [3, 2, 1, 0] for group in (1, 2, 3)}
 
 
@@ -441,8 +392,7 @@ def test_gateways_beyond_capacity_are_reported() -> None:
     (members,) = reader.parse_gateway_sets("dr_gateways", rows).values()
     assert len(members) == MAX_GATEWAYS - 1
     assert reader.errors == [
-        ("dr_gateways", MAX_GATEWAYS - left, "the limit of 4,096 gateways and carriers is reached")
-        for left in (2, 1)
+        ("dr_gateways", MAX_GATEWAYS - left, "the limit of 4,096 gateways and carriers is reached") for left in (2, 1)
     ]
 
 
@@ -471,11 +421,7 @@ def test_registrant_row_is_read_completely() -> None:
     assert [error.row for error in reader.errors] == [each["id"] for each in rows]
     assert (entry.enabled, only_gateway("registrant", row | {"state": 2}).enabled) == (True, False)
     with_defaults = only_gateway("registrant", row | {"expiry": None, "proxy": None})
-    assert (with_defaults.register, with_defaults.uri, with_defaults.number) == (
-        3_600,
-        row["registrar"],
-        4,
-    )
+    assert (with_defaults.register, with_defaults.uri, with_defaults.number) == (3_600, row["registrar"], 4)
     assert only_gateway("registrant", row | {"cluster_shtag": "vip"}).tag == "vip"
     assert (entry.uri, entry.registrar, entry.tag) == (row["proxy"], row["registrar"], "vip")
     assert (entry.name, entry.username, entry.password) == ("reg4", "4E+1us", "4.9E+3")
@@ -487,9 +433,7 @@ def test_registrant_row_is_read_completely() -> None:
         "groups": {"trunk": {"0": [entry.fields_known_to_old_versions]}},
         "later": {entry.name: entry.non_empty_optional_fields},
     }
-    group = build_gateway_set_definitions(
-        {"trunk": GatewaySetSettings(table="registrant")}, published
-    )["trunk"]
+    group = build_gateway_set_definitions({"trunk": GatewaySetSettings(table="registrant")}, published)["trunk"]
     assert group.members == [entry]
 
 
@@ -505,16 +449,8 @@ def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, s
     published = {"groups": {"trunk": {"0": [entry.fields_known_to_old_versions]}}, "later": later}
     groups = build_gateway_set_definitions({name: sets[name] for name in order}, published)
     (gateway_entry,) = groups["trunk"].members
-    assert (gateway_entry.username, gateway_entry.register, gateway_entry.aor) == (
-        "us",
-        60,
-        "sip:us@192.0.2.9",
-    )
-    assert (gateway_entry.uri, gateway_entry.prefix, gateway_entry.strip) == (
-        entry.uri,
-        entry.prefix,
-        entry.strip,
-    )
+    assert (gateway_entry.username, gateway_entry.register, gateway_entry.aor) == ("us", 60, "sip:us@192.0.2.9")
+    assert (gateway_entry.uri, gateway_entry.prefix, gateway_entry.strip) == (entry.uri, entry.prefix, entry.strip)
 
 
 def test_every_gateway_setting_has_an_entry_field() -> None:
@@ -541,9 +477,7 @@ def test_gateway_object_copies_settings_from_its_entry() -> None:
 
 def test_dispatcher_gateways_are_ordered_by_priority() -> None:
     rows = [
-        only_gateway(
-            "dispatcher", {**OPENSIPS, "id": at, "priority": at}
-        ).fields_known_to_old_versions
+        only_gateway("dispatcher", {**OPENSIPS, "id": at, "priority": at}).fields_known_to_old_versions
         for at in (2, 9, 5)
     ]
     sets = {"trunk": GatewaySetSettings(table="dispatcher")}
@@ -562,11 +496,7 @@ def test_media_relay_rows() -> None:
         {"id": 6, "socket": "udp:192.0.2.9:2224", "set_id": -1},
         {"id": 7, "socket": "udp:192.0.2.7 udp:192.0.2.8 unix:/run/engine"},
     ]
-    assert reader.parse_media_relays(rows) == [
-        "192.0.2.7:2223",
-        "192.0.2.8:22222=2",
-        "3 == 192.0.2.9:2224",
-    ]
+    assert reader.parse_media_relays(rows) == ["192.0.2.7:2223", "192.0.2.8:22222=2", "3 == 192.0.2.9:2224"]
     unix, nothing, kamailio, negative, third = reader.errors
     assert (unix.row, third.row) == (3, 7)
     assert negative == ("rtpengine", 6, "set_id -1 is negative")
@@ -574,13 +504,11 @@ def test_media_relay_rows() -> None:
     assert nothing.reason == "socket lists no media relay"
     assert kamailio.reason == "no column 'socket'"
     assert (
-        len(reader.parse_media_relays([{**rows[1], "id": n} for n in range(MAX_MEDIA_RELAYS + 1)]))
-        == MAX_MEDIA_RELAYS
+        len(reader.parse_media_relays([{**rows[1], "id": n} for n in range(MAX_MEDIA_RELAYS + 1)])) == MAX_MEDIA_RELAYS
     )
-    assert (
-        len(reader.parse_media_relays([rows[1], *[rows[0]] * MAX_MEDIA_RELAYS]))
-        == MAX_MEDIA_RELAYS - 1
-    ), "a row is never loaded partially"
+    assert len(reader.parse_media_relays([rows[1], *[rows[0]] * MAX_MEDIA_RELAYS])) == MAX_MEDIA_RELAYS - 1, (
+        "a row is never loaded partially"
+    )
 
 
 def test_empty_table_yields_empty_gateway_set():

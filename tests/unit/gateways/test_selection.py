@@ -11,12 +11,7 @@ import pytest
 from proxy.errors import ShmError, TableFull
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
-from proxy.gateways.selection import (
-    ORDER_AS_LISTED,
-    ORDER_BY_FREE_CAPACITY,
-    ORDER_BY_WEIGHT,
-    GatewaySelector,
-)
+from proxy.gateways.selection import ORDER_AS_LISTED, ORDER_BY_FREE_CAPACITY, ORDER_BY_WEIGHT, GatewaySelector
 from proxy.shm.gateway_table import (
     CALLS_ATTEMPTED_COUNTER,
     IS_DISABLED_FIELD,
@@ -35,9 +30,7 @@ def table() -> GatewayTable:
 
 
 def gateway(table: GatewayTable, name: str, **more: int) -> Gateway:
-    return Gateway(
-        GatewayEntry(name, "sip:192.0.2.1", **more), table.find_or_allocate_row(name.encode(), 1)
-    )
+    return Gateway(GatewayEntry(name, "sip:192.0.2.1", **more), table.find_or_allocate_row(name.encode(), 1))
 
 
 def gateways(table: GatewayTable, **weights: int) -> list[Gateway]:
@@ -53,12 +46,7 @@ def first_choice(
 ) -> str:
     calls = load or {}
     selection = GatewaySelector(
-        GatewaySet(members, order),
-        table,
-        random.random,
-        lambda gateway: calls.get(gateway.name, 0),
-        NOW,
-        key,
+        GatewaySet(members, order), table, random.random, lambda gateway: calls.get(gateway.name, 0), NOW, key
     )
     chosen = selection.next_gateway(NOW)
     assert chosen is not None
@@ -83,23 +71,15 @@ def test_least_loaded_gateway_is_first_and_ties_are_spread(table: GatewayTable) 
     members.append(gateway(table, "small", calls=10))
     for calls, chosen in ((8, "a"), (1, "small")):
         assert (
-            first_choice(
-                table, members, ORDER_BY_FREE_CAPACITY, {"a": 50, "b": 60, "c": 70, "small": calls}
-            )
-            == chosen
+            first_choice(table, members, ORDER_BY_FREE_CAPACITY, {"a": 50, "b": 60, "c": 70, "small": calls}) == chosen
         )
     members.append(gateway(table, "single", calls=1))
     assert first_choice(table, members[::4], ORDER_BY_FREE_CAPACITY, {"a": 1}) == "single"
 
 
 def test_failover_picks_least_loaded_remaining_gateway(table: GatewayTable) -> None:
-    members, load = (
-        GatewaySet(gateways(table, a=1, b=1, c=1), ORDER_BY_FREE_CAPACITY),
-        {"a": 70, "b": 10, "c": 50},
-    )
-    selection = GatewaySelector(
-        members, table, lambda: 0.0, lambda gateway: load[gateway.name], NOW
-    )
+    members, load = (GatewaySet(gateways(table, a=1, b=1, c=1), ORDER_BY_FREE_CAPACITY), {"a": 70, "b": 10, "c": 50})
+    selection = GatewaySelector(members, table, lambda: 0.0, lambda gateway: load[gateway.name], NOW)
     assert [each.name for _ in load if (each := selection.next_gateway(NOW))] == ["b", "c", "a"]
 
 
@@ -112,9 +92,7 @@ def test_removing_a_gateway_remaps_only_its_own_keys(table: GatewayTable) -> Non
     members = gateways(table, a=1, b=1, c=1, d=1)
     keys = [b"user%d" % number for number in range(2_000)]
     before = {key: first_choice(table, members, ORDER_BY_WEIGHT, key=key) for key in keys}
-    assert "".join(before.values())[:12] == "dbcbdcbdadac", (
-        "all versions must choose the same gateways"
-    )
+    assert "".join(before.values())[:12] == "dbcbdcbdadac", "all versions must choose the same gateways"
     shares = Counter(before.values())
     assert all(400 < share < 600 for share in shares.values())
     after = {key: first_choice(table, members[:3], ORDER_BY_WEIGHT, key=key) for key in keys}
@@ -125,9 +103,7 @@ def test_removing_a_gateway_remaps_only_its_own_keys(table: GatewayTable) -> Non
 
 def test_each_gateway_is_tried_once_lowest_priority_value_first(table: GatewayTable) -> None:
     members = [gateway(table, "spare", priority=2), *gateways(table, a=1, b=1, c=1)]
-    selection = GatewaySelector(
-        GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW
-    )
+    selection = GatewaySelector(GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW)
     chosen = [selection.next_gateway(NOW) for _ in range(5)]
     assert [member and member.name for member in chosen] == ["a", "b", "c", "spare", None]
 
@@ -152,23 +128,17 @@ def test_all_priorities_share_traffic_also_when_a_gateway_is_down(table: Gateway
     health.set_gateway_health(table, members[0].state_table_row, True, b"", NOW)
     gateway_set = GatewaySet(members, ORDER_BY_WEIGHT, balances_across_priorities=True)
     draws = iter([0.0, 0.99])
-    chosen = GatewaySelector(
-        gateway_set, table, lambda: next(draws), lambda gateway: 0, NOW
-    ).next_gateway(NOW)
+    chosen = GatewaySelector(gateway_set, table, lambda: next(draws), lambda gateway: 0, NOW).next_gateway(NOW)
     assert chosen is not None
     assert chosen.name == "c"  # although by priority it comes after b
 
 
 @pytest.mark.parametrize(("is_down", "chosen"), [(False, "a"), (True, "b")])
-def test_gateway_with_zero_weight_gets_no_calls(
-    table: GatewayTable, is_down: bool, chosen: str
-) -> None:
+def test_gateway_with_zero_weight_gets_no_calls(table: GatewayTable, is_down: bool, chosen: str) -> None:
     members = gateways(table, none=0, a=1, b=1)
     if is_down:
         health.set_gateway_health(table, members[1].state_table_row, True, b"", NOW)
-    selector = GatewaySelector(
-        GatewaySet(members, ORDER_BY_WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW
-    )
+    selector = GatewaySelector(GatewaySet(members, ORDER_BY_WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW)
     member = selector.next_gateway(NOW)
     assert member is not None
     assert member.name == chosen
@@ -176,9 +146,7 @@ def test_gateway_with_zero_weight_gets_no_calls(
 
 def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1)
-    selection = GatewaySelector(
-        GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW
-    )
+    selection = GatewaySelector(GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW)
     selection.next_gateway(NOW)
     table.write_u32(members[1].state_table_row, IS_DISABLED_FIELD, 1)
     chosen = selection.next_gateway(NOW)
@@ -209,25 +177,19 @@ def test_two_random_choices_cover_all_pairs_of_distinct_gateways(table: GatewayT
     for one, other in product(range(6), range(5)):
         draws = iter([(one + 0.5) / 6, (other + 0.5) / 5])
         free = GatewaySet(members, ORDER_BY_FREE_CAPACITY)
-        selector = GatewaySelector(
-            free, table, lambda draws=draws: next(draws), lambda gateway: 0, NOW
-        )
+        selector = GatewaySelector(free, table, lambda draws=draws: next(draws), lambda gateway: 0, NOW)
         pairs.append(tuple(member.name for member in selector.pick_two_random_gateways(members)))
     assert sorted(pairs) == sorted(permutations("abcdef", 2))
 
 
 def test_keys_are_distributed_by_weight(table: GatewayTable) -> None:
     members = gateways(table, a=1, none=0, b=3)
-    shares = Counter(
-        first_choice(table, members, ORDER_BY_WEIGHT, key=b"%d" % n) for n in range(2_000)
-    )
+    shares = Counter(first_choice(table, members, ORDER_BY_WEIGHT, key=b"%d" % n) for n in range(2_000))
     assert 1_400 < shares["b"] < 1_600
     assert "none" not in shares
 
 
-def test_failures_are_counted_per_status_code_until_slots_run_out(
-    health_table: GatewayTable,
-) -> None:
+def test_failures_are_counted_per_status_code_until_slots_run_out(health_table: GatewayTable) -> None:
     row = health_table.find_or_allocate_row(b"many", 1)
     for code in range(400, 440):
         health_table.count_failure(row, code)
@@ -281,9 +243,7 @@ def test_fast_path_selection_skips_disabled_gateway(table: GatewayTable) -> None
         default_choice = first_choice(table, members, order, key=key)
         row = table.find_row(default_choice.encode())
         table.write_u32(row, IS_DISABLED_FIELD, 1)
-        assert default_choice not in {
-            first_choice(table, members, order, key=key) for _ in range(20)
-        }
+        assert default_choice not in {first_choice(table, members, order, key=key) for _ in range(20)}
         table.write_u32(row, IS_DISABLED_FIELD, 0)
 
 
@@ -305,35 +265,20 @@ def row(health_table: GatewayTable) -> int:
     return health_table.find_row(b"north")
 
 
-def test_gateway_goes_down_after_3_misses_and_up_after_2_responses(
-    health_table: GatewayTable, row: int
-) -> None:
+def test_gateway_goes_down_after_3_misses_and_up_after_2_responses(health_table: GatewayTable, row: int) -> None:
     def missed() -> bool:
         return health.record_gateway_failure(health_table, row, b"no answer", WALL)
 
     def record_success() -> bool:
         return health.record_gateway_success(health_table, row, 5, WALL)
 
-    assert [missed(), missed(), record_success(), missed(), missed(), missed()] == [False] * 5 + [
-        True
-    ]
+    assert [missed(), missed(), record_success(), missed(), missed(), missed()] == [False] * 5 + [True]
     assert health_table.down_reason(row) == b"no answer"
     assert not health_table.is_gateway_available(row, WALL)
     assert health_table.read_u64(row, STATE_CHANGED_AT_FIELD) == WALL // 1_000
-    assert [record_success(), missed(), record_success(), record_success()] == [
-        False,
-        False,
-        False,
-        True,
-    ]
+    assert [record_success(), missed(), record_success(), record_success()] == [False, False, False, True]
     assert health_table.is_gateway_available(row, WALL)
-    assert [missed(), missed(), missed(), record_success(), record_success()] == [
-        False,
-        False,
-        True,
-        False,
-        True,
-    ]
+    assert [missed(), missed(), missed(), record_success(), record_success()] == [False, False, True, False, True]
 
 
 @pytest.mark.parametrize(
@@ -345,15 +290,11 @@ def test_ping_timeouts_are_ignored_for_gateway_that_responds_only_to_calls(
 ) -> None:
     for kind in events:
         health.record_gateway_success(health_table, row, 5, WALL, kind == "P")
-    turned = [
-        health.record_gateway_failure(health_table, row, b"", WALL, kind == "P") for kind in missed
-    ]
+    turned = [health.record_gateway_failure(health_table, row, b"", WALL, kind == "P") for kind in missed]
     assert turned == [at == turned_by for at in range(1, 6)]
 
 
-def test_one_response_allows_trial_call_to_down_gateway(
-    health_table: GatewayTable, row: int
-) -> None:
+def test_one_response_allows_trial_call_to_down_gateway(health_table: GatewayTable, row: int) -> None:
     health.set_gateway_health(health_table, row, True, b"", WALL)
     assert not health.record_gateway_success(health_table, row, 5, WALL + 1)
     assert health_table.is_gateway_available(row, WALL + 1)
@@ -376,37 +317,24 @@ def test_retry_after_pause_is_capped(health_table: GatewayTable, row: int) -> No
 
 @pytest.mark.parametrize(
     ("value", "seconds"),
-    [
-        (b"120", 120),
-        (b"18000;duration=3600", 18_000),
-        (b"5 (in a meeting)", 5),
-        (b"soon", 0),
-        (b"9" * 10, 0),
-    ],
+    [(b"120", 120), (b"18000;duration=3600", 18_000), (b"5 (in a meeting)", 5), (b"soon", 0), (b"9" * 10, 0)],
 )
 def test_retry_after_is_parsed(value: bytes, seconds: int) -> None:
     assert health.parse_retry_after(value) == seconds
 
 
-def test_health_row_is_stable_and_reused_only_when_unclaimed(
-    health_table: GatewayTable, row: int
-) -> None:
+def test_health_row_is_stable_and_reused_only_when_unclaimed(health_table: GatewayTable, row: int) -> None:
     health_table.write_u32(row, IS_DOWN_FIELD, 1)
     health_table.increment_counter(row, CALLS_ATTEMPTED_COUNTER, 3)
     for code in (486, 486, 500):
         health_table.count_failure(row, code)
     assert health_table.find_or_allocate_row(b"north", 100) == row
-    assert (
-        health_table.read_u32(row, IS_DOWN_FIELD),
-        health_table.read_counter(row, CALLS_ATTEMPTED_COUNTER),
-    ) == (
+    assert (health_table.read_u32(row, IS_DOWN_FIELD), health_table.read_counter(row, CALLS_ATTEMPTED_COUNTER)) == (
         1,
         3,
     )
     assert health_table.failures_by_code(row) == {486: 2, 500: 1}
-    others = [
-        health_table.find_or_allocate_row(*claim) for claim in ((b"a", 50), (b"b", 40), (b"c", 60))
-    ]
+    others = [health_table.find_or_allocate_row(*claim) for claim in ((b"a", 50), (b"b", 40), (b"c", 60))]
     assert sorted([row, *others]) == [0, 1, 2, 3]
     for other in others:
         health_table.increment_counter(other, CALLS_ATTEMPTED_COUNTER, 5)
@@ -415,10 +343,7 @@ def test_health_row_is_stable_and_reused_only_when_unclaimed(
             assert health_table.down_reason(other) == reason
     new_row = health_table.find_or_allocate_row(b"new", 100)
     assert new_row == others[1]
-    assert (
-        health_table.gateway_name(new_row),
-        health_table.read_counter(new_row, CALLS_ATTEMPTED_COUNTER),
-    ) == (
+    assert (health_table.gateway_name(new_row), health_table.read_counter(new_row, CALLS_ATTEMPTED_COUNTER)) == (
         b"new",
         0,
     )

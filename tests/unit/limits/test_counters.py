@@ -40,10 +40,7 @@ def test_counter_columns_are_unique():
 
 def test_released_columns_do_not_move():
     """Processes of the released version keep counting in them during an upgrade."""
-    assert (measures.BASE_COLUMN_OF_REQUESTS_RECEIVED, measures.SHM_COLUMN_AFTER_HISTOGRAMS) == (
-        256,
-        1_576,
-    )
+    assert (measures.BASE_COLUMN_OF_REQUESTS_RECEIVED, measures.SHM_COLUMN_AFTER_HISTOGRAMS) == (256, 1_576)
     assert counters.SHM_COLUMN_BY_COUNTER_NAME["core:rcv_requests"] == 0
     assert counters.SHM_COLUMN_BY_COUNTER_NAME["sipherd:upgrades_failed"] == 162
     assert [counters.shm_column_for_counter(column) for column in (255, 256)] == [255, 1_576]
@@ -53,34 +50,20 @@ def test_released_columns_do_not_move():
 
 def test_gauges_are_exactly_the_per_process_current_values():
     """All other columns are totals, which outlive the process."""
-    loads = {
-        f"load:load{minutes}{suffix}" for minutes in ("", "1m", "10m") for suffix in ("", "-all")
-    }
+    loads = {f"load:load{minutes}{suffix}" for minutes in ("", "1m", "10m") for suffix in ("", "-all")}
     others = {"tm:inuse_transactions", "shmem:max_used_size", "sipherd:streams_open"}
     others |= {"sipherd:certificate_days_left", "sipherd:webhook_waiting"}
     gauges = {
-        name
-        for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()
-        if column in counters.SHM_COLUMNS_OF_GAUGES
+        name for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items() if column in counters.SHM_COLUMNS_OF_GAUGES
     }
     assert gauges == loads | others
 
 
 def test_status_classes_map_to_their_columns():
-    assert (
-        counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_STATELESS_NXX_SENT + 1] == "sl:1xx_replies"
-    )
-    assert (
-        counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_STATELESS_NXX_SENT + 6] == "sl:6xx_replies"
-    )
-    assert (
-        counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_NXX_TRANSACTIONS + 2]
-        == "tm:2xx_transactions"
-    )
-    assert (
-        counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_NXX_TRANSACTIONS + 6]
-        == "tm:6xx_transactions"
-    )
+    assert counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_STATELESS_NXX_SENT + 1] == "sl:1xx_replies"
+    assert counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_STATELESS_NXX_SENT + 6] == "sl:6xx_replies"
+    assert counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_NXX_TRANSACTIONS + 2] == "tm:2xx_transactions"
+    assert counters.COUNTER_NAMES[counters.BASE_COLUMN_OF_NXX_TRANSACTIONS + 6] == "tm:6xx_transactions"
 
 
 def test_every_counter_is_counted_somewhere():
@@ -90,8 +73,6 @@ def test_every_counter_is_counted_somewhere():
     text = "\n".join(path.read_text() for path in sources if path.name != "counters.py")
     identifiers = set(re.findall(r"\w+", text))
     by_class = {name for name in columns() if re.match(r".*_\dXX(_SENT)?$", name)}
-    by_name = {
-        name for name, column in columns().items() if column in COUNTER_BY_REJECTION_SOURCE.values()
-    }
+    by_name = {name for name, column in columns().items() if column in COUNTER_BY_REJECTION_SOURCE.values()}
     assert {"BASE_COLUMN_OF_STATELESS_NXX_SENT", "BASE_COLUMN_OF_NXX_TRANSACTIONS"} <= identifiers
     assert sorted(columns().keys() - identifiers - by_class - by_name) == []

@@ -6,11 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.limits.algorithms import (
-    ALGORITHM_CPU_FEEDBACK,
-    ALGORITHM_SLOT_BASED_TAILDROP,
-    rate_limit_algorithm_id,
-)
+from proxy.limits.algorithms import ALGORITHM_CPU_FEEDBACK, ALGORITHM_SLOT_BASED_TAILDROP, rate_limit_algorithm_id
 from proxy.limits.overload import (
     REQUEST_KIND_COUNT,
     REQUEST_KIND_ESTABLISHED_CALL,
@@ -82,12 +78,7 @@ class Queue:
             self.now += ITERATION_S
             for _ in range(10):
                 self.number += 1
-                if (
-                    self.shedder.decide_admission(
-                        kind, load_shedding_hash(b"%064d" % self.number, 1)
-                    )
-                    == VERDICT_ADMIT
-                ):
+                if self.shedder.decide_admission(kind, load_shedding_hash(b"%064d" % self.number, 1)) == VERDICT_ADMIT:
                     self.waiting += ITERATION_S * load / 10
             standing_delay = self.waiting = max(self.waiting - ITERATION_S, 0.0)
             self.shedder.observe_queue_delay(self.waiting, standing_delay, self.now)
@@ -127,9 +118,7 @@ def test_less_important_requests_are_shed_first(delays, offered):
 @given(st.lists(st.floats(0, 1), min_size=60, max_size=60), st.floats(0, 0.5))
 def test_longer_queues_shed_more(delays, more):
     lighter = loaded_shedder(sorted(delays), {REQUEST_KIND_NEW_INVITE: 1})
-    longer = loaded_shedder(
-        [delay + more for delay in sorted(delays)], {REQUEST_KIND_NEW_INVITE: 1}
-    )
+    longer = loaded_shedder([delay + more for delay in sorted(delays)], {REQUEST_KIND_NEW_INVITE: 1})
     assert longer.shed_fraction >= lighter.shed_fraction - 1e-9
 
 
@@ -144,16 +133,12 @@ def test_maximum_pressure_sheds_all_new_requests():
 def test_nothing_is_shed_without_a_standing_queue():
     load_shedder = shedder()
     for number in range(1_000):
-        standing_delay = (
-            1.0 if number % 10 else 0.0
-        )  # bursts that are over within a tenth of a second
+        standing_delay = 1.0 if number % 10 else 0.0  # bursts that are over within a tenth of a second
         load_shedder.observe_queue_delay(1.0, standing_delay, number * ITERATION_S)
     assert load_shedder.shed_fraction == 0
     for waited, is_active in ((0.5, False), (0.6, True), (0.0, False)):
         load_shedder.observe_queue_delay(waited, 0.0, 1_001 * ITERATION_S)
-        assert load_shedder.is_shedding == is_active, (
-            "only a request that has waited very long is shed"
-        )
+        assert load_shedder.is_shedding == is_active, "only a request that has waited very long is shed"
 
 
 def test_pressure_follows_the_delay_and_its_change_and_then_decays():
@@ -168,10 +153,7 @@ def test_pressure_follows_the_delay_and_its_change_and_then_decays():
     ]
     for number, (standing_delay, pressure, is_active) in enumerate(steps, 1):
         load_shedder.observe_queue_delay(standing_delay, standing_delay, number / 10)
-        assert (load_shedder.shed_fraction, load_shedder.is_shedding) == (
-            pytest.approx(pressure),
-            is_active,
-        )
+        assert (load_shedder.shed_fraction, load_shedder.is_shedding) == (pytest.approx(pressure), is_active)
 
 
 def test_double_load_is_shed_to_a_steady_delay():
@@ -212,9 +194,7 @@ def test_retransmission_gets_the_same_verdict_as_the_original():
 
 
 def test_draws_are_spread_evenly():
-    below = sum(
-        load_shedding_hash(REQUEST % (number, number), 3) >> 16 < 16_384 for number in range(4_000)
-    )
+    below = sum(load_shedding_hash(REQUEST % (number, number), 3) >> 16 < 16_384 for number in range(4_000))
     assert 850 < below < 1_150
 
 
@@ -240,9 +220,7 @@ def test_kernel_drops_count_as_shed_requests():
         assert load_shedder.silent_drop_fraction == pytest.approx(silent, abs=1e-4)
     for now in (2.0, 3.0):
         load_shedder.observe_queue_delay(0.0, 0.0, now)
-    assert load_shedder.silent_drop_fraction == 0, (
-        "at low load, every shed request gets a response again"
-    )
+    assert load_shedder.silent_drop_fraction == 0, "at low load, every shed request gets a response again"
     load_shedder.add_kernel_drops_to_shed_count(16)
     load_shedder.observe_queue_delay(0.0, 0.0, 3.1)
     assert load_shedder.silent_drop_fraction == pytest.approx(6 / 16 / 2)
@@ -263,10 +241,7 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
     for age_ms in (0, 49, 51, 400):
         load_shedder.flag_message_if_queued_too_long(10**12 - age_ms * 10**6)
         verdicts.append(load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF))
-        assert (
-            load_shedder.decide_admission(REQUEST_KIND_ESTABLISHED_CALL, 0xFFFFFFFF)
-            == VERDICT_ADMIT
-        )
+        assert load_shedder.decide_admission(REQUEST_KIND_ESTABLISHED_CALL, 0xFFFFFFFF) == VERDICT_ADMIT
     assert verdicts == [VERDICT_ADMIT, VERDICT_ADMIT, VERDICT_REJECT, VERDICT_REJECT]
     load_shedder.flag_message_if_queued_too_long(0)  # unknown arrival time
     assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == VERDICT_ADMIT
@@ -312,9 +287,7 @@ def test_registration_refreshes_are_shed_last():
     load_shedder.observe_queue_delay(0.0, 0.0, 13.0)
     others = (load_shedder.shed_fraction * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
     assert load_shedder.hash_threshold_for_shedding(REQUEST_KIND_OPTIONS) == 65_536
-    assert load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE) == pytest.approx(
-        65_536 * others, abs=2
-    )
+    assert load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE) == pytest.approx(65_536 * others, abs=2)
     assert load_shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) == 0
 
 
@@ -326,9 +299,7 @@ def test_old_traffic_does_not_affect_the_thresholds():
         load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF)
         load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
         load_shedder.shed_fraction = 0.5
-    assert (
-        abs(load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE) - 65_536 * 0.46) < 655
-    )
+    assert abs(load_shedder.hash_threshold_for_shedding(REQUEST_KIND_NEW_INVITE) - 65_536 * 0.46) < 655
 
 
 def test_new_rules_take_effect_at_once():
@@ -369,12 +340,7 @@ def test_load_below_the_target_drops_nothing_and_causes_no_windup():
 
 
 def test_second_gain_is_proportional_and_third_is_derivative():
-    assert (
-        run_pid_controller_step(
-            PidGains(0.0, -50.0, 0.0), 0.5, 0.7, PidControllerState(-0.3, -0.1)
-        )[0]
-        == 1_000
-    )
+    assert run_pid_controller_step(PidGains(0.0, -50.0, 0.0), 0.5, 0.7, PidControllerState(-0.3, -0.1))[0] == 1_000
     gains = PidGains(0.0, 0.0, -100.0)
     rate, state = run_pid_controller_step(gains, 0.5, 0.6, PidControllerState())
     assert (rate, run_pid_controller_step(gains, 0.5, 0.6, state)[0]) == (1_000, 0)
@@ -400,18 +366,13 @@ def test_a_controller_settles_where_the_load_is_on_target():
     """The load follows what is admitted; the offered load is twice the target."""
     state, rate = PidControllerState(), 0
     for _ in range(200):
-        rate, state = run_pid_controller_step(
-            PidGains(), 0.5, 1.0 - rate / DROP_RATE_100_PERCENT, state
-        )
+        rate, state = run_pid_controller_step(PidGains(), 0.5, 1.0 - rate / DROP_RATE_100_PERCENT, state)
     assert abs(rate - DROP_RATE_100_PERCENT / 2) < 200
 
 
 def test_restarted_timekeeper_resumes_the_current_drop_rate():
     gains = PidGains()
-    assert (
-        run_pid_controller_step(gains, 0.5, 0.5, controller_state_from_drop_rate(gains, 4000))[0]
-        == 4000
-    )
+    assert run_pid_controller_step(gains, 0.5, 0.5, controller_state_from_drop_rate(gains, 4000))[0] == 4000
     assert (
         controller_state_from_drop_rate(PidGains(0.0), 4000)
         == controller_state_from_drop_rate(PidGains(25.0), 4000)
@@ -438,9 +399,7 @@ def test_previous_interval_is_weighted_by_its_remaining_overlap(previous, curren
 def test_a_share_is_spread_evenly(first, part, whole):
     """Any run of consecutive numbers admits the given fraction, give or take a few."""
     run = 500
-    admitted = sum(
-        is_in_sampled_fraction(number, part, whole) for number in range(first, first + run)
-    )
+    admitted = sum(is_in_sampled_fraction(number, part, whole) for number in range(first, first + run))
     assert abs(admitted - run * min(part / whole, 1)) <= 4
 
 

@@ -3,12 +3,7 @@ import ipaddress
 import pytest
 
 from proxy.constants import TLS
-from proxy.limits.source_keys import (
-    TrustedNetworks,
-    format_source_key,
-    parse_source_key,
-    source_key_from_sockaddr,
-)
+from proxy.limits.source_keys import TrustedNetworks, format_source_key, parse_source_key, source_key_from_sockaddr
 from proxy.sip.address import address_with_transport, parse_address
 
 
@@ -31,11 +26,7 @@ def test_a_source_is_an_address_or_a_network(address, text):
 
 
 @pytest.mark.parametrize(
-    "host",
-    [
-        *("192.0.2.1", "::ffff:192.0.2.1", "2001:db8:1:2:3:4:5:6", "::1", "::2.3.4.5"),
-        "2001:db8::ffff:192.0.2.1",
-    ],
+    "host", [*("192.0.2.1", "::ffff:192.0.2.1", "2001:db8:1:2:3:4:5:6", "::1", "::2.3.4.5"), "2001:db8::ffff:192.0.2.1"]
 )
 def test_source_from_a_sockaddr_matches_source_from_text(host):
     address = parse_address(host.encode(), 5060)
@@ -52,10 +43,7 @@ def test_invalid_source_text_is_rejected(text):
 
 def test_trusted_networks():
     trusted = TrustedNetworks(
-        map(
-            ipaddress.ip_network,
-            ["10.0.0.0/8", "192.0.2.7/32", "2001:db8::/32", "2001:db9:0:1:2::/80"],
-        )
+        map(ipaddress.ip_network, ["10.0.0.0/8", "192.0.2.7/32", "2001:db8::/32", "2001:db9:0:1:2::/80"])
     )
     for member in ("10.0.0.0", "10.255.255.255", "192.0.2.7", "2001:db8:ffff::1", "2001:db9:0:1::"):
         assert parse_source_key(member) in trusted, member
@@ -63,8 +51,6 @@ def test_trusted_networks():
         assert parse_source_key(other) not in trusted, other
     assert parse_source_key("10.0.0.1") not in TrustedNetworks([])
     mapped = TrustedNetworks([ipaddress.ip_network("::ffff:10.0.0.0/104")])
-    is_trusted = [
-        parse_source_key(ip) in mapped for ip in ("10.0.0.0", "10.255.0.1", "11.0.0.0", "::1")
-    ]
+    is_trusted = [parse_source_key(ip) in mapped for ip in ("10.0.0.0", "10.255.0.1", "11.0.0.0", "::1")]
     assert is_trusted == [True, True, False, False]
     assert parse_source_key("::1") in TrustedNetworks([ipaddress.ip_network("::1/128")])

@@ -40,10 +40,7 @@ class SimulatedServer:
     def run_load(self, seconds: float, *options: Any) -> dict[str, Any]:
         calls = round(RATE * seconds)
         self.clock.sleep(seconds)
-        self.work += [
-            (0.0, calls * self.us / 1e6),
-            (self.clock.now + 30, calls * self.later_us / 1e6),
-        ]
+        self.work += [(0.0, calls * self.us / 1e6), (self.clock.now + 30, calls * self.later_us / 1e6)]
         self.cdrs += round(calls * self.cdrs_per_call)
         resent = calls if options and options[1] > self.highest_rate else 0
         if resent:  # an overloaded server does not recover
@@ -105,11 +102,7 @@ def test_search_ends_just_below_the_highest_rate(clock, highest):
         server.highest_rate = highest
         return server
 
-    assert (
-        highest / capacity.RATE_SEARCH_PRECISION_FACTOR
-        <= capacity.find_sustained_rate(start_server, 2.0)
-        <= highest
-    )
+    assert highest / capacity.RATE_SEARCH_PRECISION_FACTOR <= capacity.find_sustained_rate(start_server, 2.0) <= highest
 
 
 def test_variants_of_the_tutorials_policy_can_be_derived():

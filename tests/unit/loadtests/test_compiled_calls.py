@@ -11,9 +11,7 @@ CALLS_PER_SWEEP = 8
 
 
 @pytest.mark.compiled
-@pytest.mark.parametrize(
-    "operation", ["provider-phone", "provider-carrier", "provider-hidden", "trunk"]
-)
+@pytest.mark.parametrize("operation", ["provider-phone", "provider-carrier", "provider-hidden", "trunk"])
 def test_no_project_code_is_interpreted_for_each_call(operation, tmp_path, monkeypatch):
     """The timekeeper's scheduling is interpreted, but runs only a few times per sweep."""
     for module in (event_loop, process):  # the benchmark replaces their clocks

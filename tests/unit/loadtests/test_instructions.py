@@ -46,9 +46,7 @@ INSTRUCTION_LIMITS = {
 def costs(tmp_path_factory):
     """Return the instruction count of one operation of each kind."""
     profiles = run_profiler(tuple(INSTRUCTION_LIMITS), 1, tmp_path_factory.mktemp("profiles"))
-    return {
-        operation: instructions_per_operation(profile, 1) for operation, profile in profiles.items()
-    }
+    return {operation: instructions_per_operation(profile, 1) for operation, profile in profiles.items()}
 
 
 @pytest.mark.skipif(proxy.sip.message.__file__.endswith(".py"), reason="needs the compiled modules")
@@ -57,9 +55,7 @@ def costs(tmp_path_factory):
     (platform.machine(), platform.python_version()) != ("x86_64", "3.11.2"),
     reason="counted with Debian 12's Python on x86-64",
 )
-@pytest.mark.skipif(
-    "avx2" not in Path("/proc/cpuinfo").read_text(), reason="libc copies differently without AVX2"
-)
+@pytest.mark.skipif("avx2" not in Path("/proc/cpuinfo").read_text(), reason="libc copies differently without AVX2")
 @pytest.mark.parametrize("operation", INSTRUCTION_LIMITS)
 def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
     cost = costs[operation]
@@ -91,9 +87,7 @@ def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
 
     counts: list[int] = []
     monkeypatch.setattr(
-        ValgrindInstructionCounter,
-        "send_request_to_valgrind",
-        lambda _, request: counts.append(request),
+        ValgrindInstructionCounter, "send_request_to_valgrind", lambda _, request: counts.append(request)
     )
     for loop in (tcp_tls_benchmark.worker_loop, tcp_tls_benchmark.event_loop):
         monkeypatch.setattr(loop, "time", loop.time)  # the simulation replaces the clock

@@ -7,11 +7,7 @@ from importlib.util import find_spec
 import pytest
 
 from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline, percentile
-from loadtests.results.resource_samples import (
-    ResourceSample,
-    compute_rise_of_trend_line,
-    growth_in_second_half_of_run,
-)
+from loadtests.results.resource_samples import ResourceSample, compute_rise_of_trend_line, growth_in_second_half_of_run
 
 
 def run() -> Timeline:
@@ -39,9 +35,7 @@ def test_chart_is_a_png(tmp_path):
     assert plain.startswith(b"\x89PNG")
     timeline.stats_per_second.append(PerSecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
     draw_timeline(timeline, tmp_path / "run.png", "a run")
-    assert len((tmp_path / "run.png").read_bytes()) > len(plain), (
-        "the chart has an extra panel for events"
-    )
+    assert len((tmp_path / "run.png").read_bytes()) > len(plain), "the chart has an extra panel for events"
 
 
 # -- Growth of sampled values ---------------------------------------------------------------------
@@ -73,8 +67,5 @@ def test_growth_uses_the_second_half_and_only_continuous_processes():
     assert growth_in_second_half_of_run(
         [*samples, *later, sample(19.0, worker=10_000)], lambda s: s.memory_by_process
     ) == {"worker": 0}
-    assert growth_in_second_half_of_run(later, lambda s: s.open_fds_by_process) == {
-        "worker": 0,
-        "other": 0,
-    }
+    assert growth_in_second_half_of_run(later, lambda s: s.open_fds_by_process) == {"worker": 0, "other": 0}
     assert growth_in_second_half_of_run([], lambda s: s.memory_by_process) == {}

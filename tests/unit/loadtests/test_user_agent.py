@@ -32,9 +32,7 @@ def socket_at(address: str) -> SharedPhoneSocket:
 def call() -> OutgoingCall:
     credentials = Credentials("a", "p")
     line = socket_at("192.0.2.1:5070")
-    return OutgoingCall(
-        line, "b", "answer", TrafficCounters(), random.Random(1), credentials, "example.com"
-    )
+    return OutgoingCall(line, "b", "answer", TrafficCounters(), random.Random(1), credentials, "example.com")
 
 
 def parsed(text: str) -> ReceivedSipMessage:
@@ -57,30 +55,12 @@ def sent_at(timers: RetransmissionTimers) -> list[float]:
 
 
 def test_invite_is_retransmitted_by_timer_a_until_timer_b():
-    assert sent_at(RetransmissionTimers(10.0, is_invite=True)) == [
-        10.5,
-        11.5,
-        13.5,
-        17.5,
-        25.5,
-        41.5,
-    ]
+    assert sent_at(RetransmissionTimers(10.0, is_invite=True)) == [10.5, 11.5, 13.5, 17.5, 25.5, 41.5]
     assert RetransmissionTimers(10.0, is_invite=True).deadline == 10.0 + TRANSACTION_TIMEOUT_S
 
 
 def test_non_invite_is_retransmitted_by_timer_e_until_timer_f():
-    assert sent_at(RetransmissionTimers(0.0)) == [
-        0.5,
-        1.5,
-        3.5,
-        7.5,
-        11.5,
-        15.5,
-        19.5,
-        23.5,
-        27.5,
-        31.5,
-    ]
+    assert sent_at(RetransmissionTimers(0.0)) == [0.5, 1.5, 3.5, 7.5, 11.5, 15.5, 19.5, 23.5, 27.5, 31.5]
 
 
 def test_nothing_is_retransmitted_before_it_is_due():
@@ -133,9 +113,7 @@ def test_digest_as_in_rfc_7616(algorithm):
 
 
 def test_challenge_with_an_unknown_algorithm_is_not_accepted():
-    challenge = (
-        b'SIP/2.0 407 No\r\nProxy-Authenticate: Digest realm="x", nonce="y", algorithm=X\r\n\r\n'
-    )
+    challenge = b'SIP/2.0 407 No\r\nProxy-Authenticate: Digest realm="x", nonce="y", algorithm=X\r\n\r\n'
     assert not Credentials("a", "b").store_challenge(ReceivedSipMessage(challenge))
 
 
@@ -143,9 +121,7 @@ def answered(text: str, address: str = "192.0.2.2:5080") -> ReceivedSipMessage:
     """Return the callee's 200 OK, record-routed through two proxies."""
     routes = "Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\n"
     invite = ReceivedSipMessage(text.replace("Max-Forwards", f"{routes}Max-Forwards", 1).encode())
-    challenge = build_response(
-        socket_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>"
-    )
+    challenge = build_response(socket_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>")
     return ReceivedSipMessage(challenge.encode())
 
 
@@ -178,9 +154,7 @@ def test_callee_builds_its_bye_from_the_invite(call):
     routes = "Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\n"
     text = call.transaction.request_text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
     invite = ReceivedSipMessage(text.encode())
-    bye = parsed(
-        Dialog.for_callee(invite, "totag").build_in_dialog_request(call.phone_socket, "BYE")
-    )
+    bye = parsed(Dialog.for_callee(invite, "totag").build_in_dialog_request(call.phone_socket, "BYE"))
     assert target(bye) == "sip:a@192.0.2.1:5070"
     assert bye.header_values("route") == ["<sip:p2;lr>", "<sip:p1;lr>"]
     assert bye.get("from") == f"{invite.get('to')};tag=totag"
@@ -190,10 +164,7 @@ def test_callee_builds_its_bye_from_the_invite(call):
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
 def test_hop_by_hop_ack_and_cancel_match_the_invite(call, method):
     invite = call.transaction.request_text
-    sent, packet = (
-        parsed(invite),
-        parsed(build_cancel_or_failure_ack(call.phone_socket, method, invite)),
-    )
+    sent, packet = (parsed(invite), parsed(build_cancel_or_failure_ack(call.phone_socket, method, invite)))
     for name in ("via", "from", "call-id", "to"):
         assert packet.get(name) == sent.get(name)
     assert target(packet) == target(sent)

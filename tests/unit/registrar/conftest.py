@@ -24,10 +24,7 @@ NOW = 1_000_000
 
 
 def register(
-    *lines: bytes,
-    cseq: int = 1,
-    call_id: bytes = b"c1@phone",
-    to: bytes = b"<sip:alice@example.com>",
+    *lines: bytes, cseq: int = 1, call_id: bytes = b"c1@phone", to: bytes = b"<sip:alice@example.com>"
 ) -> Message:
     """Return a REGISTER with the given extra header lines."""
     head = (

@@ -40,16 +40,7 @@ HOSTILE = [
 ]
 TEXT = st.one_of(st.binary(max_size=80), st.sampled_from(HOSTILE))
 U16, U32 = st.integers(0, 2**16 - 1), st.integers(0, 2**32 - 1)
-STRINGS = (
-    "contact",
-    "call_id",
-    "received",
-    "path",
-    "socket",
-    "instance",
-    "user_agent",
-    "sharing_tag",
-)
+STRINGS = ("contact", "call_id", "received", "path", "socket", "instance", "user_agent", "sharing_tag")
 NUMBERS = ("cseq", "expires_at", "modified_at", "allowed_methods_mask", "reg_id")
 
 
@@ -68,9 +59,7 @@ def bindings(draw: st.DrawFn) -> Binding:
 
 def phone() -> Binding:
     """Return the binding of a typical desk phone behind NAT."""
-    binding = Binding(
-        b"sip:alice@192.168.1.10:5060;transport=udp;ob", b"3848276298220188511@192.168.1.10", 5
-    )
+    binding = Binding(b"sip:alice@192.168.1.10:5060;transport=udp;ob", b"3848276298220188511@192.168.1.10", 5)
     binding.received = b"203.0.113.77:40123"
     binding.socket = b"192.0.2.1:5060"
     binding.instance = b"<urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6>"
@@ -93,27 +82,15 @@ def test_round_trip(stored):
     payload = encode_bindings(stored)
     read = decode_bindings(payload)
     for old, new in zip(stored, read, strict=True):
-        for name in (
-            *STRINGS,
-            *NUMBERS,
-            "replication_version",
-            "flags",
-            "origin_node",
-            "q",
-            "is_unresponsive",
-        ):
+        for name in (*STRINGS, *NUMBERS, "replication_version", "flags", "origin_node", "q", "is_unresponsive"):
             assert getattr(old, name) == getattr(new, name), name
     assert read == stored
     assert encode_bindings(read) == payload
     assert binding_count(payload) == len(stored)
-    assert highest_replication_version(payload, len(stored)) == max(
-        b.replication_version for b in stored
-    )
+    assert highest_replication_version(payload, len(stored)) == max(b.replication_version for b in stored)
     assert next_binding_cleanup_time(payload, len(stored)) == min(map(due, stored))
     units = sum(not b.flags & TOMBSTONE_FLAG for b in stored)
-    assert count_bindings_without_tombstones(payload, len(stored)) == (
-        units or COUNT_INCREMENT_PER_UNREGISTERED_AOR
-    )
+    assert count_bindings_without_tombstones(payload, len(stored)) == (units or COUNT_INCREMENT_PER_UNREGISTERED_AOR)
     assert count_live_bindings(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
 
 
@@ -131,16 +108,11 @@ def test_fields_of_a_later_version_are_preserved():
         assert decode_bindings(copy_with_refreshed_binding(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[
             order.index(two)
         ].optional_fields
-    binding.contact, binding.optional_fields = (
-        two.contact,
-        dict(reversed(two.optional_fields.items())),
-    )
+    binding.contact, binding.optional_fields = (two.contact, dict(reversed(two.optional_fields.items())))
     assert encode_bindings([binding]) == encode_bindings([two]), "nodes compare the encoded bytes"
     cut = encode_bindings([two])[:-1]
     (read,) = decode_bindings(cut[:4] + len(cut).to_bytes(4, "little") + cut[8:])
-    assert (read.contact, read.optional_fields) == (two.contact, {}), (
-        "unreadable extensions do not lose the contact"
-    )
+    assert (read.contact, read.optional_fields) == (two.contact, {}), "unreadable extensions do not lose the contact"
 
 
 def test_patching_is_encoding_with_those_fields_changed():
@@ -152,9 +124,7 @@ def test_patching_is_encoding_with_those_fields_changed():
     two.replication_version, two.expires_at, two.cseq, two.modified_at = 99 << 16, 3_000, 6, 1_500
     two.allowed_methods_mask, two.origin_node = 5951, 7
     for two.q in (500, 0, -1):
-        patched = copy_with_refreshed_binding(
-            payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7
-        )
+        patched = copy_with_refreshed_binding(payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7)
         assert patched == encode_bindings([binding, two])
 
 
@@ -169,9 +139,7 @@ def test_a_contact_is_found_by_its_bytes():
 
 def due(binding: Binding) -> int:
     if binding.flags & TOMBSTONE_FLAG:
-        return min(
-            (binding.replication_version >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES
-        )
+        return min((binding.replication_version >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES)
     return binding.expires_at or NEVER_EXPIRES
 
 
@@ -201,8 +169,7 @@ IMPOSSIBLE_VERSION = encode_bindings([phone()])[:8] + b"\xff" * 8 + encode_bindi
 
 
 @pytest.mark.parametrize(
-    "broken",
-    [b"", bytes(8), b"\1\0\0\0\x08\0\0\0", encode_bindings([phone()]) + b"x", IMPOSSIBLE_VERSION],
+    "broken", [b"", bytes(8), b"\1\0\0\0\x08\0\0\0", encode_bindings([phone()]) + b"x", IMPOSSIBLE_VERSION]
 )
 def test_invalid_record_is_rejected(broken):
     assert binding_count(broken) == -1
@@ -213,9 +180,7 @@ def test_invalid_record_is_rejected(broken):
 def test_all_layout_fields_of_a_record_are_validated():
     """These are format, binding count, length, and each binding's string offset and lengths."""
     payload = encode_bindings([phone(), phone()])
-    raised = [
-        payload[:at] + bytes([payload[at] + 1 & 255]) + payload[at + 1 :] for at in range(120)
-    ]
+    raised = [payload[:at] + bytes([payload[at] + 1 & 255]) + payload[at + 1 :] for at in range(120)]
     checked = {at for at in range(120) if binding_count(raised[at]) < 0}
     each = {*range(28, 32), *range(38, 54)}
     assert checked == {0, 1, *range(4, 8), *(8 + at for at in each), *(64 + at for at in each)}
@@ -244,8 +209,7 @@ def test_record_size_limits(count, name, value, fits):
 
 
 @pytest.mark.parametrize(
-    ("q", "text"),
-    [(0, b"0"), (1, b"0.001"), (100, b"0.1"), (500, b"0.5"), (750, b"0.75"), (1000, b"1")],
+    ("q", "text"), [(0, b"0"), (1, b"0.001"), (100, b"0.1"), (500, b"0.5"), (750, b"0.75"), (1000, b"1")]
 )
 def test_q_value_is_formatted_per_the_grammar(q, text):
     assert format_q(q) == text
@@ -267,7 +231,4 @@ def test_permanent_binding_is_counted_and_never_expires():
     binding, two = phone(), phone()
     two.expires_at = 0
     payload = encode_bindings([binding, two])
-    assert (count_live_bindings(payload, 2, 1_999), next_binding_cleanup_time(payload, 2)) == (
-        2,
-        2_000,
-    )
+    assert (count_live_bindings(payload, 2, 1_999), next_binding_cleanup_time(payload, 2)) == (2, 2_000)

@@ -23,9 +23,7 @@ def domains():
         machine_host_names=[b"sip1.example.net", b"example.org", b"sip.sub.net"],
     )
     listed = (b" Listed.NET. ", None, b"0"), (b"192.0.2.9", None, b""), (None, b"", b"1")
-    local_domains.load_rows(
-        [*listed, (b"sub.net", b"x", b"2"), (b"null.net", None, None), (b"no.net", b"", b"")]
-    )
+    local_domains.load_rows([*listed, (b"sub.net", b"x", b"2"), (b"null.net", None, None), (b"no.net", b"", b"")])
     assert b"" not in local_domains.served
     return local_domains
 
@@ -69,16 +67,10 @@ def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
     for host in (b"sip1.example.net", b"sip2.example.net", b"a.sub.net"):
         assert domains.is_local_host(host)
     domains.load_rows([])
-    for host, is_ours in (
-        (b"sip2.example.net", True),
-        (b"example.com", True),
-        (b"a.sub.net", False),
-    ):
+    for host, is_ours in ((b"sip2.example.net", True), (b"example.com", True), (b"a.sub.net", False)):
         assert domains.is_local_host(host) == is_ours
     assert (
-        Domains([b"192.0.2.1", b"192.0.2.2"], machine_host_names=[b"sip1"]).local_domain_for_host(
-            b"sip1"
-        )
+        Domains([b"192.0.2.1", b"192.0.2.2"], machine_host_names=[b"sip1"]).local_domain_for_host(b"sip1")
         == b"192.0.2.1"
     )
 
@@ -105,13 +97,8 @@ def test_alternative_aors_in_other_domains(names, use_domain, uri, keys):
 
 
 def test_number_of_domains_searched_is_limited():
-    domains = Domains(
-        [b"d%d.example" % number for number in range(1_000)], has_per_domain_users=False
-    )
-    assert (
-        len(domains.alternative_aor_keys(parse_uri(b"sip:bob@d999.example")))
-        == MAX_FALLBACK_LOOKUP_DOMAINS
-    )
+    domains = Domains([b"d%d.example" % number for number in range(1_000)], has_per_domain_users=False)
+    assert len(domains.alternative_aor_keys(parse_uri(b"sip:bob@d999.example"))) == MAX_FALLBACK_LOOKUP_DOMAINS
 
 
 def test_lookup_in_other_domains_also_filters_by_method(registrar):
@@ -182,12 +169,7 @@ def test_register_requires_a_local_request_uri(registrar, uri, status):
 @pytest.mark.parametrize(
     "to",
     [
-        *(
-            b"alice@example.com:5090",
-            b"%61lice@192.0.2.1",
-            b"alice@192.0.2.1",
-            b"%2B49@example.com",
-        ),
+        *(b"alice@example.com:5090", b"%61lice@192.0.2.1", b"alice@192.0.2.1", b"%2B49@example.com"),
         b"%61lice@example.com",  # same as the current AoR
     ],
 )
@@ -206,10 +188,7 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
     moved = registrar.bindings(registrar.rules.domains.aor_key_for_uri(uri))
     assert [binding.replication_version >> 16 for binding in moved] == [NOW * 1000] * 2
     result = registrar.register(contact(1), **phone, cseq=6)
-    assert sorted(registrar.contacts(result.aor)) == [
-        b"sip:alice@198.51.100.1",
-        b"sip:alice@198.51.100.2",
-    ]
+    assert sorted(registrar.contacts(result.aor)) == [b"sip:alice@198.51.100.1", b"sip:alice@198.51.100.2"]
     assert old_to == result.aor or registrar.contacts(old_to) == []
     assert len(registrar.new_registrar().lookup_targets(uri, "INVITE", NOW)) == 2
 
@@ -255,14 +234,7 @@ def test_zero_disables_the_configurable_limits():
 
 @pytest.mark.parametrize(
     ("minimum", "requested", "is_too_brief"),
-    [
-        (60, 0, False),
-        (60, 1, True),
-        (60, 59, True),
-        (60, 60, False),
-        (7200, 3599, True),
-        (7200, 3600, False),
-    ],
+    [(60, 0, False), (60, 1, True), (60, 59, True), (60, 60, False), (7200, 3599, True), (7200, 3600, False)],
 )
 def test_interval_too_brief_follows_the_rfc(minimum, requested, is_too_brief):
     rules = RegistrarRules([], min_expires=minimum, default_expires=7200)
@@ -282,27 +254,19 @@ def test_jitter_only_shortens_and_never_below_the_minimum(requested, jitter, ran
 
 def test_allow_header_maps_to_the_opensips_method_mask():
     assert methods_mask(b"INVITE, ACK, CANCEL, OPTIONS, BYE, INFO") == 63
-    assert (
-        methods_mask(b"INVITE,ACK,CANCEL,OPTIONS,BYE,INFO,REFER,NOTIFY,SUBSCRIBE,MESSAGE") == 5951
-    )
+    assert methods_mask(b"INVITE,ACK,CANCEL,OPTIONS,BYE,INFO,REFER,NOTIFY,SUBSCRIBE,MESSAGE") == 5951
     names = b"INVITE CANCEL ACK BYE INFO OPTIONS UPDATE REGISTER MESSAGE SUBSCRIBE NOTIFY PRACK"
     bits = [methods_mask(name) for name in (*names.split(), b"REFER", b"PUBLISH", b"OTHER")]
     assert bits == [1 << bit for bit in range(15)], "the same bits as in OpenSIPS' rows"
     assert methods_mask(b"invite") == OTHER_METHOD_BIT  # methods are case-sensitive
     assert methods_mask(b"INVITE, INVITE, DO, QAUTH") == 1 | OTHER_METHOD_BIT
-    assert (
-        methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS_MASK
-    )  # an empty list allows all
+    assert methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS_MASK  # an empty list allows all
     assert methods_mask(b"'; DROP TABLE x; --") == OTHER_METHOD_BIT
     assert ALL_METHODS_MASK & OTHER_METHOD_BIT
 
 
-@pytest.mark.parametrize(
-    ("use_domain", "aor"), [(False, b"alice@example.com"), (True, b"alice@elsewhere.org")]
-)
-def test_any_domain_registers_a_foreign_user_but_keeps_the_domain_foreign(
-    registrar, use_domain, aor
-):
+@pytest.mark.parametrize(("use_domain", "aor"), [(False, b"alice@example.com"), (True, b"alice@elsewhere.org")])
+def test_any_domain_registers_a_foreign_user_but_keeps_the_domain_foreign(registrar, use_domain, aor):
     registrar.use(any_domain=True, use_domain=use_domain)
     request = register(C1, to=b"<sip:alice@elsewhere.org>")
     data = request.data.replace(b"sip:example.com", b"sip:third.org", 1)

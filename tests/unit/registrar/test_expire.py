@@ -6,11 +6,7 @@ import pytest
 
 from proxy.errors import LockTimeout
 from proxy.registrar.binding import Binding
-from proxy.registrar.expire import (
-    BindingExpiryCutoffs,
-    expire_bindings,
-    expiry_cutoffs_without_cluster,
-)
+from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, expiry_cutoffs_without_cluster
 from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.lookup import lookup
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
@@ -38,9 +34,7 @@ def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
     registrar.register(b"Contact: <sip:a@h1>;expires=100")
     for node, expired_count in ((2, 0), (1, 1)):
         cutoffs = BindingExpiryCutoffs(node, NOW + 110, 30, 0)
-        assert (
-            cutoffs.is_expired(NOW + 100, origin_node=1) == expired_count
-        )  # the event history uses this check
+        assert cutoffs.is_expired(NOW + 100, origin_node=1) == expired_count  # the event history uses this check
         assert expire_bindings(registrar.table, AOR, cutoffs) == expired_count
         assert not cutoffs.is_expired(0, origin_node=1)  # a permanent binding
     assert expiry_cutoffs_without_cluster(1, NOW).is_expired(NOW, origin_node=1)
@@ -52,13 +46,7 @@ def test_concurrent_refresh_wins_over_expiry(registrar):
     registrar.table.competing_write = lambda: registrar.register(BOTH, cseq=2, now=NOW + 99)
     registrar.table.race_count = 1
     assert (
-        expire_bindings(
-            registrar.table,
-            AOR,
-            expiry_cutoffs_without_cluster(1, NOW + 150),
-            registrar.error_counts,
-        )
-        == 0
+        expire_bindings(registrar.table, AOR, expiry_cutoffs_without_cluster(1, NOW + 150), registrar.error_counts) == 0
     )
     assert len(registrar.contacts()) == 2
     assert registrar.error_counts.commit_conflicts == 1
@@ -80,12 +68,7 @@ def test_an_unreadable_record_is_removed(registrar):
         lambda: table.commit(AOR, table.read_with_cas_token(AOR)[1], b"more", NOW, 1),
         1,
     )
-    assert (
-        expire_bindings(
-            registrar.table, AOR, expiry_cutoffs_without_cluster(1, NOW), registrar.error_counts
-        )
-        == 0
-    )
+    assert expire_bindings(registrar.table, AOR, expiry_cutoffs_without_cluster(1, NOW), registrar.error_counts) == 0
     assert registrar.error_counts.corrupt_records == 2
     assert registrar.table.count == 0
 
@@ -130,10 +113,7 @@ def test_move_transfers_only_live_bindings_not_already_present(registrar):
         old.expires_at = expires
         registrar.editor.add_binding(b"former", old, NOW - 5, NOW * 1000)
     registrar.editor.move_bindings(b"former", AOR, NOW, NOW * 1000)
-    assert [(binding.contact, binding.cseq) for binding in registrar.bindings()] == [
-        (b"sip:a@h1", 9),
-        (b"sip:a@h2", 1),
-    ]
+    assert [(binding.contact, binding.cseq) for binding in registrar.bindings()] == [(b"sip:a@h1", 9), (b"sip:a@h2", 1)]
     assert registrar.contacts(b"former") == []
 
 
@@ -155,9 +135,7 @@ def test_edits_give_up_after_repeated_conflicts(registrar):
     woken.optional_fields = {PUSH_TOKEN_FIELD: b"fcm  1"}
     registrar.editor.add_binding(AOR, woken, NOW, NOW * 1000)
     cseqs = iter(range(2, 1000))
-    registrar.table.competing_write = lambda: registrar.register(
-        b"Contact: <sip:a@h1>", cseq=next(cseqs)
-    )
+    registrar.table.competing_write = lambda: registrar.register(b"Contact: <sip:a@h1>", cseq=next(cseqs))
     registrar.table.race_count = 1000
     for change in (
         lambda: put(registrar),

@@ -50,9 +50,7 @@ def test_a_sips_contact_is_reached_by_its_own_connection(registrar, transport):
 
 
 def test_targets_are_ordered_by_q_then_registration_order(registrar):
-    registrar.register(
-        b"Contact: <sip:a@h1>;q=0.1, <sip:b@h2>;q=0.9, <sip:c@h3>, <sip:d@h4>;q=0.9, <sip:e@h5>;q=0"
-    )
+    registrar.register(b"Contact: <sip:a@h1>;q=0.1, <sip:b@h2>;q=0.9, <sip:c@h3>, <sip:d@h4>;q=0.9, <sip:e@h5>;q=0")
     assert uris(registrar, "") == [b"sip:c@h3", b"sip:b@h2", b"sip:d@h4", b"sip:a@h1", b"sip:e@h5"]
 
 
@@ -130,9 +128,7 @@ def test_allow_header_cache_is_limited(registrar):
     invite = rules.allow_header_to_method_mask(b"INVITE")
     fields = vars(rules).values() if hasattr(rules, "__dict__") else gc.get_referents(rules)
     (cache,) = (field for field in fields if isinstance(field, dict))
-    assert (
-        rules.allow_header_to_method_mask(b"INVITE".ljust(MAX_MEMOIZED_INPUT_BYTES + 1)) == invite
-    )
+    assert rules.allow_header_to_method_mask(b"INVITE".ljust(MAX_MEMOIZED_INPUT_BYTES + 1)) == invite
     assert cache == {b"INVITE": invite}
     for number in range(1_100):
         assert rules.allow_header_to_method_mask(b"INVITE,X%d" % number) & invite

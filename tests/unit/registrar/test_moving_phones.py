@@ -29,10 +29,7 @@ def test_flow_is_identified_by_instance_and_reg_id(registrar):
     assert [b.reg_id for b in registrar.bindings()] == [1, 2]
     moved = b"Contact: <sip:alice@203.0.113.50>;reg-id=1;" + INSTANCE.lower()
     result = registrar.register(moved, cseq=3)
-    assert [(b.contact, b.reg_id) for b in registrar.bindings()] == [
-        (b"sip:alice@203.0.113.50", 1),
-        (URI1, 2),
-    ]
+    assert [(b.contact, b.reg_id) for b in registrar.bindings()] == [(b"sip:alice@203.0.113.50", 1), (URI1, 2)]
     assert b";reg-id=1\r\n" in result.headers
     assert registrar.register(moved, cseq=3).is_record_changed is False
     registrar.register(C1 + b";expires=0", cseq=4)  # a flow can also be removed by its URI
@@ -77,8 +74,7 @@ def test_old_contact_is_replaced_even_if_other_contacts_are_registered(registrar
 
 
 @pytest.mark.parametrize(
-    ("first", "second"),
-    [(b"A", b"A;reg-id=1"), (b"A;reg-id=1", b"A"), (b"A", b"B"), (b"A;reg-id=1", b"B;reg-id=1")],
+    ("first", "second"), [(b"A", b"A;reg-id=1"), (b"A;reg-id=1", b"A"), (b"A", b"B"), (b"A;reg-id=1", b"B;reg-id=1")]
 )
 def test_other_instances_and_flow_vs_plain_contacts_are_kept_separate(registrar, first, second):
     registrar.register(C1 + b";+sip.instance=" + first)
@@ -89,9 +85,7 @@ def test_other_instances_and_flow_vs_plain_contacts_are_kept_separate(registrar,
 @pytest.mark.parametrize("transport", [UDP, TCP])
 @pytest.mark.parametrize("together", [True, False])
 @pytest.mark.parametrize("first", [True, False])
-def test_removing_the_old_contact_of_a_flow_keeps_the_new_one(
-    registrar, together, first, transport
-):
+def test_removing_the_old_contact_of_a_flow_keeps_the_new_one(registrar, together, first, transport):
     flow = b";reg-id=1;" + INSTANCE
     registrar.register(C1 + flow)
     registrar.source = address_with_transport(Address.parse(b"198.51.100.8", 5060), transport, 8)
@@ -107,9 +101,7 @@ def test_removing_the_old_contact_of_a_flow_keeps_the_new_one(
         assert registrar.contacts() == [URI2]
 
 
-@pytest.mark.parametrize(
-    ("network", "edge"), [(b"198.51.100", b""), (b"192.168.1", b""), (b"10.0.0", b"203.0.113.5")]
-)
+@pytest.mark.parametrize(("network", "edge"), [(b"198.51.100", b""), (b"192.168.1", b""), (b"10.0.0", b"203.0.113.5")])
 def test_removing_old_flow_contact_keeps_new_one_behind_nat_or_edge_proxy(registrar, network, edge):
     flow, path = b";reg-id=1;" + INSTANCE, (b"Path: <sip:%b;lr>" % edge,) if edge else ()
     for cseq, line in enumerate((C2 + flow, C1 + flow, C2 + flow + b";expires=0"), 1):
@@ -151,9 +143,7 @@ def test_target_uses_the_latest_source_address_and_listener(registrar):
     registrar.register(C1)
     registrar.source = Address.parse(b"203.0.113.9", 40_000)
     for cseq, listener in enumerate((LISTENER, b"192.0.2.1:5080"), 2):
-        registrar.new_registrar().save(
-            register(C1, cseq=cseq), registrar.source, listener, NOW * 1000
-        )
+        registrar.new_registrar().save(register(C1, cseq=cseq), registrar.source, listener, NOW * 1000)
         (phone,) = lookup(registrar.table, AOR, "INVITE", NOW)
         assert (phone.received, phone.socket, phone.flags) == (b"203.0.113.9:40000", listener, 1)
 
@@ -177,9 +167,7 @@ def test_eviction_order_at_max_contacts(registrar, when_full, phones, left, paus
         line = contact(int(number)) + b";expires=%d" % (600 * int(number))
         call = {"call_id": call_id.encode(), "cseq": later + 1}
         if pause:  # marking a contact unresponsive does not refresh it
-            registrar.editor.set_contact_unresponsive(
-                AOR, URI1[:-1] + b"2", True, (NOW + later) * 1_000
-            )
+            registrar.editor.set_contact_unresponsive(AOR, URI1[:-1] + b"2", True, (NOW + later) * 1_000)
         result = registrar.register(line, **call, now=NOW + pause * later)
     assert "".join(chr(uri[-1]) for uri in registrar.contacts()) == left
     full = (503, b"Retry-After: 7\r\n", AOR)

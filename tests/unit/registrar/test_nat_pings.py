@@ -29,9 +29,7 @@ class Round:
         self.now_ms = NOW * 1_000
         self.pings = NatPingScheduler(registrar.table, registrar.editor, LISTENERS, cluster)
 
-    def play(
-        self, seconds: float, responding: bool | bytes = True, share: int = 0, shares: int = 1
-    ) -> list[NatPing]:
+    def play(self, seconds: float, responding: bool | bytes = True, share: int = 0, shares: int = 1) -> list[NatPing]:
         """Advance the clock in 0.1 s steps and return the pings sent."""
         sent = []
         for _ in range(round(seconds * 10)):
@@ -64,9 +62,7 @@ def test_ping_is_an_options_request_to_the_received_address(registrar):
     assert message.via.param(b"node") == b"2"
     more = [parse(ping[0]).cseq for ping in clock.play(10 * INTERVAL)]
     assert len({message.cseq, *more}) == 11  # no ping looks like a retransmission
-    assert registrar.table.read_with_cas_token(AOR) == before, (
-        "a ping response causes no table write"
-    )
+    assert registrar.table.read_with_cas_token(AOR) == before, "a ping response causes no table write"
 
 
 def test_only_the_unresponsive_phone_of_a_user_is_marked(registrar):
@@ -147,9 +143,7 @@ def test_pings_are_spread_evenly_and_sent_once_per_interval(registrar):
     sent = []
     for second in range(3 * INTERVAL):
         for share, clock in enumerate(clocks):
-            sent += [
-                (second, parse(ping[0]).branch) for ping in clock.play(1, share=share, shares=3)
-            ]
+            sent += [(second, parse(ping[0]).branch) for ping in clock.play(1, share=share, shares=3)]
     rounds = [[branch for at, branch in sent if at // INTERVAL == number] for number in (1, 2)]
     assert [(len(pings), len(set(pings))) for pings in rounds] == [(90, 90), (90, 90)]
     each_second = Counter(at for at, _ in sent if at >= INTERVAL)
@@ -183,11 +177,7 @@ def test_contact_missing_three_pings_is_tried_last_until_it_responds(registrar):
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
     (ping,) = clock.play(INTERVAL, responding=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
-    assert (
-        0
-        <= clock.now_ms - (registrar.bindings()[0].replication_version >> 16)
-        <= (INTERVAL + 1) * 1_000
-    )
+    assert 0 <= clock.now_ms - (registrar.bindings()[0].replication_version >> 16) <= (INTERVAL + 1) * 1_000
     clock.pings.on_response(parse(ping[0]).branch, clock.now_ms + 2_000)
     assert registrar.bindings()[0].replication_version >> 16 == clock.now_ms + 2_000
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
@@ -212,9 +202,7 @@ def test_unresponsive_contact_is_removed_when_its_refresh_is_overdue(registrar):
     assert len(registrar.bindings()) == 1
     assert clock.play(2 * INTERVAL, responding=False) == []
     assert registrar.bindings() == []
-    assert registrar.clock.last_version >> 16 > (NOW + 7120) * 1_000, (
-        "the removal gets a new version for replication"
-    )
+    assert registrar.clock.last_version >> 16 > (NOW + 7120) * 1_000, "the removal gets a new version for replication"
     clock.play(2 * INTERVAL)
     assert clock.pings.unresponsive_contacts == clock.pings.unresponsive_in_previous_cycle == {}
 
@@ -242,9 +230,7 @@ def test_binding_saved_without_a_tag_follows_the_configured_tag(registrar, activ
 def test_without_a_tag_each_node_pings_its_own(registrar, node, pings):
     registrar.use(node=7, replicated=True)
     registrar.register(CONTACT)
-    assert (
-        len(Round(registrar, SharedClusterState.create(None, node, ())).play(2 * INTERVAL)) == pings
-    )
+    assert len(Round(registrar, SharedClusterState.create(None, node, ())).play(2 * INTERVAL)) == pings
 
 
 def test_responses_with_other_branches_are_not_ping_responses(registrar):
@@ -254,9 +240,7 @@ def test_responses_with_other_branches_are_not_ping_responses(registrar):
         assert not pings.on_response(branch, 0)
     # from a ping round that is no longer tracked
     assert pings.on_response(b"z9hG4bKnat01234567", 0)
-    assert pings.record_ping_responses([200 << 32 | 7], 0) == [7], (
-        "the ping may belong to another worker"
-    )
+    assert pings.record_ping_responses([200 << 32 | 7], 0) == [7], "the ping may belong to another worker"
 
 
 def ping_response(status: bytes = b"299", number: bytes = b"0fffff2a", end: bytes = b";") -> bytes:
@@ -271,10 +255,7 @@ def test_ping_response_is_recognized_by_its_branch():
     assert parse_ping_response(ping_response(b"100")) == 100 << 32 | 0x0FFFFF2A
     assert parse_ping_response(ping_response().replace(b"Knat", b"Kcat")) == -1
     assert parse_ping_response(ping_response().replace(b"SIP/2.0 ", b"BYE sip:")) == -1
-    assert {parse_ping_response(ping_response()[:end]) for end in range(len(ping_response()))} == {
-        -1,
-        ping_id,
-    }
+    assert {parse_ping_response(ping_response()[:end]) for end in range(len(ping_response()))} == {-1, ping_id}
 
 
 @pytest.mark.parametrize(
@@ -290,9 +271,7 @@ def test_ping_response_is_recognized_by_its_branch():
     ],
 )
 def test_bytes_accepted_in_a_ping_response(part, form, accepted):
-    each = [
-        parse_ping_response(ping_response(**{part: form % bytes([byte])})) for byte in range(256)
-    ]
+    each = [parse_ping_response(ping_response(**{part: form % bytes([byte])})) for byte in range(256)]
     assert bytes(byte for byte in range(256) if each[byte] >= 0) == accepted
 
 

@@ -67,10 +67,7 @@ STEPS = st.builds(
     Step,
     st.integers(0, 1),
     st.integers(1, 6),
-    st.one_of(
-        st.none(),
-        st.dictionaries(st.integers(0, 3), st.sampled_from([0, 60, 3600]), max_size=3),
-    ),
+    st.one_of(st.none(), st.dictionaries(st.integers(0, 3), st.sampled_from([0, 60, 3600]), max_size=3)),
     st.sampled_from([0, 0, 1, 15, 30, 90]),
 )
 
@@ -78,9 +75,7 @@ STEPS = st.builds(
 def lines(step: Step) -> list[bytes]:
     if step.contacts is None:
         return [b"Contact: *", b"Expires: 0"]
-    return [
-        b"Contact: <sip:alice@198.51.100.%d>;expires=%d" % item for item in step.contacts.items()
-    ]
+    return [b"Contact: <sip:alice@198.51.100.%d>;expires=%d" % item for item in step.contacts.items()]
 
 
 @given(st.lists(STEPS, max_size=25))
@@ -93,9 +88,7 @@ def test_registrar_matches_the_model(steps):
             now += step.later
             before = table.read_with_cas_token(AOR)
             accepted = model.register(step, now)
-            result = registrar.register(
-                *lines(step), cseq=step.cseq, call_id=b"call-%d" % step.call_id, now=now
-            )
+            result = registrar.register(*lines(step), cseq=step.cseq, call_id=b"call-%d" % step.call_id, now=now)
             assert result.status == (200 if accepted else 500)
             if not accepted:
                 assert table.read_with_cas_token(AOR) == before
@@ -105,18 +98,14 @@ def test_registrar_matches_the_model(steps):
                 if binding.is_live(now)
             }
             assert actual == {
-                b"sip:alice@198.51.100.%d" % key: (
-                    b"call-%d" % modelled.call_id,
-                    modelled.cseq,
-                    modelled.expires,
-                )
+                b"sip:alice@198.51.100.%d" % key: (b"call-%d" % modelled.call_id, modelled.cseq, modelled.expires)
                 for key, modelled in model.bindings.items()
                 if modelled.expires > now
             }
             assert len(lookup(table, AOR, "", now)) == len(actual) or not accepted
             if result.is_record_changed and registrar.bindings():
-                assert max(
-                    binding.replication_version for binding in registrar.bindings()
-                ) > version or any(seconds == 0 for seconds in (step.contacts or {}).values())
+                assert max(binding.replication_version for binding in registrar.bindings()) > version or any(
+                    seconds == 0 for seconds in (step.contacts or {}).values()
+                )
                 version = max([version, *(b.replication_version for b in registrar.bindings())])
         table.close()

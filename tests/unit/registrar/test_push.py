@@ -40,9 +40,7 @@ def test_token_is_stored_but_not_exposed(phones):
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
     last = struct.pack("<II", 1, NOW) + b"198.51.100.7:40000" + b"c1@phone"
     assert target.push_notification_data == PushRecipient(AOR, TOKEN, last)
-    assert target.push_notification_data.token_hash == b"02e051b38397938a", (
-        "all nodes must compute the same hash"
-    )
+    assert target.push_notification_data.token_hash == b"02e051b38397938a", "all nodes must compute the same hash"
 
 
 def test_push_binding_expiry_is_capped(phones):
@@ -73,10 +71,7 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
 
 def test_each_contact_of_a_request_has_its_own_token(phones):
     phones.register(contact(), contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES)
-    assert [binding.optional_fields[PUSH_TOKEN_FIELD] for binding in phones.bindings()] == [
-        TOKEN,
-        TOKEN + b"ff",
-    ]
+    assert [binding.optional_fields[PUSH_TOKEN_FIELD] for binding in phones.bindings()] == [TOKEN, TOKEN + b"ff"]
 
 
 def test_short_expires_raise_applies_to_push_bindings_too(phones):
@@ -96,9 +91,7 @@ def test_removal_by_instance_matches_only_a_push_binding(phones):
     instance, hostport = b';+sip.instance="<urn:uuid:A>"', b"10.0.0.7:5060"
     lines = {b"a": b"", b"b": PARAMS, b"c": PARAMS + b"ff"}
     for user, params in lines.items():
-        phones.register(
-            contact(hostport, params, instance).replace(b"103", user), EXPIRES, call_id=user
-        )
+        phones.register(contact(hostport, params, instance).replace(b"103", user), EXPIRES, call_id=user)
     assert [uri[4:5] for uri in phones.contacts()] == [*lines]
     phones.source = Address.parse(b"203.0.113.9", 50_000)
     removal = contact(b"10.9.9.9:5060", b";pn-provider=apns", instance)
@@ -121,9 +114,7 @@ def test_push_binding_can_be_removed_without_its_token(phones):
         (b"", b";pn-type=Apple;app-id=TEAM.com.example.phone.voip;pn-tok=00fc13ad", True),
     ],
 )
-def test_removal_from_a_new_address_is_matched_by_instance_or_token(
-    phones, instance, params, is_known
-):
+def test_removal_from_a_new_address_is_matched_by_instance_or_token(phones, instance, params, is_known):
     phones.register(contact(more=instance), EXPIRES)
     phones.source = Address.parse(b"203.0.113.9", 50_000)
     elsewhere = contact(b"10.9.9.9:5060", params, instance.replace(b":a", b":A"))
@@ -139,10 +130,7 @@ def test_removal_from_a_new_address_is_matched_by_instance_or_token(
         (PARAMS.replace(b".voip", b"%2Evoip"), TOKEN.replace(b".voip", b"%2Evoip")),
         (b";pn-param=TEAM.com.example;pn-prid=00fc13ad", None),  # no provider
         (b";app-id=1;pn-type=apple;pn-tok=AB12;pn-msg-str=a;pn-call-str=b", b"apns 1 AB12"),
-        (
-            b";app-id=1;pn-type=android;pn-tok=AB12;pn-timeout=0;pn-silent=1;pn-purr=x",
-            b"fcm 1 AB12",
-        ),
+        (b";app-id=1;pn-type=android;pn-tok=AB12;pn-timeout=0;pn-silent=1;pn-purr=x", b"fcm 1 AB12"),
         (b";app-id=1;pn-type=firebase;pn-tok=AB12", b"fcm 1 AB12"),
         (b";app-id=1;pn-type=google;pn-tok=AB12", b"fcm 1 AB12"),
         (b";pn-provider=fcm;pn-param=1;pn-prid=" + b"a" * 1_018, b"fcm 1 " + b"a" * 1_018),
@@ -151,9 +139,7 @@ def test_removal_from_a_new_address_is_matched_by_instance_or_token(
 def test_token_is_built_from_the_pn_parameters(phones, params, token):
     assert phones.register(contact(params=params), EXPIRES).status == 200
     (binding,) = phones.bindings()
-    assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp" + b";wakes" * (
-        token is not None
-    )
+    assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp" + b";wakes" * (token is not None)
     assert binding.optional_fields.get(PUSH_TOKEN_FIELD) == token
 
 
@@ -162,16 +148,13 @@ def test_capability_query_returns_the_supported_push_services(phones):
         (b";pn-provider", b'*;+sip.pns="apns"|*;+sip.pns="fcm"'),
         (b";pn-provider=fcm", b'*;+sip.pns="fcm"'),
     ):
-        headers = phones.register(
-            contact(params=query), call_id=query[1:].replace(b"=", b"-")
-        ).headers
+        headers = phones.register(contact(params=query), call_id=query[1:].replace(b"=", b"-")).headers
         lines = [line for line in headers.split(b"\r\n") if line.startswith(b"Feature-Caps: ")]
         assert b"|".join(line.removeprefix(b"Feature-Caps: ") for line in lines) == capabilities
     (binding,) = phones.bindings()
-    assert (binding.optional_fields.get(PUSH_TOKEN_FIELD), binding.expires_at) == (
-        None,
-        NOW + 60,
-    ), "registered as an ordinary binding"
+    assert (binding.optional_fields.get(PUSH_TOKEN_FIELD), binding.expires_at) == (None, NOW + 60), (
+        "registered as an ordinary binding"
+    )
 
 
 def test_capability_query_response_also_has_contact_and_path(phones):
@@ -226,9 +209,7 @@ def test_existing_binding_gets_its_token_once_push_is_enabled(registrar):
     for cseq, push in enumerate((None, PushRules((b"apns",), WEEK)), 1):
         registrar.use(push=push)
         registrar.register(contact(b"198.51.100.7"), EXPIRES, cseq=cseq)
-    assert [binding.optional_fields.get(PUSH_TOKEN_FIELD) for binding in registrar.bindings()] == [
-        TOKEN
-    ]
+    assert [binding.optional_fields.get(PUSH_TOKEN_FIELD) for binding in registrar.bindings()] == [TOKEN]
 
 
 def test_contacts_are_unchanged_when_push_is_disabled(registrar):

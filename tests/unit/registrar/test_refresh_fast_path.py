@@ -64,9 +64,7 @@ def test_fast_path_matches_the_general_code(registrar, first, second, source):
 
 
 @pytest.mark.parametrize("longest", [0, 300])
-@pytest.mark.parametrize(
-    "source", [(b"198.51.100.7", 5060), (b"198.51.100.7", 4711), (b"203.0.113.9", 5060)]
-)
+@pytest.mark.parametrize("source", [(b"198.51.100.7", 5060), (b"198.51.100.7", 4711), (b"203.0.113.9", 5060)])
 @pytest.mark.parametrize(
     "to",
     [
@@ -93,9 +91,7 @@ def test_refresh_from_a_new_nat_port_updates_received(registrar):
     for cseq, port in enumerate((4711, 4711, 4712), 1):
         registrar.source = Address.parse(b"203.0.113.9", port)
         registrar.register(PLAIN, cseq=cseq)
-        assert [binding.received for binding in registrar.bindings()] == [
-            registrar.source.hostport_with_uri_params
-        ]
+        assert [binding.received for binding in registrar.bindings()] == [registrar.source.hostport_with_uri_params]
 
 
 @pytest.mark.parametrize("hostport", HOSTS)
@@ -122,9 +118,7 @@ def test_refresh_binds_the_contact_to_its_current_connection(registrar, longest)
     registrar.register(websocket_contact)
     registrar.source = other
     registrar.register(websocket_contact, cseq=2)
-    assert [binding.received for binding in registrar.bindings()] == [
-        other.hostport_with_uri_params
-    ]
+    assert [binding.received for binding in registrar.bindings()] == [other.hostport_with_uri_params]
 
 
 @pytest.mark.parametrize("to", [b"<sip:alice@192.0.2.1>", b"<sip:%61lice@example.com>"])
@@ -142,9 +136,7 @@ def test_rebooted_phone_refreshes_its_binding(registrar, call_id, cseq):
         registrar.register(*lines, cseq=7)
         again = registrar.register(*lines, cseq=cseq, call_id=call_id, now=NOW + 100)
         (binding,) = registrar.bindings()
-        results.append(
-            (again.status, again.headers, binding.call_id, binding.cseq, binding.expires_at)
-        )
+        results.append((again.status, again.headers, binding.call_id, binding.cseq, binding.expires_at))
         registrar.table.commit(AOR, registrar.table.read_with_cas_token(AOR)[1], None, 0, 0)
     assert results[0] == results[1]
     assert results[0][0] == (500 if call_id == b"c1@phone" and cseq < 8 else 200)

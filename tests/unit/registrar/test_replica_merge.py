@@ -27,12 +27,7 @@ def binding(
     flow: tuple[bytes, int] = (b"", 0),
 ) -> Binding:
     result = Binding(contact, call_id, 1)
-    result.replication_version, result.origin_node, result.flags, result.expires_at = (
-        version,
-        origin,
-        flags,
-        expires,
-    )
+    result.replication_version, result.origin_node, result.flags, result.expires_at = (version, origin, flags, expires)
     result.instance, result.reg_id = flow
     return result
 
@@ -56,11 +51,7 @@ def as_record(bindings: list[Binding]) -> bytes:
     if wildcard is not None:
         wildcard.flags, wildcard.instance, wildcard.reg_id = TOMBSTONE_FLAG, b"", 0
         floor = (wildcard.replication_version, wildcard.origin_node)
-        names = {
-            name: one
-            for name, one in names.items()
-            if (one.replication_version, one.origin_node) >= floor
-        }
+        names = {name: one for name, one in names.items() if (one.replication_version, one.origin_node) >= floor}
     return encode_bindings(list(names.values()))
 
 
@@ -75,9 +66,7 @@ def have_same_bindings(a: bytes, b: bytes) -> bool:
 
 
 def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
-    wildcard = encode_bindings(
-        [binding(WILDCARD_CONTACT, version=5, flags=TOMBSTONE_FLAG, expires=1)]
-    )
+    wildcard = encode_bindings([binding(WILDCARD_CONTACT, version=5, flags=TOMBSTONE_FLAG, expires=1)])
     old, new = binding(b"sip:a", version=4), binding(b"sip:b", version=6)
     assert (
         CODEC.data_and_tombstone_checksums(wildcard)[0]
@@ -92,10 +81,7 @@ def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
     assert CODEC.copy_without_expired_entries(both, 1, 0, 0, 6) == encode_bindings([new])
     for origin, left in ((1, 1), (2, 2)):  # for equal versions, the origin decides the order
         star = encode_bindings([binding(WILDCARD_CONTACT, origin=2, flags=TOMBSTONE_FLAG)])
-        assert (
-            len(decode_bindings(CODEC.merge(encode_bindings([binding(origin=origin)]), star)))
-            == left
-        )
+        assert len(decode_bindings(CODEC.merge(encode_bindings([binding(origin=origin)]), star))) == left
     stale = encode_bindings([*decode_bindings(wildcard), old])
     assert CODEC.merge(encode_bindings([binding(b"sip:c", 3)]), stale) == wildcard
     assert CODEC.merge(stale, encode_bindings([binding(b"sip:c", 3)])) == wildcard
@@ -105,19 +91,12 @@ def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
 
 
 def test_merge_orders_by_version_then_origin_then_removal():
-    states = (
-        (1, 3, TOMBSTONE_FLAG, b"z"),
-        (2, 1, TOMBSTONE_FLAG, b"z"),
-        (2, 2, 0, b"z"),
-        (2, 2, TOMBSTONE_FLAG, b"a"),
-    )
+    states = ((1, 3, TOMBSTONE_FLAG, b"z"), (2, 1, TOMBSTONE_FLAG, b"z"), (2, 2, 0, b"z"), (2, 2, TOMBSTONE_FLAG, b"a"))
     records = [
         encode_bindings([binding(version=version, origin=origin, flags=flags, call_id=call_id)])
         for version, origin, flags, call_id in (*states, (2, 2, TOMBSTONE_FLAG, b"b"))
     ]
-    records.append(
-        encode_bindings([binding(version=2, origin=2, flags=TOMBSTONE_FLAG | 1, call_id=b"b")])
-    )
+    records.append(encode_bindings([binding(version=2, origin=2, flags=TOMBSTONE_FLAG | 1, call_id=b"b")]))
     for lower, higher in pairwise(records):
         assert CODEC.merge(lower, higher) is CODEC.merge(higher, lower) is higher
 
@@ -144,9 +123,7 @@ def test_merge_is_idempotent(a, b):
 def test_merged_record_is_valid_and_loses_nothing(a, b):
     merged = CODEC.merge(a, b)
     assert CODEC.is_valid_body(merged)
-    assert CODEC.highest_replication_version(a) == max(
-        item.replication_version for item in decode_bindings(a)
-    )
+    assert CODEC.highest_replication_version(a) == max(item.replication_version for item in decode_bindings(a))
     assert CODEC.highest_replication_version(merged) == max(
         CODEC.highest_replication_version(a), CODEC.highest_replication_version(b)
     )
@@ -219,19 +196,12 @@ def test_refresh_is_encoded_as_a_delta_record():
     assert CODEC.rebuild_record_from_delta(delta, local) == remote
     moved = encode_bindings([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
     assert CODEC.hash_static_fields(moved) != CODEC.hash_static_fields(local)
-    assert (
-        CODEC.rebuild_record_from_delta(
-            CODEC.encode_delta(moved, CODEC.hash_static_fields(moved)), local
-        )
-        is None
-    )
+    assert CODEC.rebuild_record_from_delta(CODEC.encode_delta(moved, CODEC.hash_static_fields(moved)), local) is None
 
 
 def test_malformed_delta_records_are_rejected():
     def delta(*versions: int) -> bytes:
-        record = encode_bindings(
-            [binding(b"sip:%d" % n, version) for n, version in enumerate(versions)]
-        )
+        record = encode_bindings([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
         return CODEC.encode_delta(record, CODEC.hash_static_fields(record))
 
     good = delta(1, 2)
@@ -289,18 +259,13 @@ def test_prune_gives_bindings_of_other_nodes_a_grace_period():
     assert left(100, 7) == [b"sip:theirs", b"sip:ever", b"sip:gone"]
     assert left(105, 7) == [b"sip:ever", b"sip:gone"]
     assert left(105, 8) == [b"sip:ever"]
-    assert (
-        CODEC.copy_without_expired_entries(encode_bindings([binding(expires=9)]), 1, 10, 5, 0)
-        is None
-    )
+    assert CODEC.copy_without_expired_entries(encode_bindings([binding(expires=9)]), 1, 10, 5, 0) is None
 
 
 def test_joining_a_peer_record_with_the_local_one():
     """Peers need the result only if it contains parts of both records."""
     form, cutoffs = BindingsCodec(), (1, 102, 5, 0)
-    old, new, other = (
-        encode_bindings([binding(*arguments)]) for arguments in ((b"a", 1), (b"a", 2), (b"b", 1))
-    )
+    old, new, other = (encode_bindings([binding(*arguments)]) for arguments in ((b"a", 1), (b"a", 2), (b"b", 1)))
     both = encode_bindings([binding(b"a", 2), binding(b"b", 1)])
     own, remote = (encode_bindings([binding(origin=origin, expires=100)]) for origin in (1, 2))
     for local, received, becomes, mixed in (
@@ -311,10 +276,7 @@ def test_joining_a_peer_record_with_the_local_one():
         (None, own, None, False),  # expired
         (None, remote, remote, False),  # another node's binding has a grace period
     ):
-        assert (
-            merge_peer_record(form, local, received, cutoffs),
-            form.last_merge_mixed_local_and_peer,
-        ) == (
+        assert (merge_peer_record(form, local, received, cutoffs), form.last_merge_mixed_local_and_peer) == (
             becomes,
             mixed,
         )
@@ -324,9 +286,7 @@ def test_joining_a_peer_record_with_the_local_one():
 def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
     half = MAX_BINDINGS // 2 + 1
     local = encode_bindings([binding(b"sip:%03d" % n, 9) for n in range(half)])
-    remote = encode_bindings(
-        [binding(b"sip:%03d" % n, 10, flags=TOMBSTONE_FLAG) for n in range(half, 2 * half)]
-    )
+    remote = encode_bindings([binding(b"sip:%03d" % n, 10, flags=TOMBSTONE_FLAG) for n in range(half, 2 * half)])
     wildcard = encode_bindings([binding(WILDCARD_CONTACT, 8, flags=TOMBSTONE_FLAG)])
     bindings = decode_bindings(CODEC.merge(CODEC.merge(local, wildcard), remote))
     assert len(bindings) == MAX_BINDINGS
@@ -358,9 +318,7 @@ def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
 def test_optional_fields_stay_with_their_contact():
     one, two, three = binding(b"sip:1", 5), binding(b"sip:2", 6), binding(b"sip:3", 7)
     one.optional_fields, three.optional_fields = {b"colour": b"red"}, {b"colour": b"blue" * 100}
-    merged = CODEC.merge(
-        encode_bindings([one, two]), encode_bindings([three, binding(b"sip:2", 8)])
-    )
+    merged = CODEC.merge(encode_bindings([one, two]), encode_bindings([three, binding(b"sip:2", 8)]))
     assert [item.optional_fields for item in decode_bindings(merged)] == [
         one.optional_fields,
         {},
@@ -369,15 +327,11 @@ def test_optional_fields_stay_with_their_contact():
     assert CODEC.is_valid_body(merged)
     without = binding(b"sip:1", 5)  # as forwarded by a 0.1.0 node
     assert (
-        decode_bindings(CODEC.merge(encode_bindings([without]), encode_bindings([one])))[
-            0
-        ].optional_fields
+        decode_bindings(CODEC.merge(encode_bindings([without]), encode_bindings([one])))[0].optional_fields
         == one.optional_fields
     )
     assert (
-        decode_bindings(CODEC.merge(encode_bindings([one]), encode_bindings([without])))[
-            0
-        ].optional_fields
+        decode_bindings(CODEC.merge(encode_bindings([one]), encode_bindings([without])))[0].optional_fields
         == one.optional_fields
     )
     broken = encode_bindings([one])[:-1] + b"red and more"

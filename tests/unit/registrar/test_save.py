@@ -23,22 +23,14 @@ INSTANCE = b'+sip.instance="<urn:uuid:00000000-0000-1000-8000-AABBCCDDEEFF>"'
 
 def test_first_registration(registrar):
     result = registrar.register(
-        C1 + b";q=0.7;" + INSTANCE,
-        b"Expires: 1800",
-        b"Allow: INVITE, ACK",
-        b"Allow: BYE",
-        b"User-Agent: " + b"U" * 200,
+        C1 + b";q=0.7;" + INSTANCE, b"Expires: 1800", b"Allow: INVITE, ACK", b"Allow: BYE", b"User-Agent: " + b"U" * 200
     )
     assert (result.status, result.reason, result.aor) == (200, b"OK", AOR)
     assert result.is_record_changed
     assert result.headers == b"Contact: <" + URI1 + b">;q=0.7;expires=1800;" + INSTANCE + b"\r\n"
     binding = Binding(URI1, b"c1@phone", 1)
     binding.q, binding.allowed_methods_mask, binding.user_agent = 700, 1 | 4 | 8, b"U" * 128
-    binding.expires_at, binding.modified_at, binding.replication_version = (
-        NOW + 1800,
-        NOW,
-        NOW * 1000 << 16,
-    )
+    binding.expires_at, binding.modified_at, binding.replication_version = (NOW + 1800, NOW, NOW * 1000 << 16)
     binding.socket, binding.origin_node, binding.instance = LISTENER, 1, INSTANCE[15:-1]
     binding.optional_fields = {REGISTERED_SINCE_FIELD: b"%d" % NOW}
     assert registrar.bindings() == [binding]  # no `received`, because it is not behind NAT
@@ -157,9 +149,7 @@ def test_register_without_contact_fetches_the_bindings(registrar):
     assert registrar.register().headers == b""
     registrar.register(C1, C2 + b";expires=600")
     result = registrar.register(cseq=9, now=NOW + 599)
-    assert result.headers == (
-        b"Contact: <" + URI1 + b">;expires=3001\r\nContact: <" + URI2 + b">;expires=1\r\n"
-    )
+    assert result.headers == (b"Contact: <" + URI1 + b">;expires=3001\r\nContact: <" + URI2 + b">;expires=1\r\n")
     assert (result.status, result.is_record_changed) == (200, False)
 
 
@@ -210,10 +200,7 @@ def test_nat_expires_limits_bindings_behind_nat(registrar):
     registrar.register(C1, cseq=2)
     assert registrar.bindings()[0].expires_at == NOW + 3600
     registrar.register(C2 + b";q=0.3", cseq=3)  # a plain refresh
-    assert [(binding.expires_at - NOW, binding.q) for binding in registrar.bindings()] == [
-        (3600, -1),
-        (120, 300),
-    ]
+    assert [(binding.expires_at - NOW, binding.q) for binding in registrar.bindings()] == [(3600, -1), (120, 300)]
 
 
 def test_interval_too_brief_gets_423_with_min_expires(registrar):
@@ -227,8 +214,7 @@ def test_only_contacts_in_the_request_are_refreshed(registrar):
     registrar.register(contact(1) + b";q=0.5", contact(2), contact(3), b"User-Agent: a")
     registrar.register(contact(1), contact(2), cseq=2, now=NOW + 1)
     stored = [
-        ((binding.replication_version >> 16) // 1000, binding.q, binding.user_agent)
-        for binding in registrar.bindings()
+        ((binding.replication_version >> 16) // 1000, binding.q, binding.user_agent) for binding in registrar.bindings()
     ]
     assert stored == [(NOW + 1, -1, b""), (NOW + 1, -1, b""), (NOW, -1, b"a")]
     # as after a reload; it affects only new contacts
@@ -284,11 +270,7 @@ def test_lower_cseq_rejects_the_whole_request(registrar, line):
     registrar.register(C1, cseq=5)
     before = registrar.table.read_with_cas_token(AOR)
     result = registrar.register(C2, line, cseq=4)
-    assert (result.status, result.reason, result.is_record_changed) == (
-        500,
-        b"CSeq Out of Order",
-        False,
-    )
+    assert (result.status, result.reason, result.is_record_changed) == (500, b"CSeq Out of Order", False)
     assert result.aor == AOR
     assert registrar.table.read_with_cas_token(AOR) == before
 
@@ -467,16 +449,11 @@ def test_history_is_notified_before_the_commit(registrar):
     ]
 
 
-@pytest.mark.parametrize(
-    "uri", [b"sip:alice@192.0.2.7:5062;ob", b"sip:192.0.2.7:5062", b"sips:192.0.2.7:5062;ob"]
-)
+@pytest.mark.parametrize("uri", [b"sip:alice@192.0.2.7:5062;ob", b"sip:192.0.2.7:5062", b"sips:192.0.2.7:5062;ob"])
 def test_expiry_event_has_the_address_of_the_phone(uri):
     binding = Binding(uri)
     binding.expires_at, binding.user_agent = NOW, b"desk"
-    for binding.received, source in (
-        (b"", b"192.0.2.7:5062"),
-        (b"203.0.113.9:1", b"203.0.113.9:1"),
-    ):
+    for binding.received, source in ((b"", b"192.0.2.7:5062"), (b"203.0.113.9:1", b"203.0.113.9:1")):
         event = HistoryEvent(EventKind.EXPIRED, NOW * 1000, AOR, source=source, phrase=b"desk")
         assert expiry_event(AOR, binding) == event
 
@@ -507,9 +484,7 @@ def test_versions_exceed_those_of_other_workers(registrar):
 def test_concurrent_commit_by_another_worker_is_preserved(registrar, times, line):
     registrar.register(C1)
     cseqs = iter(range(100))
-    registrar.table.competing_write = lambda: registrar.register(
-        C2, cseq=next(cseqs), call_id=b"other-worker"
-    )
+    registrar.table.competing_write = lambda: registrar.register(C2, cseq=next(cseqs), call_id=b"other-worker")
     registrar.table.race_count = times
     result = registrar.register(line, cseq=2)
     assert (result.status, result.is_record_changed) == (200, True)
@@ -520,9 +495,7 @@ def test_concurrent_commit_by_another_worker_is_preserved(registrar, times, line
 
 def test_repeated_conflicts_give_503(registrar):
     cseqs = iter(range(100))
-    registrar.table.competing_write = lambda: registrar.register(
-        C2, cseq=next(cseqs), call_id=b"other-worker"
-    )
+    registrar.table.competing_write = lambda: registrar.register(C2, cseq=next(cseqs), call_id=b"other-worker")
     registrar.table.race_count = 100
     result = registrar.register(C1)
     assert (result.status, result.headers) == (503, b"Retry-After: 30\r\n")
@@ -545,10 +518,7 @@ def test_full_table_gives_503_and_keeps_its_records(registrar):
     instance, events = registrar.new_registrar(), []
     instance.on_binding_event = lambda _, expected: events.append(expected.aor)
     requests = [register(C1, to=b"<sip:user%d@example.com>" % number) for number in range(500)]
-    statuses = [
-        instance.save(request, registrar.source, LISTENER, NOW * 1000).status
-        for request in requests
-    ]
+    statuses = [instance.save(request, registrar.source, LISTENER, NOW * 1000).status for request in requests]
     stored_count = statuses.index(503)
     assert stored_count >= 100
     assert set(statuses[stored_count:]) == {503}

@@ -95,10 +95,7 @@ def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     for number in range(1, SHARE + 11):
         add_tombstone(table, number)
     collector = TombstoneCollector(table)
-    (
-        collector.delete_excess_in_next_batch(0, 10 * CAPACITY),
-        collector.delete_excess_in_next_batch(0, SHARE // 2),
-    )
+    (collector.delete_excess_in_next_batch(0, 10 * CAPACITY), collector.delete_excess_in_next_batch(0, SHARE // 2))
     assert collector.is_scanning
     for number in versions(table):
         key = b"gone%d@x" % number
@@ -107,10 +104,7 @@ def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     for first in (1, 101):
         for number in range(first, first + SHARE + 2):
             add_tombstone(table, number)
-    assert [collector.delete_excess_in_next_batch(0, 10 * CAPACITY) for _ in range(2)] == [
-        0,
-        SHARE + 4,
-    ]
+    assert [collector.delete_excess_in_next_batch(0, 10 * CAPACITY) for _ in range(2)] == [0, SHARE + 4]
     assert versions(table) == list(range(103, SHARE + 103))
 
 
@@ -125,15 +119,7 @@ def test_last_free_slots_are_reserved_for_registrations(table):
     for number in range(ALL - 5, CAPACITY - 5):
         register(table, number)
     collect(collector, settled=0)
-    assert (
-        versions(table),
-        collector.delete_excess_in_next_batch(0, 1),
-        collector.is_scanning,
-    ) == (
-        [],
-        0,
-        False,
-    )
+    assert (versions(table), collector.delete_excess_in_next_batch(0, 1), collector.is_scanning) == ([], 0, False)
     assert table.count_aors_and_bindings() == (CAPACITY - 5, CAPACITY - 5)
 
 

@@ -6,11 +6,7 @@ import pytest
 
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
-from proxy.registrar.expire import (
-    BindingExpiryCutoffs,
-    expire_bindings,
-    expiry_cutoffs_without_cluster,
-)
+from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, expiry_cutoffs_without_cluster
 from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN_FIELD, TOMBSTONE_FLAG
 from proxy.registrar.lookup import lookup
 from proxy.registrar.replica_merge import BindingsCodec, binding_merge_key
@@ -35,15 +31,11 @@ def contact(uri: bytes, more: bytes = b"") -> bytes:
 
 
 def live(registrar: Registrar) -> list[bytes]:
-    return [
-        binding.contact for binding in registrar.bindings() if not binding.flags & TOMBSTONE_FLAG
-    ]
+    return [binding.contact for binding in registrar.bindings() if not binding.flags & TOMBSTONE_FLAG]
 
 
 def tombstone_keys(registrar: Registrar) -> list[bytes]:
-    return [
-        binding_key(binding) for binding in registrar.bindings() if binding.flags & TOMBSTONE_FLAG
-    ]
+    return [binding_key(binding) for binding in registrar.bindings() if binding.flags & TOMBSTONE_FLAG]
 
 
 def record(registrar: Registrar) -> bytes:
@@ -59,12 +51,7 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
     result = node.register(contact(C1), b"Expires: 0", cseq=2, now=NOW - 100)
     assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
     (left,) = node.bindings()
-    assert (left.contact, left.flags, left.expires_at, left.origin_node) == (
-        C1,
-        TOMBSTONE_FLAG,
-        1,
-        7,
-    )
+    assert (left.contact, left.flags, left.expires_at, left.origin_node) == (C1, TOMBSTONE_FLAG, 1, 7)
     assert left.replication_version > before.replication_version
     assert left.call_id == left.user_agent == left.received == left.socket == b""
     assert lookup(node.table, AOR, "INVITE", NOW) == []
@@ -97,9 +84,7 @@ def test_every_change_gets_the_highest_version_in_the_record(node, change):
     node.clock = HybridClock()
     change(node)
     assert max(binding.replication_version for binding in node.bindings()) > before
-    assert {b"sip:gone@h", b"*"} & set(tombstone_keys(node)), (
-        "removed bindings keep their tombstones"
-    )
+    assert {b"sip:gone@h", b"*"} & set(tombstone_keys(node)), "removed bindings keep their tombstones"
 
 
 def test_flow_tombstone_has_instance_and_reg_id(node):
@@ -152,9 +137,7 @@ def test_respelled_contact_leaves_a_tombstone_unless_it_is_a_flow(node, more, le
 
 def test_removing_an_unknown_contact_leaves_a_tombstone(node):
     """The phone unregisters at a node that has not received its binding yet."""
-    result = node.register(
-        contact(C1, b";expires=0") + b", " + b"<" + C2 + b">" + FLOW + b";expires=0"
-    )
+    result = node.register(contact(C1, b";expires=0") + b", " + b"<" + C2 + b">" + FLOW + b";expires=0")
     assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
     assert tombstone_keys(node) == [C1, b"<urn:uuid:a>\x001"]
     remote = Binding(C1, b"c1@phone", 1)
@@ -210,16 +193,10 @@ def test_move_to_another_aor_uses_a_new_version_and_respects_tombstones(node):
     node.register(contact(C1), contact(C2), to=b"<sip:former@example.com>")
     node.register(contact(C1), b"Expires: 0")
     node.editor.move_bindings(b"former@example.com", AOR, NOW + 5, (NOW + 5) * 1000)
-    assert (live(node), tombstone_keys(node), node.bindings()[0].modified_at) == (
-        [C2],
-        [C1],
-        NOW + 5,
-    )
+    assert (live(node), tombstone_keys(node), node.bindings()[0].modified_at) == ([C2], [C1], NOW + 5)
     # all have expired
     node.editor.move_bindings(AOR, b"former@example.com", NOW + 9_000, (NOW + 9_000) * 1000)
-    assert [binding.replication_version >> 16 for binding in node.bindings()] == [
-        (NOW + 9_000) * 1000
-    ]
+    assert [binding.replication_version >> 16 for binding in node.bindings()] == [(NOW + 9_000) * 1000]
 
 
 def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
@@ -230,20 +207,12 @@ def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
     assert table.scan_expired(NOW + MIN_TOMBSTONE_AGE_S - 1, 0, 10)[0] == []
     assert table.scan_expired(NOW + MIN_TOMBSTONE_AGE_S, 0, 10)[0] == [AOR]
     assert (
-        expire_bindings(
-            table,
-            AOR,
-            BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version),
-        )
+        expire_bindings(table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version))
         == 0
     )
     assert len(node.bindings()) == 1
     assert (
-        expire_bindings(
-            table,
-            AOR,
-            BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version + 1),
-        )
+        expire_bindings(table, AOR, BindingExpiryCutoffs(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.replication_version + 1))
         == 0
     )
     assert table.count == 0
@@ -255,9 +224,7 @@ def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
     node.register(contact(C2, b";expires=60"))
     (local,) = node.bindings()
     local.expires_at = NOW
-    node.table.commit(
-        AOR, node.table.read_with_cas_token(AOR)[1], encode_bindings([local, remote]), NOW, 2
-    )
+    node.table.commit(AOR, node.table.read_with_cas_token(AOR)[1], encode_bindings([local, remote]), NOW, 2)
     assert expire_bindings(node.table, AOR, BindingExpiryCutoffs(7, NOW, 5, 0)) == 1
     assert live(node) == [C1]
     assert expire_bindings(node.table, AOR, BindingExpiryCutoffs(7, NOW + 5, 5, 0)) == 1
@@ -277,9 +244,5 @@ def test_versions_rise_above_tombstones_of_a_faster_clock(node):
     (left,) = node.bindings()
     node.clock = HybridClock()
     node.register(contact(C2), cseq=3)
-    assert (
-        min(binding.replication_version for binding in node.bindings()) == left.replication_version
-    )
-    assert (
-        max(binding.replication_version for binding in node.bindings()) > left.replication_version
-    )
+    assert min(binding.replication_version for binding in node.bindings()) == left.replication_version
+    assert max(binding.replication_version for binding in node.bindings()) > left.replication_version

@@ -32,9 +32,7 @@ def altered(part: NodeShareOfTableValue, **fields) -> NodeShareOfTableValue:
     return NodeShareOfTableValue(**{name: getattr(part, name) for name in names} | fields)
 
 
-def counted(
-    record: ScriptTableRecord, node: int, by: int = 1, at_ms: int = NOW
-) -> ScriptTableRecord:
+def counted(record: ScriptTableRecord, node: int, by: int = 1, at_ms: int = NOW) -> ScriptTableRecord:
     return record.with_counter_incremented(by, at_ms + 1_000, version_at(at_ms, node), at_ms)
 
 
@@ -43,13 +41,11 @@ def test_concurrent_increments_on_two_nodes_add_up():
     two = counted(ScriptTableRecord(), 2, by=40)
     assert one.merged_with(two) == two.merged_with(one)
     assert one.merged_with(two).value(NOW) == 42
-    assert CODEC.merge(
-        encode_script_table_record(one), encode_script_table_record(two)
-    ) == encode_script_table_record(one.merged_with(two))
-    remote = encode_script_table_record(one.merged_with(two))
-    assert CODEC.merge(encode_script_table_record(one), remote) is remote, (
-        "the local record adds nothing to replicate"
+    assert CODEC.merge(encode_script_table_record(one), encode_script_table_record(two)) == encode_script_table_record(
+        one.merged_with(two)
     )
+    remote = encode_script_table_record(one.merged_with(two))
+    assert CODEC.merge(encode_script_table_record(one), remote) is remote, "the local record adds nothing to replicate"
     both = counted(one.merged_with(two), 2, at_ms=NOW + 500)
     assert both.merged_with(one).value(NOW + 500) == 43
     assert both.value(NOW + 999) == 43
@@ -64,9 +60,7 @@ def test_concurrent_increments_on_two_nodes_add_up():
 def test_decrement_wins_over_the_earlier_higher_count():
     incremented = counted(ScriptTableRecord(), 1, by=5)
     decremented = counted(incremented, 1, by=-2)
-    assert (
-        decremented.merged_with(incremented) == incremented.merged_with(decremented) == decremented
-    )
+    assert decremented.merged_with(incremented) == incremented.merged_with(decremented) == decremented
     assert decremented.value(NOW) == 3
 
 
@@ -102,11 +96,7 @@ def test_numeric_string_can_be_incremented():
     record = ScriptTableRecord().with_value(b"-5", NEVER_EXPIRES, version_at(NOW, 1), NOW)
     assert counted(record, 2, at_ms=NOW + 1).value(NOW + 1) == -4
     with pytest.raises(ValueError, match="stored value is a string"):
-        counted(
-            ScriptTableRecord().with_value(b"5 calls", NEVER_EXPIRES, version_at(NOW, 1), NOW),
-            2,
-            at_ms=NOW + 1,
-        )
+        counted(ScriptTableRecord().with_value(b"5 calls", NEVER_EXPIRES, version_at(NOW, 1), NOW), 2, at_ms=NOW + 1)
 
 
 def test_change_discards_expired_and_replaced_parts():
@@ -121,31 +111,20 @@ def test_change_discards_expired_and_replaced_parts():
         over.version_at_creation, 50, (live, own)
     )
     assert record.as_tombstone(now, NOW) == ScriptTableRecord(now, NOW + 9)
-    assert record.with_value(2, NOW + 9, now, NOW) == ScriptTableRecord(
-        version_at(NOW, 0), NOW + 9, (own,)
-    )
+    assert record.with_value(2, NOW + 9, now, NOW) == ScriptTableRecord(version_at(NOW, 0), NOW + 9, (own,))
     assert [script_record.newest_version for script_record in (record, ScriptTableRecord(now))] == [
         live.version_at_creation[0],
         now[0],
     ]
-    changed = ScriptTableRecord(
-        (5, 1), 50, (over, altered(live, change_count=2, expires_at_ms=NOW + 1))
-    )
+    changed = ScriptTableRecord((5, 1), 50, (over, altered(live, change_count=2, expires_at_ms=NOW + 1)))
     assert changed.merged_with(record) == record.merged_with(changed) == changed
 
 
 def test_record_lifetime_covers_all_of_its_parts():
     ends = NOW - 1, NOW, NOW + 5, NOW + 9, NOW + 7
-    parts = tuple(
-        NodeShareOfTableValue(version_at(NOW - 9, node), 1, end, 1)
-        for node, end in enumerate(ends, 1)
-    )
+    parts = tuple(NodeShareOfTableValue(version_at(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
     record = ScriptTableRecord(node_values=parts)
-    assert (
-        record.expires_at_ms
-        == record.as_tombstone(version_at(NOW, 1), NOW).tombstone_expires_at_ms
-        == NOW + 9
-    )
+    assert record.expires_at_ms == record.as_tombstone(version_at(NOW, 1), NOW).tombstone_expires_at_ms == NOW + 9
     assert counted(record, 9).deleted_up_to_version == parts[1].version_at_creation, (
         "the version of the last expired part"
     )
@@ -164,9 +143,7 @@ def test_latest_of_a_string_and_numbers_wins():
     assert counted(record, 2).node_values == (text, early, late, own)
     assert counted(record, 1).node_values == (text, early, altered(late, change_count=2, value=5))
     assert (
-        ScriptTableRecord(
-            node_values=(early, altered(text, version_at_creation=own.version_at_creation))
-        ).value(NOW)
+        ScriptTableRecord(node_values=(early, altered(text, version_at_creation=own.version_at_creation))).value(NOW)
         == b"x"
     )
     assert (
@@ -180,9 +157,7 @@ def test_latest_of_a_string_and_numbers_wins():
 def test_nodes_agree_on_any_two_states_of_a_part():
     states = [(1, NOW, b"x"), (1, NOW, 7), (1, NOW + 1, 6), (70_000, NOW, 5)]  # later entries win
     bodies = [
-        encode_script_table_record(
-            ScriptTableRecord(node_values=(NodeShareOfTableValue(version_at(NOW, 1), *state),))
-        )
+        encode_script_table_record(ScriptTableRecord(node_values=(NodeShareOfTableValue(version_at(NOW, 1), *state),)))
         for state in states
     ]
     for before, after in pairwise(bodies):
@@ -196,10 +171,7 @@ def test_only_the_newest_parts_are_kept_when_too_many_nodes_count():
         NodeShareOfTableValue(version_at(NOW, node), 1, NOW, 1)
         for node in range(1, MAX_NODES_INCREMENTING_ONE_COUNTER + 2)
     )
-    many, last = (
-        ScriptTableRecord(node_values=parts[:-1]),
-        ScriptTableRecord(node_values=parts[-1:]),
-    )
+    many, last = (ScriptTableRecord(node_values=parts[:-1]), ScriptTableRecord(node_values=parts[-1:]))
     assert many.merged_with(last).node_values == last.merged_with(many).node_values == parts[1:]
     assert (
         decode_script_table_record(encode_script_table_record(many)).value(NOW - 1)
@@ -248,32 +220,22 @@ def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
     body = encode_script_table_record(
         ScriptTableRecord((0, 0), 0, (NodeShareOfTableValue(version_at(NOW, 1), 1, NOW, b"x"),))
     )
-    remaining = [
-        CODEC.copy_without_expired_entries(body, 1, NOW // 1_000 + later, 30, 0)
-        for later in (-1, 0, 29, 30)
-    ]
+    remaining = [CODEC.copy_without_expired_entries(body, 1, NOW // 1_000 + later, 30, 0) for later in (-1, 0, 29, 30)]
     assert remaining == [body, body, body, None]
-    ever = encode_script_table_record(
-        ScriptTableRecord().with_value(b"x", NEVER_EXPIRES, version_at(NOW, 1), NOW)
-    )
+    ever = encode_script_table_record(ScriptTableRecord().with_value(b"x", NEVER_EXPIRES, version_at(NOW, 1), NOW))
     assert CODEC.copy_without_expired_entries(ever, 1, NOW, 30, version_at(NOW + 1, 1)[0]) is ever
     for until_ms, expected in ((NEVER_EXPIRES, [True, False]), (NOW + 1, [True, True])):
         tombstone = encode_script_table_record(ScriptTableRecord((7, 1), until_ms))
         assert [
-            CODEC.copy_without_expired_entries(tombstone, 1, NOW // 1_000, 0, cutoff) is tombstone
-            for cutoff in (7, 8)
+            CODEC.copy_without_expired_entries(tombstone, 1, NOW // 1_000, 0, cutoff) is tombstone for cutoff in (7, 8)
         ] == expected
 
 
 def test_live_and_removed_records_have_separate_fingerprints():
-    CODEC.compute_anti_entropy_checksums(
-        encode_script_table_record(live := counted(ScriptTableRecord(), 1))
-    )
+    CODEC.compute_anti_entropy_checksums(encode_script_table_record(live := counted(ScriptTableRecord(), 1)))
     assert CODEC.live_data_fingerprint
     assert not CODEC.tombstone_fingerprint
-    CODEC.compute_anti_entropy_checksums(
-        encode_script_table_record(live.as_tombstone(version_at(NOW + 1, 1), NOW + 1))
-    )
+    CODEC.compute_anti_entropy_checksums(encode_script_table_record(live.as_tombstone(version_at(NOW + 1, 1), NOW + 1)))
     assert CODEC.tombstone_fingerprint
     assert not CODEC.live_data_fingerprint
     fingerprints = {
@@ -281,9 +243,7 @@ def test_live_and_removed_records_have_separate_fingerprints():
         for record in (live, counted(live, 1), counted(live, 2))
     }
     assert len(fingerprints) == 3, "each counter state has its own fingerprint"
-    assert (
-        CODEC.highest_replication_version(encode_script_table_record(live)) == version_at(NOW, 1)[0]
-    )
+    assert CODEC.highest_replication_version(encode_script_table_record(live)) == version_at(NOW, 1)[0]
 
 
 def test_impossible_records_are_rejected():
@@ -301,14 +261,10 @@ def test_impossible_records_are_rejected():
         (altered(two, value=b"x" * (MAX_SCRIPT_TABLE_VALUE_BYTES + 1)),),
     ):
         with pytest.raises(CorruptRecord):
-            decode_script_table_record(
-                encode_script_table_record(ScriptTableRecord((0, 0), 9, parts))
-            )
+            decode_script_table_record(encode_script_table_record(ScriptTableRecord((0, 0), 9, parts)))
     with pytest.raises(CorruptRecord):
         # a part older than the record's cut-off
-        decode_script_table_record(
-            encode_script_table_record(ScriptTableRecord(version_at(NOW, 1), 9, (one,)))
-        )
+        decode_script_table_record(encode_script_table_record(ScriptTableRecord(version_at(NOW, 1), 9, (one,))))
 
 
 @given(st.binary(max_size=80))
@@ -333,9 +289,4 @@ def test_increment_can_restart_the_expiry_of_the_own_part():
     joined = shared.with_counter_incremented(7, NOW + 5_000, version_at(NOW + 1, 3), NOW + 1, True)
     assert joined.value(NOW + 4_999) == 7
     text = ScriptTableRecord().with_value(b"5", NOW + 9, version_at(NOW, 1), NOW)
-    assert (
-        text.with_counter_incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW, True).value(
-            NOW + 4_999
-        )
-        == 6
-    )
+    assert text.with_counter_incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW, True).value(NOW + 4_999) == 6

@@ -88,15 +88,10 @@ def test_entry_lifetimes(bench):
     bench.now_ms += 1
     assert table.get("usual") is None
     assert bench.sweep() == 1
-    assert (bench.records.total_item_count, bench.records.expires_at(b"x\0ever")) == (
-        1,
-        NEVER_EXPIRES,
-    )
+    assert (bench.records.total_item_count, bench.records.expires_at(b"x\0ever")) == (1, NEVER_EXPIRES)
     table.remove("ever")
     assert bench.records.total_item_count == 0  # although a record still exists
-    assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, (
-        "the tombstone is checked again at that time"
-    )
+    assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, "the tombstone is checked again at that time"
     assert table.increment("usual") == 1
     table.set("replaced", 1, seconds=0)
     table.set("replaced", 1, seconds=5)
@@ -111,35 +106,19 @@ def test_incrementing_a_numeric_string_keeps_its_expiry(bench):
     assert bench.table.increment("a") == 6
     assert bench.table.get_with_expiry("a") == (6, bench.now_ms + 10_000)
     bench.table.set("a", 0, seconds=5)
-    assert (bench.table.get_with_expiry("a"), bench.table.get_with_expiry("b")) == (
-        (0, bench.now_ms + 5_000),
-        None,
-    )
+    assert (bench.table.get_with_expiry("a"), bench.table.get_with_expiry("b")) == ((0, bench.now_ms + 5_000), None)
     parts = (
         NodeShareOfTableValue((1, 2), 1, bench.now_ms + 9, b"before"),
         NodeShareOfTableValue((2, 3), 1, bench.now_ms + 7, b"last"),
     )
-    bench.records.commit(
-        b"x\0b",
-        0,
-        encode_script_table_record(ScriptTableRecord(node_values=parts)),
-        NEVER_EXPIRES,
-        1,
-    )
+    bench.records.commit(b"x\0b", 0, encode_script_table_record(ScriptTableRecord(node_values=parts)), NEVER_EXPIRES, 1)
     assert bench.table.get_with_expiry("b") == (b"last", bench.now_ms + 7)
 
 
 def test_number_lives_as_long_as_its_longest_lived_part(bench):
-    parts = (
-        NodeShareOfTableValue((1, 2), 1, NEVER_EXPIRES, 4),
-        NodeShareOfTableValue((2, 3), 1, bench.now_ms, 5),
-    )
+    parts = (NodeShareOfTableValue((1, 2), 1, NEVER_EXPIRES, 4), NodeShareOfTableValue((2, 3), 1, bench.now_ms, 5))
     assert write_record_evicting_if_full(
-        bench.records,
-        b"x\0a",
-        0,
-        encode_script_table_record(ScriptTableRecord(node_values=parts)),
-        bench.counters,
+        bench.records, b"x\0a", 0, encode_script_table_record(ScriptTableRecord(node_values=parts)), bench.counters
     )
     assert (bench.table.setdefault("a", 0), bench.records.expires_at(b"x\0a")) == (4, NEVER_EXPIRES)
 
@@ -166,9 +145,7 @@ def test_numbers_are_limited_to_62_bits(bench):
 
 
 def test_latest_write_wins_even_if_the_local_clock_is_behind(bench):
-    remote = ScriptTableRecord().with_value(
-        b"theirs", NEVER_EXPIRES, (bench.now_ms + 5_000 << 16, 2), bench.now_ms
-    )
+    remote = ScriptTableRecord().with_value(b"theirs", NEVER_EXPIRES, (bench.now_ms + 5_000 << 16, 2), bench.now_ms)
     assert bench.records.commit(b"x\0a", 0, encode_script_table_record(remote), NEVER_EXPIRES, 1)
     bench.table.set("a", "ours")
     local = decode_script_table_record(bench.records.read(b"x\0a"))
@@ -181,14 +158,8 @@ def test_write_is_retried_after_a_concurrent_change(bench):
     def now_ms() -> int:  # another writer increments during each clock read
         return others.pop().increment("a") and bench.now_ms if others else bench.now_ms
 
-    local = ScriptTable(
-        "x", bench.records, 60, KeyValueTableContext(2, HybridClock(), now_ms, bench.counters)
-    )
-    assert (local.increment("a"), bench.table.get("a"), bench.records.total_item_count) == (
-        10,
-        10,
-        1,
-    )
+    local = ScriptTable("x", bench.records, 60, KeyValueTableContext(2, HybridClock(), now_ms, bench.counters))
+    assert (local.increment("a"), bench.table.get("a"), bench.records.total_item_count) == (10, 10, 1)
     parts = decode_script_table_record(bench.records.read(b"x\0a")).node_values
     assert {part.version_at_creation[1]: part.value for part in parts} == {1: 9, 2: 1}, (
         "each node increments its own part"
@@ -210,9 +181,9 @@ def test_corrupt_record_is_swept(bench):
     assert bench.table.get("torn") is None
     assert bench.sweep() == 1
     _, cas_token = bench.records.read_with_cas_token(b"x\0whole")
-    assert write_record_evicting_if_full(
-        bench.records, b"x\0whole", cas_token, None, bench.counters
-    ), "replication can still delete a record"
+    assert write_record_evicting_if_full(bench.records, b"x\0whole", cas_token, None, bench.counters), (
+        "replication can still delete a record"
+    )
     assert bench.records.count == 0
 
 
@@ -235,9 +206,7 @@ def test_entry_set_during_the_sweep_is_kept(bench):
 
     bench.table.set("a", 1)
     bench.now_ms += 60_000
-    delete_expired_records(
-        Overtaken.from_shared_memory(bench.records.arena), (1, 0, 0), bench.now_ms, lambda: None
-    )
+    delete_expired_records(Overtaken.from_shared_memory(bench.records.arena), (1, 0, 0), bench.now_ms, lambda: None)
     assert bench.table.get("a") == 2
 
 
@@ -245,9 +214,7 @@ def test_long_sweep_yields_to_other_work(tmp_path):
     bench, left = Bench(tmp_path, capacity=200), []
     for number in range(200):
         bench.table.set(str(number), 1)
-    delete_expired_records(
-        bench.records, (1, 0, 0), bench.now_ms + 60_000, lambda: left.append(bench.records.count)
-    )
+    delete_expired_records(bench.records, (1, 0, 0), bench.now_ms + 60_000, lambda: left.append(bench.records.count))
     assert (len(left) > 2, left[-1]) == (True, 0)
 
 
@@ -281,13 +248,9 @@ def test_key_value_and_lifetime_limits(bench):
     table.set(long + "2", 2)
     assert [table.get(long + "1"), table.get(long + "2"), table.get(long)] == [1, 2, None]
     digest = blake2b(f"{long}1".encode(), digest_size=16).digest()
-    assert bench.records.read(b"x\0" + long[:-16].encode() + digest), (
-        "all nodes shorten the key in the same way"
-    )
+    assert bench.records.read(b"x\0" + long[:-16].encode() + digest), "all nodes shorten the key in the same way"
     table.set(long, "v" * MAX_SCRIPT_TABLE_VALUE_BYTES)
-    assert bench.records.read(b"x\0" + long.encode()), (
-        "this key is short enough to be stored unchanged"
-    )
+    assert bench.records.read(b"x\0" + long.encode()), "this key is short enough to be stored unchanged"
     for refused in ("ü" + "v" * (MAX_SCRIPT_TABLE_VALUE_BYTES - 1), 2**62 + 1, -(2**62) - 1):
         with pytest.raises(ValueError, match="in a table"):
             table.set("a", refused)

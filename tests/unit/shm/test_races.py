@@ -18,18 +18,10 @@ from typing import Any
 import pytest
 
 from proxy.errors import LockTimeout, TableFull
-from proxy.limits.algorithms import (
-    ALGORITHM_SLIDING_WINDOW_1S,
-    ALGORITHM_SLOT_BASED_TAILDROP,
-    ALGORITHM_TAILDROP,
-)
+from proxy.limits.algorithms import ALGORITHM_SLIDING_WINDOW_1S, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP
 from proxy.shm import slabs
 from proxy.shm.arena import BUSY, Arena
-from proxy.shm.change_reader import (
-    STALLED_WRITER_TIMEOUT_MS,
-    TableChangeLogReader,
-    make_change_log_entry,
-)
+from proxy.shm.change_reader import STALLED_WRITER_TIMEOUT_MS, TableChangeLogReader, make_change_log_entry
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.event_file import MIN_FILE_BYTES
@@ -101,9 +93,7 @@ class Other:
         self.table = table
         self.pid = 0  # PID of the stopped process, or 0
 
-    def begin(
-        self, store: int, action: Callable[[], object], kind: tuple[str, ...] = STORES
-    ) -> bool:
+    def begin(self, store: int, action: Callable[[], object], kind: tuple[str, ...] = STORES) -> bool:
         """Run `action` until its n-th store; return False if it finished earlier."""
 
         def stopping() -> None:
@@ -160,9 +150,7 @@ def read(location: LocationTable) -> bytes | None:
 
 
 def scan(location: LocationTable) -> bytes | None:
-    return dict(location.scan_bucket(location.hash_key(b"alice") & location.bucket_mask)).get(
-        b"alice"
-    )
+    return dict(location.scan_bucket(location.hash_key(b"alice") & location.bucket_mask)).get(b"alice")
 
 
 @pytest.mark.parametrize("observe", [read, scan])
@@ -223,10 +211,7 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     for number in range(stored):
         put(table, b"%d" % number, None)
     size_class = table.slabs.page_size_class(0)
-    assert (
-        run(lambda: [table.slabs.acquire_free_list_lock(size_class, index) for index in range(4)])
-        == 0
-    )
+    assert run(lambda: [table.slabs.acquire_free_list_lock(size_class, index) for index in range(4)]) == 0
     use(table, AlwaysBusyArena(arena, (), 0))
     assert fill(table, payload) == stored
     for _ in range(4):  # uses the last slot of each list; none can be freed
@@ -283,18 +268,14 @@ def test_scavenger_never_reclaims_a_slot_in_use(location, other, case):
         other.resume()
         report = check_hash_table_consistency(location)
         assert (report.errors, report.leaked_slots) == ([], 0)
-        assert sorted(
-            key for key in (b"bob", *names) if location.read_with_cas_token(key)[0]
-        ) == sorted(expected)
+        assert sorted(key for key in (b"bob", *names) if location.read_with_cas_token(key)[0]) == sorted(expected)
     assert store > 10
 
 
 Action = Callable[[Any], Any]
 
 
-def interleavings(
-    make: Callable[[], Any], first: Action, second: Action, min_accesses: int = 2
-) -> Iterator[Any]:
+def interleavings(make: Callable[[], Any], first: Action, second: Action, min_accesses: int = 2) -> Iterator[Any]:
     """Yield a fresh table and both results for every interleaving of two actions.
 
     `second` runs after `first` has accessed the memory once, then twice, and so on, until `first`
@@ -389,12 +370,7 @@ def begin(row: int) -> Action:
     ("make", "first", "second", "expected"),
     [
         (lambda: members(TRUNK), join(b"1"), join(b"2"), [False, True]),
-        (
-            lambda: NonceTable.create(None, 1, 9_000, 0),
-            sign(1),
-            sign(2),
-            [NONCE_ACCEPTED, NONCE_REPLAYED],
-        ),
+        (lambda: NonceTable.create(None, 1, 9_000, 0), sign(1), sign(2), [NONCE_ACCEPTED, NONCE_REPLAYED]),
         (lambda: NamedSharedIntegers.create(None, 2), begin(0), begin(1), [False, True]),
     ],
     ids=["last slot of a profile", "replayed credentials", "periodic task"],
@@ -404,20 +380,14 @@ def test_exactly_one_of_two_concurrent_claims_succeeds(make, first, second, expe
         assert sorted(results) == expected
 
 
-@pytest.mark.parametrize(
-    "algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_WINDOW_1S, ALGORITHM_TAILDROP]
-)
+@pytest.mark.parametrize("algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_WINDOW_1S, ALGORITHM_TAILDROP])
 @pytest.mark.parametrize("now_ms", [1_000_000, 1_010_000])  # an even and an odd interval
 def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm, now_ms):
     def ask(pipes: RateLimitTable) -> int:
         return pipes.check_request(b"trunk", 1, algorithm, now_ms)
 
-    for pipes, *results in interleavings(
-        lambda: RateLimitTable.create(None, 4, TIMING), ask, ask, 10
-    ):
-        counted = pipes.recently_admitted_count(
-            pipes.find_limiter_offset(b"trunk"), algorithm, now_ms
-        )
+    for pipes, *results in interleavings(lambda: RateLimitTable.create(None, 4, TIMING), ask, ask, 10):
+        counted = pipes.recently_admitted_count(pipes.find_limiter_offset(b"trunk"), algorithm, now_ms)
         assert (results.count(REQUEST_ADMITTED), counted, ask(pipes)) == (1, 1, REQUEST_REJECTED)
 
 
@@ -449,12 +419,8 @@ def test_names_entered_concurrently_get_one_word_each():
         return lambda integers: {name: integers.find_or_allocate_integer(name) for name in names}
 
     for actions in ((enter(b"a"), enter(b"b")), (enter(b"a", b"b"), enter(b"a", b"b"))):
-        for integers, *results in interleavings(
-            lambda: NamedSharedIntegers.create(None, 4), *actions
-        ):
-            assert results == [
-                {name: integers.find_integer_offset(name) for name in result} for result in results
-            ]
+        for integers, *results in interleavings(lambda: NamedSharedIntegers.create(None, 4), *actions):
+            assert results == [{name: integers.find_integer_offset(name) for name in result} for result in results]
 
 
 def apply_all(table: Any, *actions: Action) -> Any:
@@ -483,20 +449,13 @@ CHANGES: dict[str, tuple[Callable[[], Any], Action, Action]] = {
     "a connection reuses a slot": (
         lambda: apply_all(
             *(FlowTable.create(0, 7), FlowTable.reset),
-            *(
-                lambda it: it.add_connection(0, 0, 0, False, 0, b"before"),
-                lambda it: it.mark_connection_closed(0),
-            ),
+            *(lambda it: it.add_connection(0, 0, 0, False, 0, b"before"), lambda it: it.mark_connection_closed(0)),
         ),
         lambda table: table.add_connection(0, 2, 3, True, 1_000, b"sender"),
         FlowTable.list_open_flows,
     ),
     "a connection is for answers from now on": (
-        lambda: apply_all(
-            FlowTable.create(0, 7),
-            FlowTable.reset,
-            CHANGES["a connection reuses a slot"][1],
-        ),
+        lambda: apply_all(FlowTable.create(0, 7), FlowTable.reset, CHANGES["a connection reuses a slot"][1]),
         lambda table: table.mark_half_closed(0),
         lambda table: table.can_send_responses(8),
     ),
@@ -514,9 +473,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Action, Action]] = {
 def test_concurrent_reader_sees_the_old_or_the_new_state(case, reads_first):
     make, change, observe = CHANGES[case]
     was = observe(make())
-    for table, *results in interleavings(
-        make, *((observe, change) if reads_first else (change, observe))
-    ):
+    for table, *results in interleavings(make, *((observe, change) if reads_first else (change, observe))):
         assert results[not reads_first] in (was, observe(table))
 
 
@@ -555,20 +512,14 @@ def test_change_during_a_poll_is_seen_by_the_next_poll(make, change, follow):
 
 def test_ban_survives_a_concurrent_first_packet_from_its_source():
     """One of four other sources is evicted; a source that reuses the slot is not banned."""
-    empty = FloodSourceTable.create(
-        None, 1, sampling_interval_ms=1_000, max_datagrams_per_interval=9
-    )
+    empty = FloodSourceTable.create(None, 1, sampling_interval_ms=1_000, max_datagrams_per_interval=9)
     banned, *others = [
-        n
-        for n in range(1, 999)
-        if empty._bucket_offset_for_source(n) == empty._bucket_offset_for_source(1)
+        n for n in range(1, 999) if empty._bucket_offset_for_source(n) == empty._bucket_offset_for_source(1)
     ][:6]
     newcomer = others.pop()
 
     def make() -> FloodSourceTable:
-        sources = FloodSourceTable.create(
-            None, 1, sampling_interval_ms=1_000, max_datagrams_per_interval=9
-        )
+        sources = FloodSourceTable.create(None, 1, sampling_interval_ms=1_000, max_datagrams_per_interval=9)
         return apply_all(sources, *(partial(hear, source=other_source) for other_source in others))
 
     def hear(sources: FloodSourceTable, source: int = banned) -> int:
@@ -599,14 +550,11 @@ def deliver(past: CallAndRegistrationHistory) -> list[UndeliveredEvent]:
     ],
 )
 def test_event_evicted_while_being_read_is_complete_or_absent(observe):
-    events = [
-        HistoryEvent(EventKind.CALL, number, b"alice@x", code=403 + number) for number in (0, 1)
-    ]
+    events = [HistoryEvent(EventKind.CALL, number, b"alice@x", code=403 + number) for number in (0, 1)]
 
     def make() -> EventRing:
         return apply_all(
-            CallAndRegistrationHistory.create(None, MIN_FILE_BYTES),
-            *(partial(add, event) for event in events),
+            CallAndRegistrationHistory.create(None, MIN_FILE_BYTES), *(partial(add, event) for event in events)
         ).ring_buffer
 
     def add(event: HistoryEvent, past: CallAndRegistrationHistory) -> None:
@@ -618,9 +566,7 @@ def test_event_evicted_while_being_read_is_complete_or_absent(observe):
 
     complete = observe(CallAndRegistrationHistory(make()))
     assert len(complete) == 2
-    for _, seen, _ in interleavings(
-        make, lambda ring: observe(CallAndRegistrationHistory(ring)), displace, 9
-    ):
+    for _, seen, _ in interleavings(make, lambda ring: observe(CallAndRegistrationHistory(ring)), displace, 9):
         assert seen in (complete, complete[:1], [])
 
 
@@ -631,9 +577,7 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
     def make() -> LocationTable:
         path = tmp_path / "table"
         path.unlink(missing_ok=True)
-        return apply_all(
-            LocationTable.create(str(path), 64, seed=7), lambda it: put(it, b"alice", OLD)
-        )
+        return apply_all(LocationTable.create(str(path), 64, seed=7), lambda it: put(it, b"alice", OLD))
 
     def replace(payload: bytes, *others: bytes) -> Action:
         def action(table: LocationTable) -> bool:
@@ -644,9 +588,7 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
         return action
 
     cas_token, names = make().cas_token_of_last_written_record, unrelated_keys(make())
-    for table, *results in interleavings(
-        make, replace(NEW * 400), replace(FOREIGN * 400, *names), 30
-    ):
+    for table, *results in interleavings(make, replace(NEW * 400), replace(FOREIGN * 400, *names), 30):
         assert sorted(results) == [False, True]
         assert read(table) == (NEW, FOREIGN)[results[1]] * 400
         assert [table.read(name) for name in names] == [FOREIGN * 400] * 4
@@ -664,13 +606,8 @@ def test_skipped_change_entry_is_written_again(key):
         access_number += 1
         ring = ChangeLogRingBuffer.create()
         reader, other = TableChangeLogReader(ring), Other(ring)
-        was_interrupted = other.begin(
-            access_number, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64")
-        )
-        table_changes = [
-            *reader.read_next_changes(9, 0),
-            *reader.read_next_changes(9, STALLED_WRITER_TIMEOUT_MS),
-        ]
+        was_interrupted = other.begin(access_number, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64"))
+        table_changes = [*reader.read_next_changes(9, 0), *reader.read_next_changes(9, STALLED_WRITER_TIMEOUT_MS)]
         other.resume()
         assert [*table_changes, *reader.read_next_changes(9, STALLED_WRITER_TIMEOUT_MS)] == [
             make_change_log_entry(5, key)

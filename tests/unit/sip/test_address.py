@@ -24,9 +24,7 @@ def test_ipv4_address_is_parsed():
     assert address.via_rport_received_params == b"=5060;received=192.0.2.1"
 
 
-@pytest.mark.parametrize(
-    "text", [b"2001:db8::1", b"[2001:db8::1]", b"2001:DB8:0::1", b"2001:db8:::0.0.0.1"]
-)
+@pytest.mark.parametrize("text", [b"2001:db8::1", b"[2001:db8::1]", b"2001:DB8:0::1", b"2001:db8:::0.0.0.1"])
 def test_ipv6_address_is_parsed(text):
     address = Address.parse(text, 5060)
     assert (address.host, address.hostport) == (b"2001:db8::1", b"[2001:db8::1]:5060")
@@ -64,9 +62,7 @@ def test_equality_is_that_of_the_sockaddr():
 
 
 def test_addresses_that_collide_in_the_cache_stay_distinct():
-    hosts = [b"192.0.%d.%d" % (i % 7, i) for i in range(256)] + [
-        b"2001:db8::%x" % i for i in range(1, 99)
-    ]
+    hosts = [b"192.0.%d.%d" % (i % 7, i) for i in range(256)] + [b"2001:db8::%x" % i for i in range(1, 99)]
     every = [(host, port) for host in hosts for port in (5060, 5061)]
     raws = [Address.parse(host, port).sockaddr for host, port in every]
     for _ in range(2):
@@ -120,14 +116,7 @@ def test_invalid_ports_and_sockaddrs_are_rejected():
     for port in (-1, 65536):
         with pytest.raises(ValueError, match="not a port"):
             Address.parse(b"192.0.2.1", port)
-    for raw in (
-        b"",
-        b"\x02",
-        bytes(16),
-        bytes(28),
-        struct.pack("=H", 2) + bytes(4),
-        struct.pack("=H", 10) + bytes(20),
-    ):
+    for raw in (b"", b"\x02", bytes(16), bytes(28), struct.pack("=H", 2) + bytes(4), struct.pack("=H", 10) + bytes(20)):
         with pytest.raises(ValueError, match="sockaddr"):
             Address.from_sockaddr(raw)
 
@@ -135,15 +124,7 @@ def test_invalid_ports_and_sockaddrs_are_rejected():
 def test_unicast_addresses_are_recognised():
     for text in (b"192.0.2.1", b"223.255.255.255", b"240.0.0.1", b"::1", b"2001:db8::1"):
         assert Address.parse(text, 1).is_unicast
-    for text in (
-        b"0.0.0.0",
-        b"0.1.2.3",
-        b"224.0.1.75",
-        b"239.255.255.255",
-        b"255.255.255.255",
-        b"::",
-        b"ff02::1",
-    ):
+    for text in (b"0.0.0.0", b"0.1.2.3", b"224.0.1.75", b"239.255.255.255", b"255.255.255.255", b"::", b"ff02::1"):
         assert not Address.parse(text, 1).is_unicast
 
 
@@ -153,12 +134,7 @@ def test_uri_target_round_trips_transport_and_flow(host, transport, flow):
     address = address_with_transport(Address.parse(host, 5061), transport, flow)
     parsed = parse_hostport_with_uri_params(address.hostport_with_uri_params)
     assert parsed == address
-    assert (parsed.host, parsed.port, parsed.transport, parsed.flow) == (
-        host,
-        5061,
-        transport,
-        flow,
-    )
+    assert (parsed.host, parsed.port, parsed.transport, parsed.flow) == (host, 5061, transport, flow)
 
 
 @pytest.mark.parametrize(

@@ -20,11 +20,7 @@ HEAD = [
 @pytest.mark.parametrize(
     ("lines", "kind", "expected"),
     [
-        (
-            ["Content-Type: a/b", "Content-Length: 3"],
-            "",
-            ["Content-Type: a/b", "Content-Length: 5"],
-        ),
+        (["Content-Type: a/b", "Content-Length: 3"], "", ["Content-Type: a/b", "Content-Length: 5"]),
         (["l : 3", "c: a/b;", " c=d", "X: l: 3"], "e/f", ["l: 5", "c: e/f", "X: l: 3"]),
         (["c: a/b;", " c=d"], "", ["c: a/b;", " c=d", "Content-Length: 5"]),
         ([], "e/f", ["Content-Length: 5", "Content-Type: e/f"]),

@@ -10,13 +10,7 @@ import pytest
 from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.sip.credentials import Credentials, parse_credentials
-from proxy.sip.digest import (
-    DUMMY_HA1S,
-    DigestVerifier,
-    build_challenge,
-    compute_all_ha1s,
-    compute_ha1,
-)
+from proxy.sip.digest import DUMMY_HA1S, DigestVerifier, build_challenge, compute_all_ha1s, compute_ha1
 from proxy.sip.digest_algorithms import (
     ALGORITHM_NAME_BY_ID,
     ALGORITHMS_STRONGEST_FIRST,
@@ -34,24 +28,16 @@ OLD = b'Digest username="Mufasa", realm="testrealm@host.com", uri="/dir/index.ht
     b'nonce="dcd98b7102dd2f0e8b11d0f600bfb0c093", '
 )
 VECTORS = {
-    "RFC 7616 §3.9.1, MD5": (
-        MUFASA + b'algorithm=MD5, response="8ca523f5e9506fed4657c9700eebdbec"',
-        b"Circle of Life",
-    ),
+    "RFC 7616 §3.9.1, MD5": (MUFASA + b'algorithm=MD5, response="8ca523f5e9506fed4657c9700eebdbec"', b"Circle of Life"),
     "RFC 7616 §3.9.1, SHA-256": (
-        MUFASA + b"algorithm=SHA-256, response="
-        b"753927fa0e85d155564e2e272a28d1802ca10daf4496794697cf8db5856cb6c1",
+        MUFASA + b"algorithm=SHA-256, response=753927fa0e85d155564e2e272a28d1802ca10daf4496794697cf8db5856cb6c1",
         b"Circle of Life",
     ),
     "RFC 2617 §3.5": (
-        OLD + b'qop=auth, nc=00000001, cnonce="0a4f113b", '
-        b'response="6629fae49393a05397450978507c4ef1"',
+        OLD + b'qop=auth, nc=00000001, cnonce="0a4f113b", response="6629fae49393a05397450978507c4ef1"',
         b"Circle Of Life",
     ),
-    "RFC 2069 §2.4, erratum 749": (
-        OLD + b'response="1949323746fe6a43ef61f9606e7febea"',
-        b"CircleOfLife",
-    ),
+    "RFC 2069 §2.4, erratum 749": (OLD + b'response="1949323746fe6a43ef61f9606e7febea"', b"CircleOfLife"),
 }
 
 
@@ -62,26 +48,17 @@ def read(value: bytes) -> Credentials:
 
 
 def ha1(credentials: Credentials, password: bytes) -> bytes:
-    return compute_ha1(
-        HASH_BY_ALGORITHM[credentials.algorithm], credentials.username, credentials.realm, password
-    )
+    return compute_ha1(HASH_BY_ALGORITHM[credentials.algorithm], credentials.username, credentials.realm, password)
 
 
 def test_the_examples_of_the_rfcs():
     verifier = DigestVerifier()
     for value, password in [*VECTORS.values()] * 2:  # the second round uses the cache
         credentials = read(value)
-        assert (
-            verifier.expected_response(credentials, b"GET", b"", ha1(credentials, password))
-            == credentials.response
-        )
+        assert verifier.expected_response(credentials, b"GET", b"", ha1(credentials, password)) == credentials.response
         assert verifier.is_response_correct(credentials, b"GET", b"", ha1(credentials, password))
-        assert not verifier.is_response_correct(
-            credentials, b"GET", b"", ha1(credentials, password + b" ")
-        )
-        assert not verifier.is_response_correct(
-            credentials, b"PUT", b"", ha1(credentials, password)
-        )
+        assert not verifier.is_response_correct(credentials, b"GET", b"", ha1(credentials, password + b" "))
+        assert not verifier.is_response_correct(credentials, b"PUT", b"", ha1(credentials, password))
 
 
 @pytest.mark.parametrize("algorithm", sorted(ALGORITHM_NAME_BY_ID))
@@ -106,25 +83,19 @@ def test_response_matches_a_reference_implementation(algorithm, qop):
     verifier = DigestVerifier()
     actual = verifier.expected_response(credentials, b"REGISTER", b"body", ha1(credentials, b"p"))
     assert (actual, len(actual)) == (expected, size)
-    assert verifier.hashes_computed_over_secrets == 1 + ALGORITHM_NAME_BY_ID[algorithm].endswith(
-        b"-sess"
-    )
+    assert verifier.hashes_computed_over_secrets == 1 + ALGORITHM_NAME_BY_ID[algorithm].endswith(b"-sess")
 
 
 def test_empty_and_upper_case_responses():
     value, password = VECTORS["RFC 2617 §3.5"]
     empty = read(value.replace(b"6629fae49393a05397450978507c4ef1", b""))
     assert not DigestVerifier().is_response_correct(empty, b"GET", b"", ha1(empty, password))
-    upper = read(
-        value.replace(b"6629fae49393a05397450978507c4ef1", b"6629FAE49393A05397450978507C4EF1")
-    )
+    upper = read(value.replace(b"6629fae49393a05397450978507c4ef1", b"6629FAE49393A05397450978507C4EF1"))
     assert DigestVerifier().is_response_correct(upper, b"GET", b"", ha1(upper, password))
 
 
 def test_dummy_ha1s_for_unknown_users_have_the_real_lengths():
-    assert [len(digest) for digest in DUMMY_HA1S] == [
-        len(digest) for digest in compute_all_ha1s(b"u", b"r", b"p")
-    ]
+    assert [len(digest) for digest in DUMMY_HA1S] == [len(digest) for digest in compute_all_ha1s(b"u", b"r", b"p")]
 
 
 @pytest.mark.parametrize(("count", "size"), [(1_100, 400), (200, 2_000)])
@@ -168,22 +139,12 @@ def without(name: bytes) -> bytes:
 
 def test_rfc_3261_example_credentials_are_parsed():
     credentials = read(GOOD)
-    assert (credentials.username, credentials.realm, credentials.uri) == (
-        b"bob",
-        b"biloxi.com",
-        b"sip:bob@biloxi.com",
-    )
+    assert (credentials.username, credentials.realm, credentials.uri) == (b"bob", b"biloxi.com", b"sip:bob@biloxi.com")
     assert (credentials.algorithm, credentials.qop, credentials.nc) == (MD5, 1, 1)
     assert (credentials.nc_as_received, credentials.cnonce) == (b"00000001", b"0a4f113b")
     assert credentials.response == b"6629fae49393a05397450978507c4ef1"
     old = read(without(b"qop"))
-    assert (old.qop, old.nc, old.qop_as_received, old.nc_as_received, old.cnonce) == (
-        0,
-        0,
-        b"",
-        b"",
-        b"",
-    )
+    assert (old.qop, old.nc, old.qop_as_received, old.nc_as_received, old.cnonce) == (0, 0, b"", b"", b"")
 
 
 @pytest.mark.parametrize(
@@ -208,8 +169,7 @@ def test_equivalent_spellings_of_credentials_are_parsed_alike(written):
 
 
 @pytest.mark.parametrize(
-    "value",
-    [b"Basic YTpi", b"Digestive x=1", b"Bearer abc", b"", b"digestusername=1", b"Digesx a=1"],
+    "value", [b"Basic YTpi", b"Digestive x=1", b"Bearer abc", b"", b"digestusername=1", b"Digesx a=1"]
 )
 def test_another_scheme_is_ignored(value):
     assert parse_credentials(value) is None
@@ -293,14 +253,8 @@ def test_truncated_credentials_are_rejected_or_parsed_correctly():
 
 
 def test_size_limits_are_exact():
-    sizes = {
-        "username": bounds.MAX_AOR_BYTES,
-        "realm": bounds.MAX_AOR_BYTES,
-        "uri": bounds.MAX_SIP_URI_BYTES,
-    }
-    for name, size in (
-        sizes | {"nonce": bounds.MAX_NONCE_BYTES, "cnonce": bounds.MAX_NONCE_BYTES}
-    ).items():
+    sizes = {"username": bounds.MAX_AOR_BYTES, "realm": bounds.MAX_AOR_BYTES, "uri": bounds.MAX_SIP_URI_BYTES}
+    for name, size in (sizes | {"nonce": bounds.MAX_NONCE_BYTES, "cnonce": bounds.MAX_NONCE_BYTES}).items():
         value = without(name.encode()) + f", {name}=".encode() + b"x" * size
         assert getattr(read(value), name) == b"x" * size
         with pytest.raises(BadMessage, match=f"a {name} that is too long"):

@@ -95,10 +95,7 @@ def test_auth_int_covers_the_body():
     challenge = 'Digest realm="r", nonce="n", qop="auth-int"'
     credentials = mufasa()
     assert credentials.accept_challenge(challenge_response(challenge))
-    (with_body,), (without,) = (
-        authorization_params(credentials, b"v=0"),
-        authorization_params(credentials),
-    )
+    (with_body,), (without,) = (authorization_params(credentials, b"v=0"), authorization_params(credentials))
     assert with_body[b"qop"] == without[b"qop"] == b"auth-int"
     # md5(md5(Mufasa:r:Circle of Life):n:00000001:cnonce:auth-int:md5(GET:uri:md5(v=0)))
     assert with_body[b"response"] == b"4018a37b070aba6287e5dd428ba74e2c"
@@ -116,9 +113,7 @@ def test_challenge_without_qop_uses_the_rfc_2069_form():
 
 def test_quotes_and_backslashes_round_trip():
     credentials = DigestClient(b'dom\\"a"', b"secret")
-    assert credentials.accept_challenge(
-        challenge_response(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"')
-    )
+    assert credentials.accept_challenge(challenge_response(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
     (params,) = authorization_params(credentials)
     texts = [params[name] for name in (b"username", b"realm", b"nonce", b"opaque")]
     assert texts == [b'dom\\"a"', b"r\\", b'n"', b'\\"o']
@@ -137,49 +132,31 @@ def test_unsupported_challenges_are_ignored():
 def test_second_challenge_is_a_rejection_unless_stale():
     credentials = mufasa()
     assert credentials.accept_challenge(challenge_response('Digest realm="r", nonce="1"'))
-    assert not credentials.accept_challenge(
-        challenge_response('Digest realm="r", nonce="2", stale=false')
-    )
-    assert credentials.accept_challenge(
-        challenge_response('Digest realm="r", nonce="3", stale=TRUE')
-    )
+    assert not credentials.accept_challenge(challenge_response('Digest realm="r", nonce="2", stale=false'))
+    assert credentials.accept_challenge(challenge_response('Digest realm="r", nonce="3", stale=TRUE'))
     assert [params[b"nonce"] for params in authorization_params(credentials)] == [b"3"]
 
 
 def test_each_challenging_realm_gets_its_credentials():
     credentials = mufasa()
-    assert credentials.accept_challenge(
-        challenge_response('Digest realm="proxy", nonce="1"', status=407)
-    )
+    assert credentials.accept_challenge(challenge_response('Digest realm="proxy", nonce="1"', status=407))
     assert credentials.accept_challenge(challenge_response('Digest realm="server", nonce="2"'))
-    assert credentials.accept_challenge(
-        challenge_response('Digest realm="another proxy", nonce="3"', status=407)
-    )
-    names = [
-        line.partition(b":")[0] for line in credentials.authorization_headers(*GET).splitlines()
-    ]
+    assert credentials.accept_challenge(challenge_response('Digest realm="another proxy", nonce="3"', status=407))
+    names = [line.partition(b":")[0] for line in credentials.authorization_headers(*GET).splitlines()]
     assert names == [b"Proxy-Authorization", b"Authorization", b"Proxy-Authorization"]
 
 
 def test_repeated_stale_challenges_are_limited():
     credentials = mufasa()
     old = challenge_response('Digest realm="r", nonce="1", stale=true')
-    assert [credentials.accept_challenge(old) for _ in range(MAX_CHALLENGES + 1)] == [
-        True
-    ] * MAX_CHALLENGES + [False]
+    assert [credentials.accept_challenge(old) for _ in range(MAX_CHALLENGES + 1)] == [True] * MAX_CHALLENGES + [False]
 
 
 def test_nonce_count_increments_per_use():
     credentials = mufasa()
     assert credentials.accept_challenge(challenge_response(HEAD + "MD5"))
-    assert [authorization_params(credentials)[0][b"nc"] for _ in range(10)][::9] == [
-        b"00000001",
-        b"0000000a",
-    ]
+    assert [authorization_params(credentials)[0][b"nc"] for _ in range(10)][::9] == [b"00000001", b"0000000a"]
     assert credentials.accept_challenge(
         challenge_response('Digest realm="http-auth@example.org", nonce=2, qop=auth', status=407)
     )
-    assert [params[b"nc"] for params in authorization_params(credentials)] == [
-        b"0000000b",
-        b"00000001",
-    ]
+    assert [params[b"nc"] for params in authorization_params(credentials)] == [b"0000000b", b"00000001"]

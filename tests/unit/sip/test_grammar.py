@@ -15,9 +15,7 @@ from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri, unescape_user
 
 Parts = tuple[bytes, ...]
-VIA_TO_CSEQ = (
-    b"\r\nVia: SIP/2.0/UDP h\r\nFrom: <sip:a@b>\r\nTo: <sip:c@d>\r\nCall-ID: 1\r\nCSeq: 1 "
-)
+VIA_TO_CSEQ = b"\r\nVia: SIP/2.0/UDP h\r\nFrom: <sip:a@b>\r\nTo: <sip:c@d>\r\nCall-ID: 1\r\nCSeq: 1 "
 
 
 def concatenations(pieces: Sequence[bytes], max_pieces: int) -> Iterator[bytes]:
@@ -87,10 +85,7 @@ RULES: dict[Callable[[bytes], Parts], tuple[list[bytes], int, str]] = {
         r' *("A" *|[^"<]*)<sip:u>(?: *;xA*)*(?: *;tag=(tA*)(?: *;(?:xA*|tag=\2(?!A)))*)? *',
     ),
     cseq: ([b"0", b"7", b" ", b"A"], 5, " *0*(0|7[07]*) +([07A]+) *"),
-    request_line: (
-        *([b"A", b" ", b",", b"sip:h", b" SIP/2.0"], 5),
-        r"(A+) (A*sip:h(?:A|,|sip:h)*) SIP/2\.0 *",
-    ),
+    request_line: (*([b"A", b" ", b",", b"sip:h", b" SIP/2.0"], 5), r"(A+) (A*sip:h(?:A|,|sip:h)*) SIP/2\.0 *"),
     request_uri: ([b"a", b"@", b"?"], 5, r"((?:.*@)?[^?]*)(?:\?.*)?"),  # without its headers
     status_line: ([b" ", b"2", b"0", b"A"], 5, " (2[02][02])(?: ([ 02A]*))?"),
 }
@@ -129,11 +124,7 @@ REJECTED: dict[Callable[[bytes], object], list[bytes]] = {
         *(b"SIP/2.0/UDP h;maddr=a;maddr=b", b"SIP/2.0/UDP h;ttl=1;ttl=2"),
         *(b"SIP:2.0/UDP h", b"SIP/2-0/UDP h", b"SIP/2.0:UDP h", b"SIP/2.0/UDP[::1]"),
         *(b"SIP/2.0/@DP host", b"SIP/2.0/U@P host", b"SIP/2.0/UD@ host", b"SIP/2.0/UDP :5060"),
-        *(
-            b"SIP/2.0/UDP h:00000005060",
-            b"SIP/2.0/UDP h, SIP/2.0/UDP i",
-            b"SIP/2.0/UDP h;received=",
-        ),
+        *(b"SIP/2.0/UDP h:00000005060", b"SIP/2.0/UDP h, SIP/2.0/UDP i", b"SIP/2.0/UDP h;received="),
     ],
     parse_name_addr: [
         *(b"", b" ", b"<>", b"<sip:>", b"<sip:a@b", b"<sip:a@b>;=x", b"<sip:a@b>;tag="),

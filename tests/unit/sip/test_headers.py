@@ -16,8 +16,7 @@ from tests.support.sip.samples import REGISTER
 
 def test_via_is_parsed():
     via = parse_via(
-        b"SIP/2.0/udp Host.Example:5070;Branch=z9hG4bKx;received=192.0.2.1;rport=40000"
-        b';maddr=239.0.0.1;ttl=1;x="a;\\"b"'
+        b'SIP/2.0/udp Host.Example:5070;Branch=z9hG4bKx;received=192.0.2.1;rport=40000;maddr=239.0.0.1;ttl=1;x="a;\\"b"'
     )
     assert (via.protocol, via.transport, via.host, via.port) == (
         b"SIP/2.0", b"UDP", b"host.example", 5070,
@@ -57,9 +56,7 @@ def test_via_excludes_trailing_whitespace_and_semicolons(sent_by, params):
     assert parse_via(value + b" ").raw == value
 
 
-@pytest.mark.parametrize(
-    "value", [b"h:0;branch=a", b"h:;branch=a", b"h;receiver=1;branch=a", b"h;received_1;branch=a"]
-)
+@pytest.mark.parametrize("value", [b"h:0;branch=a", b"h:;branch=a", b"h;receiver=1;branch=a", b"h;received_1;branch=a"])
 def test_via_with_an_empty_port_or_lookalike_parameters(value):
     via = parse_via(b"SIP/2.0/UDP " + value)
     assert (via.host, via.port, via.branch, via.received) == (b"h", 0, b"a", b"")
@@ -82,12 +79,7 @@ def test_via_with_an_empty_port_or_lookalike_parameters(value):
 )
 def test_name_addr_is_parsed(value, display, uri, params, tag):
     name_addr = parse_name_addr(value)
-    assert (name_addr.display, name_addr.uri, name_addr.params, name_addr.tag) == (
-        display,
-        uri,
-        params,
-        tag,
-    )
+    assert (name_addr.display, name_addr.uri, name_addr.params, name_addr.tag) == (display, uri, params, tag)
 
 
 @pytest.mark.parametrize("value", [b"sip:a@x, sip:b@y", b"<sip:a@x>, <sip:b@y>"])
@@ -118,9 +110,7 @@ def test_contact_inherits_no_fields_from_the_previous_one():
     first = b'"A" <sip:a@b>;tag=1;q=1;expires=4294967295;+sip.instance=1;reg-id=2147483647'
     for second in (b"<sip:c@d>", b"sip:c@d", b"<sip:c@d>;+sip.instanze=1;reg-id=2147483648"):
         contact_values = parse_contacts([first + b", " + second])
-        assert [
-            (c.raw, c.display, c.tag, c.q, c.expires, c.instance, c.reg_id) for c in contact_values
-        ] == [
+        assert [(c.raw, c.display, c.tag, c.q, c.expires, c.instance, c.reg_id) for c in contact_values] == [
             (first, b"A", b"1", 1000, 4294967295, b"1", 2147483647),
             (second, b"", b"", -1, -1, b"", -1),
         ]

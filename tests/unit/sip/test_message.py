@@ -102,10 +102,7 @@ def test_indexes_out_of_range(index):
 def test_accessors():
     m = parse(INVITE)
     assert m.header(h.SUBJECT) == b"a folded line"
-    assert m.headers(h.ROUTE) == [
-        b"<sip:p1.example.com;lr>, <sip:p2.example.com;lr>",
-        b"<sip:p3.example.com;lr>",
-    ]
+    assert m.headers(h.ROUTE) == [b"<sip:p1.example.com;lr>, <sip:p2.example.com;lr>", b"<sip:p3.example.com;lr>"]
     assert (m.header(h.PATH), m.headers(h.PATH), m.has(h.PATH)) == (None, [], False)
     assert len(m.values(h.ROUTE)) == 3
     assert len(m.values(h.VIA)) == 3
@@ -125,9 +122,7 @@ def test_structured_fields_are_parsed_lazily():
 
 
 def test_methods_are_recognised():
-    methods = (
-        "INVITE ACK BYE CANCEL REGISTER OPTIONS PRACK UPDATE INFO REFER SUBSCRIBE NOTIFY MESSAGE"
-    )
+    methods = "INVITE ACK BYE CANCEL REGISTER OPTIONS PRACK UPDATE INFO REFER SUBSCRIBE NOTIFY MESSAGE"
     for method in [*methods.split(), "PUBLISH", "INVITED", "SIP2", "invite", "X", "OPTION%"]:
         data = REGISTER.replace(b"REGISTER", method.encode())
         m = parse(data)
@@ -148,13 +143,7 @@ def test_compact_forms_map_to_their_headers():
 
 def test_every_name_is_found_in_any_case():
     numbers = {name: each for name, each in vars(h).items() if name.isupper() and type(each) is int}
-    for name in (
-        "UNKNOWN",
-        "SINGLE_VALUE_HEADER_BITS",
-        "REQUIRED_HEADER_BITS",
-        "MAX_FORWARDS",
-        "CONTENT_LENGTH",
-    ):
+    for name in ("UNKNOWN", "SINGLE_VALUE_HEADER_BITS", "REQUIRED_HEADER_BITS", "MAX_FORWARDS", "CONTENT_LENGTH"):
         del numbers[name]
     others = {name: each for name, each in numbers.items() if each not in h.REQUIRED_HEADERS}
     text = REGISTER[:200].split(b"\r\n")[0].decode() + "\n"
@@ -202,10 +191,7 @@ def test_unambiguous_syntax_deviations_are_normalized(old, new):
 def test_a_tab_or_a_fold_is_white_space_around_a_value():
     m = parse(build_request(lines=b"Z:\t a\tb \t\r\nZ:\r\n\tc\r\nZ: \t\r\n"))
     assert m.named(b"z") == [b"a\tb", b"c", b""]
-    assert (
-        parse(build_request().replace(b"branch=", b"branch= ")).sent_by_and_branch()
-        == b"h;branch=z9hG4bK1"
-    )
+    assert parse(build_request().replace(b"branch=", b"branch= ")).sent_by_and_branch() == b"h;branch=z9hG4bK1"
     assert parse(RESPONSE.replace(b"Ringing", b"It\trings")).reason == b"It\trings"
 
 
@@ -267,14 +253,7 @@ def test_fold_with_a_bare_lf_is_normalized():
 
 
 @pytest.mark.parametrize(
-    "lower",
-    [
-        b"",
-        b"SIP/2.0/UDP ",
-        b'SIP/2.0/UDP h;x="',
-        b"SIP/2.0/UDP h,",
-        b"SIP/2.0/UDP h :1xSIP/2.0/UDP i",
-    ],
+    "lower", [b"", b"SIP/2.0/UDP ", b'SIP/2.0/UDP h;x="', b"SIP/2.0/UDP h,", b"SIP/2.0/UDP h :1xSIP/2.0/UDP i"]
 )
 def test_malformed_lower_vias_are_rejected(lower):
     with pytest.raises(BadMessage, match=r"Via|quoted|host|parameter"):
@@ -331,11 +310,7 @@ def test_status_line_length_is_limited():
 
 
 def build_request(
-    uri: bytes = b"sip:h",
-    method: bytes = b"OPTIONS",
-    tag: bytes = b"1",
-    call_id: bytes = b"1",
-    lines: bytes = b"",
+    uri: bytes = b"sip:h", method: bytes = b"OPTIONS", tag: bytes = b"1", call_id: bytes = b"1", lines: bytes = b""
 ) -> bytes:
     return b"".join(
         (
@@ -348,40 +323,16 @@ def build_request(
 
 SIZE_LIMITS = {
     "URI": (bounds.MAX_SIP_URI_BYTES, lambda n: build_request(b"sip:" + b"h" * (n - 4)), 414),
-    "parameters": (
-        bounds.MAX_HEADER_OR_URI_PARAMS,
-        lambda n: build_request(b"sip:h" + b";a" * n),
-        400,
-    ),
+    "parameters": (bounds.MAX_HEADER_OR_URI_PARAMS, lambda n: build_request(b"sip:h" + b";a" * n), 400),
     "method": (64, lambda n: build_request(method=b"M" * n), 400),
     "tag": (bounds.MAX_FROM_TO_TAG_BYTES, lambda n: build_request(tag=b"1" * n), 400),
     "Call-ID": (bounds.MAX_CALL_ID_BYTES, lambda n: build_request(call_id=b"1" * n), 400),
-    "name": (
-        bounds.MAX_HEADER_NAME_BYTES,
-        lambda n: build_request(lines=b"X" * n + b": 1\r\n"),
-        400,
-    ),
-    "line": (
-        bounds.MAX_HEADER_LINE_BYTES,
-        lambda n: build_request(lines=b"X:" + b"1" * (n - 4) + b"\r\n"),
-        400,
-    ),
+    "name": (bounds.MAX_HEADER_NAME_BYTES, lambda n: build_request(lines=b"X" * n + b": 1\r\n"), 400),
+    "line": (bounds.MAX_HEADER_LINE_BYTES, lambda n: build_request(lines=b"X:" + b"1" * (n - 4) + b"\r\n"), 400),
     "lines": (bounds.MAX_HEADER_LINES, lambda n: build_request(lines=b"X: 1\r\n" * (n - 5)), 400),
-    "hops": (
-        bounds.MAX_VIA_HOPS,
-        lambda n: build_request(lines=b"Via: SIP/2.0/UDP h\r\n" * (n - 1)),
-        483,
-    ),
-    "Max-Forwards": (
-        bounds.MAX_FORWARDS,
-        lambda n: build_request(lines=b"Max-Forwards: %d\r\n" % n),
-        400,
-    ),
-    "datagram": (
-        bounds.MAX_DATAGRAM_BYTES,
-        lambda n: build_request() + b"x" * (n - len(build_request())),
-        513,
-    ),
+    "hops": (bounds.MAX_VIA_HOPS, lambda n: build_request(lines=b"Via: SIP/2.0/UDP h\r\n" * (n - 1)), 483),
+    "Max-Forwards": (bounds.MAX_FORWARDS, lambda n: build_request(lines=b"Max-Forwards: %d\r\n" % n), 400),
+    "datagram": (bounds.MAX_DATAGRAM_BYTES, lambda n: build_request() + b"x" * (n - len(build_request())), 513),
 }
 
 

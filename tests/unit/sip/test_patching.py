@@ -85,18 +85,14 @@ def test_top_via_gets_received_and_rport(params, source, fixed):
 
 def test_rport_is_filled_in_place():
     request = parse(INVITE.replace(b"5060;branch", b"5060;rport;branch", 1))
-    assert b":5060;rport=40000;received=198.51.100.7;branch=" in top_via_with_received(
-        request, SOURCE
-    )
+    assert b":5060;rport=40000;received=198.51.100.7;branch=" in top_via_with_received(request, SOURCE)
 
 
 def test_top_via_of_an_ipv6_phone():
     value = b"SIP/2.0/UDP 192.0.2.10:5060"
     request = parse(INVITE.replace(value, b"SIP/2.0/UDP [2001:DB8:0::1]:5060"))
     assert b"received" not in top_via_with_received(request, Address.parse(b"2001:db8::1", 5060))
-    assert b";received=2001:db8::2" in top_via_with_received(
-        request, Address.parse(b"2001:db8::2", 5060)
-    )
+    assert b";received=2001:db8::2" in top_via_with_received(request, Address.parse(b"2001:db8::2", 5060))
 
 
 @pytest.mark.parametrize(
@@ -127,9 +123,7 @@ def test_forwarded_request_changes_only_what_it_must():
     top = top_via_with_received(request, SOURCE)
     sent = build_forwarded_request(request, b"sip:next", OUR_VIA, top, 69)
     expected = (
-        REGISTER.replace(
-            b"REGISTER sip:example.com SIP/2.0\r\n", b"REGISTER sip:next SIP/2.0\r\n" + OUR_VIA
-        )
+        REGISTER.replace(b"REGISTER sip:example.com SIP/2.0\r\n", b"REGISTER sip:next SIP/2.0\r\n" + OUR_VIA)
         .replace(b";rport\r\n", b";rport=40000;received=198.51.100.7\r\n")
         .replace(b"Max-Forwards: 70", b"Max-Forwards: 69")
     )
@@ -150,8 +144,7 @@ def test_forwarded_request_sets_max_forwards(line, max_forwards, left):
 
 
 @pytest.mark.parametrize(
-    ("count", "left"),
-    [(0, [b"p1", b"p2", b"p3"]), (1, [b"p2", b"p3"]), (2, [b"p3"]), (3, []), (9, [])],
+    ("count", "left"), [(0, [b"p1", b"p2", b"p3"]), (1, [b"p2", b"p3"]), (2, [b"p3"]), (3, []), (9, [])]
 )
 def test_forwarded_request_drops_routes(count, left):
     request = parse(INVITE)
@@ -164,9 +157,7 @@ def test_forwarded_request_edits():
     request = parse(INVITE)
     contact, subject = request.first_header_index(h.CONTACT), request.first_header_index(h.SUBJECT)
     edits: tuple[tuple[int, bytes | None], ...] = ((subject, None), (contact, b"<sip:b2b>"))
-    sent = parse(
-        build_forwarded_request(request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 69, 0, b"", edits)
-    )
+    sent = parse(build_forwarded_request(request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 69, 0, b"", edits))
     assert sent.header(h.CONTACT) == b"<sip:b2b>"
     assert not sent.has(h.SUBJECT)
     assert sent.named(b"X-Unknown") == [b"Kept, as it is"]
@@ -175,17 +166,13 @@ def test_forwarded_request_edits():
 def test_a_line_before_the_first_via_may_be_edited():
     request = parse(INVITE.replace(b"Via:", b"X-A: old\r\nVia:", 1))
     edits = ((0, b"new"),)
-    sent = parse(
-        build_forwarded_request(request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 69, 0, b"", edits)
-    )
+    sent = parse(build_forwarded_request(request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 69, 0, b"", edits))
     assert (sent.named(b"X-A"), sent.values(h.VIA)[1]) == ([b"new"], b"SIP/2.0/UDP h")
 
 
 def test_removed_header_takes_its_trailing_whitespace_along():
     message = parse(RESPONSE.replace(b"Via:", b"X-A: old \t \r\nVia:", 1))
-    assert build_forwarded_response(message, ((0, None),)) == build_forwarded_response(
-        parse(RESPONSE)
-    )
+    assert build_forwarded_response(message, ((0, None),)) == build_forwarded_response(parse(RESPONSE))
 
 
 def test_conflicting_or_out_of_range_edits_raise():
@@ -259,9 +246,7 @@ def written(draft: BytesBuilder, pieces: list[bytes | int]) -> bytes:
 def test_draft_concatenates_pieces_in_order(first, more_pieces):
     draft = BytesBuilder()
     for pieces in (first, more_pieces):  # the second run reuses the buffer
-        expected = b"".join(
-            piece if isinstance(piece, bytes) else b"%d" % piece for piece in pieces
-        )
+        expected = b"".join(piece if isinstance(piece, bytes) else b"%d" % piece for piece in pieces)
         assert written(draft, pieces) == expected
 
 
@@ -304,14 +289,10 @@ def test_taken_bytes_are_not_affected_by_buffer_reuse():
         (UDP, b"phone.example.com", None, b""),
     ],
 )
-def test_response_falls_back_to_the_via_after_the_connection_closed(
-    transport, sent_by, expected, name
-):
+def test_response_falls_back_to_the_via_after_the_connection_closed(transport, sent_by, expected, name):
     closed = address_with_transport(Address.parse(b"192.0.2.7", 40_000), transport, 9)
     data = INVITE.replace(b"UDP 192.0.2.10:5060", b"TCP " + sent_by, 1)
-    fallback = response_address_for_closed_flow(
-        build_response(parse(data), 200, b"OK", b"t"), closed
-    )
+    fallback = response_address_for_closed_flow(build_response(parse(data), 200, b"OK", b"t"), closed)
     if expected is None:
         assert fallback is None
     else:

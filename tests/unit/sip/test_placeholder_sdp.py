@@ -45,9 +45,7 @@ def test_offer_has_the_common_codecs():
 
 @pytest.mark.parametrize("line", [b"image 4 udptl t38", b"audio 0 RTP/AVP 0", b"audio 4 RTP/AVP"])
 def test_offer_without_usable_audio_gets_no_answer(line):
-    assert (
-        build_placeholder_sdp(b"v=0\r\nm=" + line + b"\r\nm=x\r\n", LOCAL_ADDRESS, 1, True) == b""
-    )
+    assert build_placeholder_sdp(b"v=0\r\nm=" + line + b"\r\nm=x\r\n", LOCAL_ADDRESS, 1, True) == b""
 
 
 def test_disabled_stream_stays_disabled():

@@ -6,10 +6,7 @@ from proxy.constants import TCP
 from proxy.errors import BadMessage
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
-from proxy.sip.parse_error_response import (
-    build_parse_error_response,
-    destination_of_parse_error_response,
-)
+from proxy.sip.parse_error_response import build_parse_error_response, destination_of_parse_error_response
 from tests.support.sip.samples import INVITE, REGISTER, RESPONSE
 
 SOURCE = Address.parse(b"198.51.100.7", 40000)
@@ -71,10 +68,7 @@ def test_request_with_a_malformed_via_still_gets_a_response(old, new, status):
 
 
 def test_no_response_to_bad_acks_responses_or_unusable_vias():
-    assert (
-        error_response_for(INVITE.replace(b"INVITE", b"ACK").replace(b"CSeq: 1", b"CSeq: x"))
-        is None
-    )
+    assert error_response_for(INVITE.replace(b"INVITE", b"ACK").replace(b"CSeq: 1", b"CSeq: x")) is None
     assert error_response_for(RESPONSE.replace(b"CSeq: 1", b"CSeq: x")) is None
     assert error_response_for(REGISTER.replace(b"Via:", b"X:")) is None
     assert error_response_for(REGISTER.replace(b"SIP/2.0/UDP", b"SIP/2.0/\x16UD")) is None
@@ -88,16 +82,13 @@ def test_all_vias_are_copied_in_order_and_unfolded():
     assert response is not None
     lines = response.split(b"\r\n")
     assert [line for line in lines if line.startswith(b"Via")][1] == (
-        b"Via: SIP/2.0/UDP 192.0.2.9;branch=z9hG4bK-second , "
-        b"SIP/2.0/TCP h.example.net;branch=z9hG4bK-third"
+        b"Via: SIP/2.0/UDP 192.0.2.9;branch=z9hG4bK-second , SIP/2.0/TCP h.example.net;branch=z9hG4bK-third"
     )
 
 
 @pytest.mark.parametrize("via", [b"SIP/3.0/UDP 192.0.2.1", b"SIP/2.0/UDP 192.0.2.1;;=; ,b"])
 def test_rejection_with_a_malformed_via_goes_to_the_source(via):
-    response = build_parse_error_response(
-        b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), SOURCE
-    )
+    response = build_parse_error_response(b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), SOURCE)
     assert response is not None
     assert destination_of_parse_error_response(response, SOURCE) is SOURCE
     assert b"\r\nVia: %b\r\n" % via in response
@@ -105,27 +96,15 @@ def test_rejection_with_a_malformed_via_goes_to_the_source(via):
 
 def test_rejection_goes_to_the_topmost_via():
     vias = b"Via: SIP/2.0/UDP 198.51.100.7:5070, SIP/2.0/UDP 6.6.6.6\r\nVia: SIP/2.0/UDP 6.6.6.7"
-    response = build_parse_error_response(
-        b"OPTIONS sip:a SIP/2.0\r\n%b\r\n\r\n" % vias, BadMessage("x"), SOURCE
-    )
-    assert (
-        destination_of_parse_error_response(response or b"", SOURCE).hostport
-        == b"198.51.100.7:5070"
-    )
-    assert (
-        destination_of_parse_error_response(
-            b"SIP/2.0 400 x\r\nVia: SIP/2.0/UDP a.name\r\n\r\n", SOURCE
-        )
-        is SOURCE
-    )
+    response = build_parse_error_response(b"OPTIONS sip:a SIP/2.0\r\n%b\r\n\r\n" % vias, BadMessage("x"), SOURCE)
+    assert destination_of_parse_error_response(response or b"", SOURCE).hostport == b"198.51.100.7:5070"
+    assert destination_of_parse_error_response(b"SIP/2.0 400 x\r\nVia: SIP/2.0/UDP a.name\r\n\r\n", SOURCE) is SOURCE
 
 
 @pytest.mark.parametrize("via", [b"SIP/2.0/TCP 192.0.2.1", b"SIP/2.0/tls 192.0.2.1;;=;"])
 def test_rejection_uses_the_connection_of_the_request(via):
     source = address_with_transport(SOURCE, TCP, 7)
-    response = build_parse_error_response(
-        b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), source
-    )
+    response = build_parse_error_response(b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), source)
     assert response is not None
     assert destination_of_parse_error_response(response, source) is source
 
@@ -136,28 +115,14 @@ FROM_THERE = b";rport=40000;received=198.51.100.7"
 @pytest.mark.parametrize(
     ("lines", "repeated"),
     [
-        (
-            [b"Via: SIP/2.0/UDP a, SIP/2.0/UDP b"],
-            [b"Via: SIP/2.0/UDP a" + FROM_THERE + b", SIP/2.0/UDP b"],
-        ),
-        (
-            [b"Via: SIP/2.0/UDP 198.51.100.7"],
-            [b"Via: SIP/2.0/UDP 198.51.100.7;received=198.51.100.7"],
-        ),
+        ([b"Via: SIP/2.0/UDP a, SIP/2.0/UDP b"], [b"Via: SIP/2.0/UDP a" + FROM_THERE + b", SIP/2.0/UDP b"]),
+        ([b"Via: SIP/2.0/UDP 198.51.100.7"], [b"Via: SIP/2.0/UDP 198.51.100.7;received=198.51.100.7"]),
         (
             [b"Via: SIP/2.0/UDP a", b"From: 1", b"From: 2", b"To: \x01"],
             [b"Via: SIP/2.0/UDP a" + FROM_THERE, b"From: 1"],
         ),
         (
-            [
-                b"odd",
-                b"v: SIP/2.0/UDP 198.51.100.7 ; rport ;; a ",
-                b"t: 1 ",
-                b"",
-                b"f: 1",
-                b"",
-                b"x",
-            ],
+            [b"odd", b"v: SIP/2.0/UDP 198.51.100.7 ; rport ;; a ", b"t: 1 ", b"", b"f: 1", b"", b"x"],
             [b"Via: SIP/2.0/UDP 198.51.100.7;a" + FROM_THERE, b"To: 1"],
         ),
         ([b"Via: what is this"], None),

@@ -33,9 +33,7 @@ def scanned_call_id(data: bytes) -> bytes | None:
     return None if packed < 0 else data[packed >> 16 : packed & 0xFFFF]
 
 
-@pytest.mark.parametrize(
-    "name", [b"Call-ID:", b"CALL-ID:", b"call-id:", b"i:", b"I:", b"i \t:", b"Call-ID\t: \t "]
-)
+@pytest.mark.parametrize("name", [b"Call-ID:", b"CALL-ID:", b"call-id:", b"i:", b"I:", b"i \t:", b"Call-ID\t: \t "])
 @pytest.mark.parametrize("before", [b"", b"\r\n ", b" \r\n\t"])
 def test_call_id_scan_matches_the_parser(name, before):
     data = REGISTER.replace(b"Call-ID: ", name + before)
@@ -52,9 +50,7 @@ def test_call_id_scan_ignores_lookalikes():
     assert scanned_call_id(b"a\ni: odd;and,whole more") == b"odd;and,whole"
 
 
-@pytest.mark.parametrize(
-    "data", [b"", b"\r\n", b"\n", b"i:", b"a\ni:", b"a\ni: ", b"\r\n\r\ni: x", b"a\n\ni: x"]
-)
+@pytest.mark.parametrize("data", [b"", b"\r\n", b"\n", b"i:", b"a\ni:", b"a\ni: ", b"\r\n\r\ni: x", b"a\n\ni: x"])
 def test_call_id_scan_without_a_call_id(data):
     assert scanned_call_id(data) is None
     assert datagram_call_id_hash(data) == 0
@@ -221,20 +217,8 @@ PARAMS = (
     *(";maddr=192.0.2.8", ";ttl=1", ";x", ";x=y", ";", ";branch=a b", ";alias"),
 )
 NAMES = ("", '"A B" ', '"A"', '"A\\"" ', "Alice ", '"A"  ', '"A', '"" ', "A, B ")
-URIS = (
-    "<sip:a@b>",
-    "<sip:>",
-    "<sip:b",
-    "<SIP:a@b>",
-    "<sips:a@b>",
-    "<tel:1>",
-    "sip:a@b",
-    "<sip:a;x=y>",
-)
-TAGS = (
-    *(";tag=1", "", ";tag=", ';tag="1"', ";TAG=1", ";tag=1;x=y", ";x;tag=2", "; tag=1"),
-    *(";tag=1 ", ",<sip:c>"),
-)
+URIS = ("<sip:a@b>", "<sip:>", "<sip:b", "<SIP:a@b>", "<sips:a@b>", "<tel:1>", "sip:a@b", "<sip:a;x=y>")
+TAGS = (*(";tag=1", "", ";tag=", ';tag="1"', ";TAG=1", ";tag=1;x=y", ";x;tag=2", "; tag=1"), *(";tag=1 ", ",<sip:c>"))
 SLOTS = {
     "via_offsets": (0, 1, 2, 3, 4, 12, 13, 14, (5, 6), (7, 8, 19), (9, 10, 11), (15, 16), (17, 18)),
     "from_offsets": (0, 1, 2, 3, 4, 5, 8, 9, (6, 7), (10, 11), (12, 13), (14, 15), (16, 17)),

@@ -14,15 +14,9 @@ from sqlalchemy.exc import DBAPIError
 from tests.support.workers.child_fixtures import tokyo  # noqa: F401
 from workers.storage.database import make_engine
 from workers.storage.database_clock import DatabaseClock
-from workers.storage.database_errors import (
-    DatabaseErrorKind,
-    classify_database_error,
-    database_error_text,
-)
+from workers.storage.database_errors import DatabaseErrorKind, classify_database_error, database_error_text
 
-SLOW_QUERY = (
-    "WITH RECURSIVE x(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM x) SELECT count(*) FROM x"
-)
+SLOW_QUERY = "WITH RECURSIVE x(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM x) SELECT count(*) FROM x"
 
 
 @pytest.mark.parametrize(
@@ -47,13 +41,11 @@ def test_mysql_error_codes_are_classified(code, fault):
     error = Exception(code, "words")
     assert classify_database_error(DBAPIError("", {}, error)) is fault
     assert (
-        classify_database_error(DBAPIError("", {}, error, connection_invalidated=True))
-        is DatabaseErrorKind.UNAVAILABLE
+        classify_database_error(DBAPIError("", {}, error, connection_invalidated=True)) is DatabaseErrorKind.UNAVAILABLE
     )
-    assert (
-        classify_database_error(DBAPIError("", {}, Exception("words")))
-        is DatabaseErrorKind.INVALID_STATEMENT
-    ), "an error raised by the driver itself"
+    assert classify_database_error(DBAPIError("", {}, Exception("words"))) is DatabaseErrorKind.INVALID_STATEMENT, (
+        "an error raised by the driver itself"
+    )
 
 
 @pytest.mark.parametrize(
@@ -71,9 +63,7 @@ def test_mysql_error_codes_are_classified(code, fault):
 )
 def test_trigger_errors_are_classified_by_sqlstate(code, state, fault):
     error, driver = Exception(code, "words"), SimpleNamespace(sqlstate=lambda: state)
-    connection_stub = SimpleNamespace(
-        invalidated=False, connection=SimpleNamespace(driver_connection=driver)
-    )
+    connection_stub = SimpleNamespace(invalidated=False, connection=SimpleNamespace(driver_connection=driver))
     on_error = make_engine(make_url("mysql://h/x")).dialect.dispatch.handle_error
     # only the last one provides an SQLSTATE
     for connection in (None, SimpleNamespace(invalidated=True), connection_stub):
@@ -128,10 +118,7 @@ def test_psycopg_errors_are_classified():
     assert {classify_database_error(DBAPIError("", {}, cause)) for cause in unavailable} == {
         DatabaseErrorKind.UNAVAILABLE
     }
-    assert (
-        classify_database_error(DBAPIError("", {}, psycopg.DataError("NUL")))
-        is DatabaseErrorKind.INVALID_STATEMENT
-    )
+    assert classify_database_error(DBAPIError("", {}, psycopg.DataError("NUL"))) is DatabaseErrorKind.INVALID_STATEMENT
 
 
 def test_sqlalchemy_errors_are_classified():
@@ -161,10 +148,7 @@ def test_datetime_uses_the_database_time_zone():
     assert clock().to_datetime_string(1_792_890_000) == "2026-10-25 01:00:00"
     assert clock(7_200).to_datetime_string(1_792_890_000) == "2026-10-25 03:00:00"
     for offset in (0, 7_200, -12_600):
-        assert (
-            clock(offset).to_unix_time(clock(offset).to_datetime_string(1_792_890_000))
-            == 1_792_890_000
-        )
+        assert clock(offset).to_unix_time(clock(offset).to_datetime_string(1_792_890_000)) == 1_792_890_000
 
 
 @pytest.mark.parametrize("nothing", [None, "", "0000-00-00 00:00:00", b"\xff", 7, "x" * 99])
@@ -176,7 +160,4 @@ def test_datetime_in_opensips_rows_uses_the_local_time_zone(tokyo):  # noqa: F81
     database_clock = clock(7_200)
     database_clock.uses_local_time = True
     assert database_clock.to_datetime_string(1_792_890_000) == "2026-10-25 10:00:00"
-    assert [database_clock.to_unix_time(value) for value in ("2026-10-25 10:00:00", None)] == [
-        1_792_890_000,
-        0,
-    ]
+    assert [database_clock.to_unix_time(value) for value in ("2026-10-25 10:00:00", None)] == [1_792_890_000, 0]

@@ -34,10 +34,7 @@ from workers.storage.documents import (
     read_document_version,
 )
 from workers.storage.key_value_mirror import KeyValueServerGroup, LocationKeyValueMirror
-from workers.storage.record_store import (
-    CONNECT_TIMEOUT_S,
-    KeyValueLocationStore,
-)
+from workers.storage.record_store import CONNECT_TIMEOUT_S, KeyValueLocationStore
 
 STEPS = 60
 
@@ -120,20 +117,14 @@ def test_expired_contact_is_not_resurrected(make_network, server):
     now = int(time.time())
     short, long = Binding(b"sip:short@192.0.2.7", b"1"), Binding(b"sip:long@192.0.2.7", b"2")
     for number, binding in enumerate((short, long), 1):
-        binding.replication_version, binding.origin_node, binding.modified_at = (
-            now * 65_536_000 + number,
-            1,
-            now,
-        )
+        binding.replication_version, binding.origin_node, binding.modified_at = (now * 65_536_000 + number, 1, now)
     short.expires_at, long.expires_at = now - 1, now + 3_600
     put(server, short, long)
     for node in (one, other, one, other):
         assert node.write()
         node.mirror.queue_all_records_for_writing()
     assert len(server.primary.written) == 1
-    assert [each.contact for each in decode_bindings(one.table.read_with_cas_token(ALICE)[0])] == [
-        long.contact
-    ]
+    assert [each.contact for each in decode_bindings(one.table.read_with_cas_token(ALICE)[0])] == [long.contact]
 
 
 @pytest.mark.parametrize(("ahead_s", "is_accepted"), [(80_000, True), (90_000, False)])
@@ -142,9 +133,7 @@ def test_document_dated_over_a_day_ahead_is_rejected(ahead_s, is_accepted, make_
     put(server, contact(b"a", -ahead_s, 3_600))
     assert node.write()
     assert node.users() == ({"alice"} if is_accepted else set())
-    assert (
-        len(node.errors) == node.counts[counter_ids.ROWS_REJECTED_BY_DATABASE] == (not is_accepted)
-    )
+    assert len(node.errors) == node.counts[counter_ids.ROWS_REJECTED_BY_DATABASE] == (not is_accepted)
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -273,24 +262,13 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     assert other.users() == {*USERS, "last"}
     other.lose_table()
     assert other.mirror.reconcile_with_database() == 6, "the result counts contacts"
-    assert (
-        other.counts["heartbeat"] >= 3,
-        other.counts[counter_ids.TABLE_COMPARISONS_WITH_DATABASE],
-    ) == (
-        True,
-        1,
-    )
+    assert (other.counts["heartbeat"] >= 3, other.counts[counter_ids.TABLE_COMPARISONS_WITH_DATABASE]) == (True, 1)
     other.mirror.flush()
-    other.table.commit(
-        b"u1@example.com", other.table.read_with_cas_token(b"u1@example.com")[1], None, 0, 0
-    )
+    other.table.commit(b"u1@example.com", other.table.read_with_cas_token(b"u1@example.com")[1], None, 0, 0)
     network.register(other, "after", True, "<sip:a@192.0.2.7>")
     other.mirror.keys_to_write = {b"u1@example.com": None, **other.mirror.keys_to_write}  # expired
     other.mirror.flush()
-    assert ("after" in users_in(server), b"u1@example.com" in other.mirror.db_state_by_key) == (
-        True,
-        False,
-    )
+    assert ("after" in users_in(server), b"u1@example.com" in other.mirror.db_state_by_key) == (True, False)
 
 
 def test_slow_queries_are_counted(server, monkeypatch):
@@ -304,9 +282,7 @@ def test_slow_queries_are_counted(server, monkeypatch):
 
 
 @pytest.mark.parametrize(("took_s", "attempts"), [(0.0, 2), (CONNECT_TIMEOUT_S, 1)])
-def test_query_is_retried_after_a_closed_connection_but_not_a_timeout(
-    server, monkeypatch, took_s, attempts
-):
+def test_query_is_retried_after_a_closed_connection_but_not_a_timeout(server, monkeypatch, took_s, attempts):
     store, tried, started_at = MemoryStore(server), [], time.monotonic()
 
     def work() -> str:
@@ -349,10 +325,7 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
     network.register(one, "u0", True, "<sip:there@192.0.2.7>"), one.write()
     monkeypatch.setattr(key_value_mirror, "commit_location_record", come_between)
     other.mirror.poll_remote_changes()
-    contacts = {
-        binding.contact
-        for binding in decode_bindings(other.table.read_with_cas_token(b"u0@example.com")[0])
-    }
+    contacts = {binding.contact for binding in decode_bindings(other.table.read_with_cas_token(b"u0@example.com")[0])}
     assert contacts == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
 
 
@@ -361,12 +334,8 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     binding.replication_version, binding.origin_node = 5 << 16, 1
     binding.expires_at = 1_797_741_000
     record = encode_bindings([binding])
-    version, text, ends_at = encode_location_document(
-        record, compute_location_document_version(record), 7_200
-    )
-    assert text.startswith(
-        b'{"version":"%s","contacts":{"sip:alice@192.0.2.7":"2026-12-20T04:30:00Z"}' % version
-    )
+    version, text, ends_at = encode_location_document(record, compute_location_document_version(record), 7_200)
+    assert text.startswith(b'{"version":"%s","contacts":{"sip:alice@192.0.2.7":"2026-12-20T04:30:00Z"}' % version)
     assert binding.expires_at < ends_at < binding.expires_at + 3_600
     assert decode_location_document(text) == record
     binding.expires_at = 0
@@ -381,8 +350,7 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
 def test_document_version_order_depends_only_on_the_newest_contact():
     known_version = b"%016x%016x" % (5, 5)
     is_newer = [
-        has_newer_contact_change(b"%016x%016x" % version, known_version)
-        for version in ((6, 0), (5, 9), (4, 9))
+        has_newer_contact_change(b"%016x%016x" % version, known_version) for version in ((6, 0), (5, 9), (4, 9))
     ]
     assert is_newer == [True, False, False]
 
@@ -394,10 +362,7 @@ def test_document_expires_a_minute_after_its_last_binding_or_tombstone(order, ex
     for binding, until in zip(bindings, (expires, 100, 100), strict=True):
         binding.replication_version, binding.origin_node, binding.expires_at = 5_000 << 16, 1, until
     bindings[1].flags = TOMBSTONE_FLAG
-    assert (
-        encode_location_document(encode_bindings(bindings[::order]), b"0" * 32, 7_200).expires_at
-        == ends_at
-    )
+    assert encode_location_document(encode_bindings(bindings[::order]), b"0" * 32, 7_200).expires_at == ends_at
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b'{"record":7}', b'{"record":"AAAA"}'])
@@ -419,9 +384,7 @@ def test_store_that_rejects_writes_is_down_until_a_write_succeeds(server, log, l
     assert (store.possible_data_loss_count, store.connected_to) == (1, None)
     store.is_cut = False
     store.run_operation(store.change_feed_end_position)
-    assert (store.possible_data_loss_count, len(lines)) == (2, 1), (
-        "another server may have been written to meanwhile"
-    )
+    assert (store.possible_data_loss_count, len(lines)) == (2, 1), "another server may have been written to meanwhile"
     store.run_operation(store.compare_and_set, [])
     assert "database is up again database=redis://:***@memory" in lines[1]
     store.is_available = lambda: False
@@ -443,15 +406,12 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
     if is_held:
         node.table.lock_stripe(node.table.hash_key(ALICE) & node.table.lock_stripe_mask)
     ends, replace = [], node.database.compare_and_set
-    node.database.compare_and_set = lambda bindings: (
-        ends.append(bindings[0].document.expires_at) or replace(bindings)
-    )
+    node.database.compare_and_set = lambda bindings: ends.append(bindings[0].document.expires_at) or replace(bindings)
     node.mirror.flush()
     if is_held:
         node.table.arena.unlock(node.table.stripe_lock_offset(node.table.hash_key(ALICE)))
     contacts = {
-        binding.contact
-        for binding in decode_bindings(decode_location_document(server.primary.documents[ALICE]))
+        binding.contact for binding in decode_bindings(decode_location_document(server.primary.documents[ALICE]))
     }
     assert contacts == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
     assert (node.write(), node.table.count) == (True, 1)
@@ -465,11 +425,7 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
 
 def test_corrupt_record_is_not_written_and_is_replaced_by_a_document(make_network, server):
     node = make_network().nodes[0]
-    (
-        node.write(),
-        node.table.commit(ALICE, 0, b"damaged", 0, 0),
-        node.mirror.queue_changed_keys([ALICE]),
-    )
+    (node.write(), node.table.commit(ALICE, 0, b"damaged", 0, 0), node.mirror.queue_changed_keys([ALICE]))
     assert (node.write(), server.primary.documents) == (True, {})
     put(server, contact(b"a", 9, 900)), node.write()
     assert node.users() == {"alice"}
@@ -480,18 +436,10 @@ def test_store_is_not_queried_for_known_records(make_network, server):
     node = network.nodes[0]
     node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>"), node.counts.clear()
     node.mirror.flush(), node.mirror.queue_changed_keys([ALICE]), node.write()
-    assert node.counts["heartbeat_without_reload"] == 2, (
-        "one write, and one read of the change feed"
-    )
-    (
-        node.mirror.stop_writing_to_database(),
-        node.mirror.reconcile_with_database(),
-        node.finish_scan(),
-    )
+    assert node.counts["heartbeat_without_reload"] == 2, "one write, and one read of the change feed"
+    (node.mirror.stop_writing_to_database(), node.mirror.reconcile_with_database(), node.finish_scan())
     put(server, contact(b"b", 9, 900), key=b"bob@example.com")
-    assert node.mirror.reconcile_with_database() == 1, (
-        "the store is active again, and is read at once"
-    )
+    assert node.mirror.reconcile_with_database() == 1, "the store is active again, and is read at once"
     put(server, contact(b"b", 5, -1, TOMBSTONE_FLAG), key=b"bob@example.com")
     assert node.mirror.reconcile_with_database() == 1
 

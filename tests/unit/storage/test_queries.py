@@ -50,9 +50,7 @@ def test_message_round_trips_and_truncation_is_rejected(message, encode, decode)
 
 
 def test_kind_and_status_numbers_match_the_released_version():
-    numbers = " ".join(
-        f"{member.name}={member.value}" for kind in (QueryKind, QueryStatus) for member in kind
-    )
+    numbers = " ".join(f"{member.name}={member.value}" for kind in (QueryKind, QueryStatus) for member in kind)
     assert set(numbers.split()) >= set(RELEASED.split())
 
 
@@ -62,11 +60,7 @@ def test_any_column_value_converts_to_a_field():
 
 
 def test_url_scheme_is_case_insensitive():
-    assert (
-        backend_for_url("Rediss://h")
-        == backend_for_url("redis://h")
-        != backend_for_url("sqlite:///redis:")
-    )
+    assert backend_for_url("Rediss://h") == backend_for_url("redis://h") != backend_for_url("sqlite:///redis:")
 
 
 def test_no_removal_is_settled_until_storage_reports_it():

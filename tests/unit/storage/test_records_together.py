@@ -22,11 +22,7 @@ def server() -> Server:
 
 @pytest.fixture
 def node(server, tmp_path) -> Node:
-    instance = Node(
-        1,
-        lambda context: (it := MemoryStore(server), LocationKeyValueMirror(context, it)),
-        tmp_path,
-    )
+    instance = Node(1, lambda context: (it := MemoryStore(server), LocationKeyValueMirror(context, it)), tmp_path)
     assert instance.write()
     return instance
 
@@ -40,8 +36,7 @@ def store_contacts(node: Node, key: bytes, *ages_s: int) -> None:
 
 def counts(server: Server) -> list[int]:
     return [
-        len(decode_bindings(decode_location_document(text)))
-        for _, text in sorted(server.primary.documents.items())
+        len(decode_bindings(decode_location_document(text))) for _, text in sorted(server.primary.documents.items())
     ]
 
 

@@ -36,21 +36,10 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
     assert setup.create_tables(url) == setup.upgrade_tables(url) == []
     assert store.probe() == ""
     assert store.connect() == redis_server.run_admin_command("INFO")["run_id"]
-    documents = {
-        b"u%d" % n: document(n, FAR_EXPIRY * (n == 1)) for n in range(REDIS_READ_BATCH_SIZE + 200)
-    }
-    assert (
-        store.compare_and_set(
-            [ConditionalDocumentWrite(aor, b"", each) for aor, each in documents.items()]
-        )
-        == {}
-    )
+    documents = {b"u%d" % n: document(n, FAR_EXPIRY * (n == 1)) for n in range(REDIS_READ_BATCH_SIZE + 200)}
+    assert store.compare_and_set([ConditionalDocumentWrite(aor, b"", each) for aor, each in documents.items()]) == {}
     redis_server.run_admin_command("HSET", "sipherd:location:odd", "a", "b")
-    assert store.read_location_documents([b"u7", b"nobody", b"odd"]) == [
-        document(7).json_text,
-        b"",
-        b"",
-    ]
+    assert store.read_location_documents([b"u7", b"nobody", b"odd"]) == [document(7).json_text, b"", b""]
     lasts = [redis_server.run_admin_command("TTL", f"sipherd:location:u{n}") for n in (0, 1)]
     assert lasts[0] == -1 < lasts[1]
 
@@ -70,14 +59,9 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
     assert store.last_write_time() == int(more.next_read_position.split("-")[0])
     assert not store.read_change_feed("1-0").has_no_gaps
 
-    stale = [
-        ConditionalDocumentWrite(aor, document(2).version, document(9))
-        for aor in (b"u2", b"u3", b"nobody")
-    ]
+    stale = [ConditionalDocumentWrite(aor, document(2).version, document(9)) for aor in (b"u2", b"u3", b"nobody")]
     assert store.compare_and_set(stale) == {b"u3": document(3).json_text, b"nobody": b""}
-    assert store.read_change_feed(more.next_read_position).versions_by_aor == {
-        b"u2": document(9).version
-    }
+    assert store.read_change_feed(more.next_read_position).versions_by_aor == {b"u2": document(9).version}
 
     assert_client_fails_fast(url)
     store.close()

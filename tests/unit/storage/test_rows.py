@@ -14,18 +14,9 @@ from sqlalchemy.dialects import mysql
 
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.contact_id import (
-    INT63_MASK,
-    compute_opensips_contact_ids,
-    contact_id,
-    legacy_contact_id,
-)
+from proxy.registrar.contact_id import INT63_MASK, compute_opensips_contact_ids, contact_id, legacy_contact_id
 from proxy.registrar.layout import FLAG_BEHIND_NAT, TOMBSTONE_FLAG
-from proxy.registrar.opensips_fields import (
-    NO_OPENSIPS_DATA,
-    OpensipsColumnCache,
-    extract_opensips_data,
-)
+from proxy.registrar.opensips_fields import NO_OPENSIPS_DATA, OpensipsColumnCache, extract_opensips_data
 from proxy.registrar.row_differences import (
     COMMIT_OUTCOME_UNKNOWN_SENTINEL,
     CachedRowVersionsOfAor,
@@ -72,12 +63,7 @@ class Fresh:
     @staticmethod
     def binding(contact: bytes = b"sip:a@b", version: int = 5) -> Binding:
         result = Binding(contact, b"call", 3)
-        result.replication_version, result.modified_at, result.expires_at, result.q = (
-            version,
-            100,
-            2_000,
-            500,
-        )
+        result.replication_version, result.modified_at, result.expires_at, result.q = (version, 100, 2_000, 500)
         return result
 
 
@@ -112,9 +98,7 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     row = binding_to_location_row(AOR, binding, 7, as_time)
     assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS rejects NUL"
     assert row["kv_store"].isascii()
-    assert extract_opensips_data(row) == NO_OPENSIPS_DATA, (
-        "none of sipherd's keys is taken for OpenSIPS data"
-    )
+    assert extract_opensips_data(row) == NO_OPENSIPS_DATA, "none of sipherd's keys is taken for OpenSIPS data"
     for column, width in COLUMN_WIDTHS.items():
         assert row[column] is None or len(row[column]) <= width
     row["q"] = row["q"] and round(row["q"], 2)  # the column's precision
@@ -122,11 +106,7 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     plain = ascii_only_row(row)
     assert all(str(value).isascii() for value in plain.values())
     assert reader().read_binding(plain) == (AOR, binding)
-    assert (
-        parse_binding_version(row["kv_store"])
-        == parse_binding_version(plain["kv_store"])
-        == version
-    )
+    assert parse_binding_version(row["kv_store"]) == parse_binding_version(plain["kv_store"]) == version
 
 
 def test_row_matches_the_opensips_format():
@@ -155,9 +135,7 @@ def test_row_matches_the_opensips_format():
         "kv_store": '{"_v":"0000000000000005","_on":"2"}',
     }
     binding.allowed_methods_mask = 2**32 - 2
-    assert binding_to_location_row(AOR, binding, 7, as_time)["methods"] == 2**31 - 2, (
-        "the column is signed"
-    )
+    assert binding_to_location_row(AOR, binding, 7, as_time)["methods"] == 2**31 - 2, "the column is signed"
     columns = {name: location_table.c[name].type.length for name in COLUMN_WIDTHS}
     assert columns == {**COLUMN_WIDTHS, "contact": None}
 
@@ -170,18 +148,13 @@ def test_row_without_a_domain():
     assert reader().read_binding({**row, "callid": ""})[1].call_id == b"Default-Call-ID"
 
 
-@pytest.mark.parametrize(
-    ("flags", "stored_flags"), [(0x3FFF, 0x7FFE), (0x4000, 0), (2**31 - 1, 0x7FFE)]
-)
+@pytest.mark.parametrize(("flags", "stored_flags"), [(0x3FFF, 0x7FFE), (0x4000, 0), (2**31 - 1, 0x7FFE)])
 def test_row_flags_never_mark_a_contact_as_removed(flags, stored_flags):
     old_row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time) | {"flags": flags}
     assert reader().read_binding(old_row)[1].flags == stored_flags
     binding = Fresh.binding()
     binding.flags = 2 * flags & 0xFFFF
-    assert (
-        reader().read_binding(binding_to_location_row(AOR, binding, 7, as_time))[1].flags
-        == stored_flags
-    )
+    assert reader().read_binding(binding_to_location_row(AOR, binding, 7, as_time))[1].flags == stored_flags
 
 
 def test_row_domain_ignores_case_and_a_trailing_dot():
@@ -198,15 +171,7 @@ def test_every_aor_round_trips(key):
     assert "@" not in (row["domain"] or "")
 
 
-ODD_TEXTS = [
-    "{",
-    '{"_v":"',
-    f'{{"_v":"{"z" * 16}"}}',
-    "[]",
-    '{"_v":5}',
-    '{"_v":"zz"}',
-    '{"_q":"x"}',
-]
+ODD_TEXTS = ["{", '{"_v":"', f'{{"_v":"{"z" * 16}"}}', "[]", '{"_v":5}', '{"_v":"zz"}', '{"_q":"x"}']
 ODD_TEXTS += [json.dumps({"_st": 5, "_la": later}) for later in ("{", '{"a":1}', "\5ab", "€")]
 
 
@@ -217,11 +182,7 @@ def test_reader_tolerates_any_kv_store_content(texts):
     row |= {"methods": "x", "q": None, "cseq": None, "expires": -5, "last_modified": "-5"}
     for row["kv_store"] in texts:
         _, binding = reader().read_binding(row)
-        assert (binding.contact, binding.optional_fields, binding.modified_at) == (
-            b"sip:a@b",
-            {},
-            0,
-        )
+        assert (binding.contact, binding.optional_fields, binding.modified_at) == (b"sip:a@b", {}, 0)
         assert isinstance(parse_kv_store(row["kv_store"]), dict)
         assert extract_opensips_data(row).attr_column is None
 
@@ -243,9 +204,7 @@ def test_reader_tolerates_any_kv_store_content(texts):
 def test_any_column_content_is_converted_to_a_value(column, values):
     field = {"expires": "expires_at", "methods": "allowed_methods_mask"}.get(column, column)
     row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time)
-    converted = [
-        getattr(reader().read_binding({**row, column: value})[1], field) for value, _ in values
-    ]
+    converted = [getattr(reader().read_binding({**row, column: value})[1], field) for value, _ in values]
     assert converted == [expected for _, expected in values]
 
 
@@ -261,27 +220,16 @@ def test_opensips_row_for_a_contact_behind_nat(user):
     key, binding = reader().read_binding(row)
     assert binding.instance == b"<urn:uuid:1>"
     assert key == b"alice@default.example"
-    assert (binding.received, binding.flags & FLAG_BEHIND_NAT) == (
-        b"203.0.113.1:99",
-        FLAG_BEHIND_NAT,
-    )
+    assert (binding.received, binding.flags & FLAG_BEHIND_NAT) == (b"203.0.113.1:99", FLAG_BEHIND_NAT)
 
 
 def test_a_tombstone_removes_what_is_older():
     (wildcard,) = make_bindings_for_wildcard_contact()
-    for binding in (
-        make_binding_tombstone(Fresh.binding(), 1, 1),
-        make_binding_tombstone(wildcard, 1, 1),
-    ):
+    for binding in (make_binding_tombstone(Fresh.binding(), 1, 1), make_binding_tombstone(wildcard, 1, 1)):
         binding.replication_version = 5
-        removed = [
-            tombstone_removes_binding(binding, Fresh.binding(version=version))
-            for version in (4, 5, 6)
-        ]
+        removed = [tombstone_removes_binding(binding, Fresh.binding(version=version)) for version in (4, 5, 6)]
         assert removed == [True, False, False]
-        assert tombstone_removes_binding(binding, Fresh.binding(b"sip:other", 4)) == (
-            binding.contact == b"*"
-        )
+        assert tombstone_removes_binding(binding, Fresh.binding(b"sip:other", 4)) == (binding.contact == b"*")
 
 
 def test_contact_ids_are_unique_and_in_range():
@@ -290,15 +238,7 @@ def test_contact_ids_are_unique_and_in_range():
     ids |= {contact_id(b"a@", b"bsip:1"), contact_id(b"a@b", b"sip:1", b"call")}
     assert len(ids) == 2_002
     assert all(0 < row_id <= INT63_MASK for row_id in ids)
-    assert (
-        len(
-            {
-                row_id >> 14
-                for row_id in compute_opensips_contact_ids(b"a@b", [(b"sip:1", b""), (b"x", b"")])
-            }
-        )
-        == 1
-    )
+    assert len({row_id >> 14 for row_id in compute_opensips_contact_ids(b"a@b", [(b"sip:1", b""), (b"x", b"")])}) == 1
 
 
 def test_colliding_contacts_get_distinct_ids():
@@ -306,9 +246,7 @@ def test_colliding_contacts_get_distinct_ids():
     last, first = compute_opensips_contact_ids(b"a@b", [(b"sip:13085", b""), (b"sip:38488", b"")])
     assert (last & 0x3FFF, first & 0x3FFF) == (0x3FFF, 0)
     assert last >> 14 == first >> 14
-    assert len(set(compute_opensips_contact_ids(b"a@b", [(b"sip:1", b"")] * 3))) == 3, (
-        "flows may share a contact"
-    )
+    assert len(set(compute_opensips_contact_ids(b"a@b", [(b"sip:1", b"")] * 3))) == 3, "flows may share a contact"
 
 
 @pytest.mark.parametrize(
@@ -349,20 +287,12 @@ def test_changes_made_by_opensips_take_precedence():
     assert reader().read_binding(row)[1].q == 333
     assert reader().read_binding(row | {"q": 0.35})[1].q == 350
     summer_time = {"last_modified": "3700"}
-    assert (
-        reader().read_binding(row | summer_time)[1].modified_at
-        == (7 << 40) // BINDING_VERSION_TICKS_PER_SECOND
-    )
+    assert reader().read_binding(row | summer_time)[1].modified_at == (7 << 40) // BINDING_VERSION_TICKS_PER_SECOND
     reordered = dict(sorted(json.loads(row["kv_store"]).items()))
     kv_store = json.dumps(reordered, separators=(",", ":"), ensure_ascii=False)
     row |= {"kv_store": kv_store, "q": 0.9, "last_modified": "900"}
     loaded = reader().read_binding(row)[1]
-    assert (loaded.replication_version, loaded.q, loaded.modified_at, loaded.received) == (
-        0,
-        900,
-        900,
-        b"",
-    )
+    assert (loaded.replication_version, loaded.q, loaded.modified_at, loaded.received) == (0, 900, 900, b"")
     assert loaded.user_agent == b"Desk\0"
     long = Fresh.binding(b"sip:" + b"a" * 20_000)
     row = binding_to_location_row(AOR, long, 7, as_time)
@@ -374,12 +304,7 @@ def test_opensips_only_columns_are_preserved():
     cache = OpensipsColumnCache()
     row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time)
     assert (row["q"], row["flags"], row["cflags"]) == (0.5, 0, None)
-    opensips_values = {
-        "attr": "floor=2",
-        "cflags": "NAT PUSH",
-        "flags": 4,
-        "kv_store": '{"color":7}',
-    }
+    opensips_values = {"attr": "floor=2", "cflags": "NAT PUSH", "flags": 4, "kv_store": '{"color":7}'}
     cache.cache_opensips_only_columns(AOR, row | opensips_values)
     binding = Fresh.binding()
     binding.flags = FLAG_BEHIND_NAT
@@ -391,13 +316,8 @@ def test_opensips_only_columns_are_preserved():
     assert json.loads(again["kv_store"])["color"] == 7
     assert reader().read_binding(again)[1].flags == FLAG_BEHIND_NAT
     assert extract_opensips_data(again) == extract_opensips_data(row | opensips_values)
-    assert extract_opensips_data(row | {"flags": 4}).flags_column == 0, (
-        "sipherd 0.1.0 used these flags itself"
-    )
-    for forget in (
-        lambda: cache.discard_aor(AOR),
-        lambda: cache.cache_opensips_only_columns(AOR, row),
-    ):
+    assert extract_opensips_data(row | {"flags": 4}).flags_column == 0, "sipherd 0.1.0 used these flags itself"
+    for forget in (lambda: cache.discard_aor(AOR), lambda: cache.cache_opensips_only_columns(AOR, row)):
         cache.cache_opensips_only_columns(AOR, row | opensips_values)
         forget()
         another = binding_to_location_row(AOR, binding, 7, as_time)
@@ -407,9 +327,7 @@ def test_opensips_only_columns_are_preserved():
 
 def test_each_contact_keeps_its_own_columns():
     cache = OpensipsColumnCache()
-    rows = [
-        binding_to_location_row(AOR, Fresh.binding(b"sip:%d" % n), n, as_time) for n in range(3)
-    ]
+    rows = [binding_to_location_row(AOR, Fresh.binding(b"sip:%d" % n), n, as_time) for n in range(3)]
     for row in rows:
         cache.cache_opensips_only_columns(AOR, row | {"attr": row["contact"]})
     cache.cache_opensips_only_columns(AOR, rows[2] | {"attr": ""})
@@ -491,9 +409,7 @@ def test_a_phone_without_q_has_none_in_its_row():
 
 
 def test_rows_that_are_about_to_change_are_locked():
-    statements = [
-        str(select_user_contacts(lock).compile(dialect=mysql.dialect())) for lock in (False, True)
-    ]
+    statements = [str(select_user_contacts(lock).compile(dialect=mysql.dialect())) for lock in (False, True)]
     assert ["FOR UPDATE" in statement for statement in statements] == [False, True]
 
 
@@ -532,17 +448,8 @@ def table(tmp_path: Path) -> Iterator[LocationTable]:
 
 def binding() -> Binding:
     result = Binding(b"sip:alice@192.0.2.1", b"call", 3)
-    result.replication_version, result.modified_at, result.expires_at, result.origin_node = (
-        5,
-        100,
-        2_000,
-        NODE,
-    )
-    result.received, result.path, result.socket = (
-        b"192.0.2.1:5060",
-        b"<sip:p;lr>",
-        b"192.0.2.9:5060",
-    )
+    result.replication_version, result.modified_at, result.expires_at, result.origin_node = (5, 100, 2_000, NODE)
+    result.received, result.path, result.socket = (b"192.0.2.1:5060", b"<sip:p;lr>", b"192.0.2.9:5060")
     result.instance, result.user_agent, result.sharing_tag = b"<urn:uuid:1>", b"Phone", b"vip"
     return result
 
@@ -566,16 +473,7 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
         assert static_digest(changed) == fresh, name
     seen = {fresh}
     numbers = {"allowed_methods_mask": 1, "reg_id": 1, "q": 500, "flags": 2, "origin_node": 8}
-    texts = (
-        "contact",
-        "call_id",
-        "received",
-        "path",
-        "socket",
-        "instance",
-        "user_agent",
-        "sharing_tag",
-    )
+    texts = ("contact", "call_id", "received", "path", "socket", "instance", "user_agent", "sharing_tag")
     for name, value in {**numbers, **dict.fromkeys(texts, b"other")}.items():
         changed = binding()
         setattr(changed, name, value)
@@ -593,16 +491,9 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
 def test_refresh_update_has_the_old_and_new_row_version(table):
     store(table, binding())
     known = {AOR: CachedRowVersionsOfAor((99, 5), static_digest(binding()))}
-    assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, []), (
-        "nothing has changed"
-    )
+    assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, []), "nothing has changed"
     again = binding()
-    again.replication_version, again.cseq, again.modified_at, again.expires_at = (
-        6,
-        0xFFFF_FFFF,
-        200,
-        2_100,
-    )
+    again.replication_version, again.cseq, again.modified_at, again.expires_at = (6, 0xFFFF_FFFF, 200, 2_100)
     store(table, again)
     row = (99, '{"_v":"0000000000000005', 2_100, 0x7FFF_FFFF, "200", '{"_v":"0000000000000006')
     after = {AOR: CachedRowVersionsOfAor((99, 6), static_digest(binding()))}
@@ -613,24 +504,15 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
     known = {}
     for number, (version, origin) in enumerate(((5, NODE), (6, 1), (6, NODE), (6, NODE)), -2):
         refreshed = binding()
-        refreshed.replication_version, refreshed.origin_node, refreshed.modified_at = (
-            version,
-            origin,
-            200 + number,
-        )
+        refreshed.replication_version, refreshed.origin_node, refreshed.modified_at = (version, origin, 200 + number)
         refreshed.cseq = 70_000
         store(table, refreshed, key=b"%d@x" % number)
         known[b"%d@x" % number] = CachedRowVersionsOfAor(
             (number + 2, 5), static_digest(refreshed), newest_tombstone_version=3
         )
     plan = plan_location_writes(known, table, known, NODE, str)
-    assert [row[3:5] for row in plan.sql_parameters_per_refresh] == [
-        (70_000, "200"),
-        (70_000, "201"),
-    ]
-    assert {
-        known_rows.newest_tombstone_version for known_rows in plan.known_rows_after_write.values()
-    } == {3}
+    assert [row[3:5] for row in plan.sql_parameters_per_refresh] == [(70_000, "200"), (70_000, "201")]
+    assert {known_rows.newest_tombstone_version for known_rows in plan.known_rows_after_write.values()} == {3}
 
 
 @pytest.mark.parametrize("case", ["unknown", "digest", "changed", "removed", "elsewhere", "second"])
@@ -682,23 +564,12 @@ def test_only_changed_bindings_are_written():
     assert first is not None
     assert [row["contact"] for row in first.rows_to_write] == ["sip:1", "sip:2"]
     assert first.database_rows_after_write == CachedRowVersionsOfAor((ONE, 5, TWO, 9))
-    assert (
-        changes_for(first.database_rows_after_write, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
-    )
+    assert changes_for(first.database_rows_after_write, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
     second = changes_for(first.database_rows_after_write, bound(b"sip:1", 8), bound(b"sip:2", 9))
     assert second is not None
-    assert [row["contact"] for row in second.rows_to_write] == ["sip:1"], (
-        "written although another binding is newer"
-    )
+    assert [row["contact"] for row in second.rows_to_write] == ["sip:1"], "written although another binding is newer"
     assert second.rows_to_delete == {}
-    assert (
-        changes_for(
-            CachedRowVersionsOfAor((TWO, 9, ONE, 5)),
-            bound(b"sip:2", 9),
-            bound(b"sip:1", 5),
-        )
-        is None
-    )
+    assert changes_for(CachedRowVersionsOfAor((TWO, 9, ONE, 5)), bound(b"sip:2", 9), bound(b"sip:1", 5)) is None
 
 
 @pytest.mark.parametrize(
@@ -706,15 +577,11 @@ def test_only_changed_bindings_are_written():
     [(b"", "example.com", AOR), (b"example.com", None, b"alice"), (b"x", "example.com", b"alice")],
 )
 def test_rows_for_opensips_without_use_domain(default_domain, domain, name):
-    row_changes = compute_row_changes(
-        AOR, None, [bound()], str, by_call_id=False, default_domain=default_domain
-    )
+    row_changes = compute_row_changes(AOR, None, [bound()], str, by_call_id=False, default_domain=default_domain)
     assert row_changes is not None
     (row,) = row_changes.rows_to_write
     assert (row["domain"], row["contact_id"]) == (domain, contact_id(name, b"sip:1"))
-    removal = compute_row_changes(
-        AOR, None, [removed()], str, by_call_id=False, default_domain=default_domain
-    )
+    removal = compute_row_changes(AOR, None, [removed()], str, by_call_id=False, default_domain=default_domain)
     assert removal is not None
     assert removal.rows_to_delete == {row["contact_id"]: 5, legacy_contact_id(AOR, b"sip:1"): 5}
 
@@ -722,9 +589,7 @@ def test_rows_for_opensips_without_use_domain(default_domain, domain, name):
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
     row_changes = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
     assert row_changes is not None
-    assert row_changes.database_rows_after_write == CachedRowVersionsOfAor(
-        (contact_id(AOR, b"sip:1", b"call"), 5)
-    )
+    assert row_changes.database_rows_after_write == CachedRowVersionsOfAor((contact_id(AOR, b"sip:1", b"call"), 5))
 
 
 KNOWN, KNOWN_TOMBSTONE = (
@@ -739,32 +604,15 @@ REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
 @pytest.mark.parametrize(
     ("known", "bindings", "expected"),
     [
-        (
-            KNOWN,
-            [bound(b"sip:2", 9)],
-            ([], {ONE: 5}, [], CachedRowVersionsOfAor((TWO, 9))),
-        ),  # expired
+        (KNOWN, [bound(b"sip:2", 9)], ([], {ONE: 5}, [], CachedRowVersionsOfAor((TWO, 9)))),  # expired
         (KNOWN, [], ([], {ONE: 5, TWO: 9}, [], None)),
         (
             KNOWN,
             [WILDCARD_TOMBSTONE],
-            (
-                [],
-                {ONE: 20, TWO: 20},
-                [WILDCARD_TOMBSTONE],
-                CachedRowVersionsOfAor((), newest_tombstone_version=20),
-            ),
+            ([], {ONE: 20, TWO: 20}, [WILDCARD_TOMBSTONE], CachedRowVersionsOfAor((), newest_tombstone_version=20)),
         ),
-        (
-            CachedRowVersionsOfAor((ONE, 5)),
-            [TOMBSTONE],
-            ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE),
-        ),
-        (
-            None,
-            [TOMBSTONE],
-            ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE),
-        ),  # other nodes may have written the row
+        (CachedRowVersionsOfAor((ONE, 5)), [TOMBSTONE], ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE)),
+        (None, [TOMBSTONE], ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE)),  # other nodes may have written the row
         (KNOWN_TOMBSTONE, [TOMBSTONE], None),  # the removal is already recorded
         # a flow tombstone has no contact
         (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], KNOWN_TOMBSTONE)),
@@ -794,10 +642,7 @@ def test_rows_with_foreign_ids_are_kept_until_they_change():
     assert changes_for(CachedRowVersionsOfAor((77, 5)), bound()) is None
     changed = changes_for(CachedRowVersionsOfAor((77, 5)), bound(version=6))
     assert changed is not None
-    assert (changed.rows_to_delete, changed.database_rows_after_write) == (
-        {77: 5},
-        CachedRowVersionsOfAor((ONE, 6)),
-    )
+    assert (changed.rows_to_delete, changed.database_rows_after_write) == ({77: 5}, CachedRowVersionsOfAor((ONE, 6)))
 
 
 def test_row_with_a_future_version_is_replaced():
@@ -808,25 +653,16 @@ def test_row_with_a_future_version_is_replaced():
 
 def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
     before, after = (
-        CachedRowVersionsOfAor(
-            (ONE, 5, TWO, 5), static_fields_digest=3, newest_tombstone_version=2
-        ),
+        CachedRowVersionsOfAor((ONE, 5, TWO, 5), static_fields_digest=3, newest_tombstone_version=2),
         CachedRowVersionsOfAor((TWO, 9, 7, 4), newest_tombstone_version=9),
     )
     combined = merge_cached_row_versions(before, after)
     assert combined.versions_by_row_id == {ONE: 5, TWO: 9, 7: 4}
-    assert (combined.static_fields_digest, combined.newest_tombstone_version) == (
-        COMMIT_OUTCOME_UNKNOWN_SENTINEL,
-        2,
-    )
-    again = changes_for(
-        make_cached_row_versions([(TWO, 9)], COMMIT_OUTCOME_UNKNOWN_SENTINEL), bound(b"sip:2", 9)
-    )
+    assert (combined.static_fields_digest, combined.newest_tombstone_version) == (COMMIT_OUTCOME_UNKNOWN_SENTINEL, 2)
+    again = changes_for(make_cached_row_versions([(TWO, 9)], COMMIT_OUTCOME_UNKNOWN_SENTINEL), bound(b"sip:2", 9))
     assert again is not None
     assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
-    assert merge_cached_row_versions(None, None) == CachedRowVersionsOfAor(
-        (), COMMIT_OUTCOME_UNKNOWN_SENTINEL
-    )
+    assert merge_cached_row_versions(None, None) == CachedRowVersionsOfAor((), COMMIT_OUTCOME_UNKNOWN_SENTINEL)
 
 
 # The table's bindings, the rows read, and the merged result (None if unchanged).
@@ -850,6 +686,4 @@ MERGED = [
 
 @pytest.mark.parametrize(("stored", "rows", "merged"), MERGED)
 def test_loaded_rows_are_merged_into_the_table(stored, rows, merged):
-    assert (
-        merge_database_bindings(stored, rows, 1_000, lambda a, b: a.contact == b.contact) == merged
-    )
+    assert merge_database_bindings(stored, rows, 1_000, lambda a, b: a.contact == b.contact) == merged

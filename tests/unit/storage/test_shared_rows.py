@@ -123,9 +123,7 @@ def test_rejected_row_does_not_block_other_contacts(tmp_path):
     )
 
 
-@pytest.mark.parametrize(
-    "change", ["contact_id = 7", f"kv_store = '{KV_STORE_PREFIX}{MAX_ROW_VERSION_AS_HEX}\"}}'"]
-)
+@pytest.mark.parametrize("change", ["contact_id = 7", f"kv_store = '{KV_STORE_PREFIX}{MAX_ROW_VERSION_AS_HEX}\"}}'"])
 def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
     """OpenSIPS assigns its own row IDs, and a row with a future version is deleted first."""
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path)
@@ -147,8 +145,7 @@ def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
     network.register(node, "alice", True, "<sip:alice@192.0.2.7>")
     assert users() == {"alice", "bob"}
     assert (
-        hash_aor_and_version(b"alice@example.com", network.clock.last_version)
-        in node.mirror.hashes_of_rejected_writes
+        hash_aor_and_version(b"alice@example.com", network.clock.last_version) in node.mirror.hashes_of_rejected_writes
     )
     network.register(node, "alice", False, "<sip:alice@192.0.2.7>")
     assert users() == {"bob"}
@@ -162,18 +159,12 @@ def test_dialog_row_is_deleted_together_with_its_replacement():
     assert single.rows_to_delete == group.rows_to_delete
     group.rows_to_upsert = [{"dlg_id": 8}]
     (both,) = group.split_by_row(DialogSqlMirror.find_replacements_of_deleted_rows(nobody, group))
-    assert (both.rows_to_delete, both.rows_to_upsert) == (
-        group.rows_to_delete,
-        group.rows_to_upsert,
-    )
+    assert (both.rows_to_delete, both.rows_to_upsert) == (group.rows_to_delete, group.rows_to_upsert)
 
 
 def test_commit_group_splits_into_replacements_and_separate_removals():
     group = WriteBatch()
-    group.rows_to_upsert, group.rows_to_delete = (
-        [{"a": 1}, {"b": 2}],
-        [{"identity": 7}, {"identity": 8}],
-    )
+    group.rows_to_upsert, group.rows_to_delete = ([{"a": 1}, {"b": 2}], [{"identity": 7}, {"identity": 8}])
     group.tombstones = [(b"alice", Binding(b"sip:a@h"))]
     pieces = group.split_by_row({7: group.rows_to_upsert[1], 8: group.rows_to_upsert[0]})
     assert [(piece.tombstones, piece.rows_to_upsert, piece.rows_to_delete) for piece in pieces] == [

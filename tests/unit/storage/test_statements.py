@@ -44,9 +44,7 @@ ROWS = {
 @pytest.fixture
 def database() -> Iterator[Connection]:
     with create_engine("sqlite://").connect() as connection:
-        schema.METADATA.create_all(
-            connection, [schema.location_table, schema.removed_contacts_table]
-        )
+        schema.METADATA.create_all(connection, [schema.location_table, schema.removed_contacts_table])
         yield connection
 
 
@@ -77,13 +75,10 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
     for kind in (sqlite.dialect, PGDialect, mysql.dialect):
         dialect = kind(paramstyle="named")  # independent of the installed driver
         built = [
-            build(rows, dialect.name)
-            for build in WRITES
-            for rows in (LOCATION_VERSION_COLUMN, DIALOG_VERSION_COLUMN)
+            build(rows, dialect.name) for build in WRITES for rows in (LOCATION_VERSION_COLUMN, DIALOG_VERSION_COLUMN)
         ]
         built += [
-            build(dialect.name)
-            for build in (statements.build_update_for_contact_refresh, statements.upsert_tombstone)
+            build(dialect.name) for build in (statements.build_update_for_contact_refresh, statements.upsert_tombstone)
         ]
         built += [
             statements.build_upsert_for_row_version(dialect.name),
@@ -105,8 +100,7 @@ def test_upsert_never_replaces_a_newer_row(database, existing, is_replaced):
     row |= {"contact_id": 1, "username": "alice", "contact": "sip:b", "expires": 99, "q": 1}
     row |= {"callid": "c", "cseq": 1, "flags": 0, "user_agent": "", "last_modified": "2026"}
     database.execute(
-        statements.build_upsert_keeping_newer_row(LOCATION_VERSION_COLUMN, DIALECT),
-        {**row, "kv_store": marked(NEW)},
+        statements.build_upsert_keeping_newer_row(LOCATION_VERSION_COLUMN, DIALECT), {**row, "kv_store": marked(NEW)}
     )
     assert column(database, "expires") == [99 if is_replaced else 50]
 
@@ -124,28 +118,18 @@ def test_delete_spares_a_row_newer_than_the_known_version(database, existing, is
 def test_refresh_updates_only_a_row_with_the_known_version(database, known):
     put(database, kv_store=marked(NEW) + " and more")
     params = {"known": marked(known), "now": marked(9), "expires": 99, "cseq": 5, "modified": "m"}
-    changed = database.execute(
-        statements.build_update_for_contact_refresh(DIALECT), {"identity": 1, **params}
-    )
+    changed = database.execute(statements.build_update_for_contact_refresh(DIALECT), {"identity": 1, **params})
     assert changed.rowcount == (known == NEW)
     expected = marked(9 if known == NEW else NEW) + " and more"
-    values = [
-        column(database, name)[0] for name in ("kv_store", "expires", "cseq", "last_modified")
-    ]
-    assert values == [
-        expected,
-        *((99, 5, "m") if known == NEW else (50, 13, "2026-01-01 00:00:00")),
-    ]
+    values = [column(database, name)[0] for name in ("kv_store", "expires", "cseq", "last_modified")]
+    assert values == [expected, *((99, 5, "m") if known == NEW else (50, 13, "2026-01-01 00:00:00"))]
 
 
 def test_rows_are_selected_by_page_user_and_id(database):
     for identity in (4, 3, 2, 1):
         put(database, identity, username=f"u{identity}")
     database.exec_driver_sql("PRAGMA reverse_unordered_selects = ON")  # SQL guarantees no order
-    assert [*database.scalars(statements.select_page(schema.location_table, 2), {"after": 1})] == [
-        2,
-        3,
-    ]
+    assert [*database.scalars(statements.select_page(schema.location_table, 2), {"after": 1})] == [2, 3]
     database.exec_driver_sql("PRAGMA reverse_unordered_selects = OFF")
     for statement in (
         statements.select_contacts_of_users(["u4", "u2", "u1"]),
@@ -160,9 +144,7 @@ def test_permanent_rows_are_not_expired(database):
     (expired,) = database.execute(statements.select_expired_contacts(), {"now": 100})
     assert expired.contact_id == 1
     for identity in range(4):
-        database.execute(
-            statements.build_delete_for_expired_contact(), {"identity": identity, "now": 100}
-        )
+        database.execute(statements.build_delete_for_expired_contact(), {"identity": identity, "now": 100})
     assert column(database, "contact_id") == [0, 2, 3]
 
 
@@ -177,9 +159,7 @@ def test_permanent_rows_are_not_expired(database):
 )
 def test_rows_of_other_programs_are_detected(database, kv_store, modified, is_foreign):
     put(database, kv_store=kv_store, last_modified=modified)
-    assert (
-        database.scalar(statements.select_one_contact_written_by_opensips()) is not None
-    ) == is_foreign
+    assert (database.scalar(statements.select_one_contact_written_by_opensips()) is not None) == is_foreign
 
 
 def test_latest_removal_is_recorded(database):

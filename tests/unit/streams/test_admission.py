@@ -8,7 +8,4 @@ def test_a_source_is_counted_for_as_long_as_it_has_a_connection():
     assert [admission.try_admit(7) for _ in range(3)] == [True, True, False]
     for left in ({7: 1}, {}):
         admission.release_connection(7)
-        assert (admission.connection_count_by_source, admission.open_connection_count) == (
-            left,
-            len(left),
-        )
+        assert (admission.connection_count_by_source, admission.open_connection_count) == (left, len(left))

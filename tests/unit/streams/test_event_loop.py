@@ -33,10 +33,7 @@ def test_request_and_response_over_tcp() -> None:
         server.run_iterations()
         assert [data for _, data in server.workers.messages] == [REQUEST % (1, 1), REQUEST % (2, 2)]
         source = server.workers.messages[0][0]
-        assert (
-            server.flows.is_open(source.flow),
-            server.loop.connection_limiter.pending_handshake_count,
-        ) == (True, 0)
+        assert (server.flows.is_open(source.flow), server.loop.connection_limiter.pending_handshake_count) == (True, 0)
         responses = [RESPONSE % (n, n) for n in range(4)]
         for response in responses:
             server.send(from_ring(source), response)
@@ -105,9 +102,7 @@ def test_request_without_a_response_is_retransmitted_to_the_workers() -> None:
 
 def test_cancel_is_retransmitted_although_its_invite_has_a_response() -> None:
     """A request without a branch is not, because its response could not be matched."""
-    invite, trying = (
-        template.replace(b"OPTIONS", b"INVITE") % (1, 1) for template in (REQUEST, RINGING)
-    )
+    invite, trying = (template.replace(b"OPTIONS", b"INVITE") % (1, 1) for template in (REQUEST, RINGING))
     with harness() as server, server.connect() as phone:
         phone.sendall(invite + CANCEL % (1, 1) + BRANCHLESS)
         server.run_iterations(2)
@@ -180,9 +175,7 @@ def test_outgoing_connection_is_reused() -> None:
         server.send(to, REQUEST % (2, 2))
         server.run_iterations()
         with trunk.accept()[0] as accepted:
-            assert accepted.getpeername()[0] == "127.0.0.3", (
-                "the connection uses the listener's address"
-            )
+            assert accepted.getpeername()[0] == "127.0.0.3", "the connection uses the listener's address"
             server.run_iterations()
             assert accepted.recv(4096) == REQUEST % (1, 1) + REQUEST % (2, 2)
             server.send(to, REQUEST % (3, 3))
@@ -193,9 +186,7 @@ def test_outgoing_connection_is_reused() -> None:
             assert flow[2:6] == (False, FIRST_STREAM_LISTENER_ID, TCP, True)
             assert started_at <= flow.opened_at <= time.time()
             server.loop.timers.fire_due(server.loop.now + 60)
-            assert server.loop.connections, (
-                "an outgoing connection is kept although the peer sends nothing"
-            )
+            assert server.loop.connections, "an outgoing connection is kept although the peer sends nothing"
         server.run_iterations()
         assert (server.loop.connections, server.log.warnings) == ({}, []), (
             "the peer may close the connection without a warning"
@@ -206,15 +197,11 @@ def test_refused_connection_is_reported_at_once() -> None:
     with socket.create_server(("127.0.0.1", 0)) as closed_listener:
         port = closed_listener.getsockname()[1]
     with harness() as server:
-        server.send(
-            address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (1, 1)
-        )
+        server.send(address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (1, 1))
         server.run_iterations()
         assert server.workers.unsent == [REQUEST % (1, 1)]
         # The failure is logged once, however often the gateway is tried.
-        server.send(
-            address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (2, 2)
-        )
+        server.send(address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (2, 2))
         server.run_iterations()
         assert len(server.workers.unsent) == 2
         (warning,) = server.log.warnings
@@ -222,9 +209,7 @@ def test_refused_connection_is_reported_at_once() -> None:
         assert warning[1]["to"] == b"127.0.0.1:%d" % port
         assert warning[1]["reason"] == "connection attempt failed"
         server.now += 300  # and again if it persists
-        server.send(
-            address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (3, 3)
-        )
+        server.send(address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (3, 3))
         server.run_iterations()
         assert len(server.log.warnings) == 2
 
@@ -238,13 +223,9 @@ def test_socket_setup_failure_is_logged_once_per_reason() -> None:
         number = reasons.pop(0)
         raise OSError(number, os.strerror(number))
 
-    first, *others = (
-        address_with_transport(parse_address(b"127.0.0.1", n), TCP) for n in range(1, 1_002)
-    )
+    first, *others = (address_with_transport(parse_address(b"127.0.0.1", n), TCP) for n in range(1, 1_002))
     with harness() as server:
-        server.loop.listeners_by_id[FIRST_STREAM_LISTENER_ID] = SimpleNamespace(
-            bind_outgoing_socket=prepare
-        )
+        server.loop.listeners_by_id[FIRST_STREAM_LISTENER_ID] = SimpleNamespace(bind_outgoing_socket=prepare)
         for _ in range(3):
             server.send(first, REQUEST % (1, 1))
         server.run_iterations(1)
@@ -320,12 +301,7 @@ def test_unframeable_data_gets_an_error_response_and_a_close(data: bytes, respon
 
 @pytest.mark.parametrize("limit_name", ["per_source", "connections"])
 def test_connection_limits_are_enforced(limit_name: str) -> None:
-    with (
-        harness(**{limit_name: 2}) as server,
-        server.connect(),
-        server.connect(),
-        server.connect() as third,
-    ):
+    with harness(**{limit_name: 2}) as server, server.connect(), server.connect(), server.connect() as third:
         assert third.recv(10) == b""
         assert server.counters.values[counters.CONNECTIONS_REJECTED] == 1
         fields = {"source": b"127.0.0.1:%d" % third.getsockname()[1], "open": 2}
@@ -337,9 +313,7 @@ def test_stun_binding_request_gets_the_mapped_address() -> None:
     """STUN may appear between SIP messages; a STUN response is ignored (RFC 5626 §8)."""
     binding_request = b"\0\1\0\0\x21\x12\xa4\x42" + b"of this call"
     with harness() as server, server.connect() as phone:
-        phone.sendall(
-            REQUEST % (1, 1) + binding_request + b"\1" + binding_request[1:] + REQUEST % (2, 2)
-        )
+        phone.sendall(REQUEST % (1, 1) + binding_request + b"\1" + binding_request[1:] + REQUEST % (2, 2))
         server.run_iterations()
         port = phone.getsockname()[1]
         expected = b"\0\1" + (port ^ 0x2112).to_bytes(2, "big") + b"\x5e\x12\xa4\x43"
@@ -421,18 +395,16 @@ def test_connection_behind_a_load_balancer_is_cleaned_up_on_close() -> None:
             (flow,) = server.flows.list_open_flows()
             assert address_from_sockaddr(flow.sockaddr).hostport == b"127.0.0.9:40001"
             server.send(from_ring(server.workers.messages[0][0]), RESPONSE % (1, 1))
-            server.send(
-                address_with_transport(parse_address(b"127.0.0.9", 40_001), TCP), REQUEST % (2, 2)
-            )
+            server.send(address_with_transport(parse_address(b"127.0.0.9", 40_001), TCP), REQUEST % (2, 2))
             server.run_iterations()
             assert balancer.recv(4096) == RESPONSE % (1, 1) + REQUEST % (2, 2)
         server.run_iterations()
         loop = server.loop
-        assert (
-            loop.connections,
-            loop.connection_by_address,
-            loop.connection_limiter.connection_count_by_source,
-        ) == ({}, {}, {})
+        assert (loop.connections, loop.connection_by_address, loop.connection_limiter.connection_count_by_source) == (
+            {},
+            {},
+            {},
+        )
 
 
 def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
@@ -447,9 +419,9 @@ def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
         ready_fds = [event & 0xFFFF_FFFF for event in server.events]
         server.run_iterations(1)
         assert (len(server.workers.messages), len(server.loop.pending_handshakes)) == (8, 4)
-        assert [
-            pending_handshake.fd for pending_handshake in server.loop.pending_handshakes
-        ] == ready_fds[16:], "the newest connections are still queued"
+        assert [pending_handshake.fd for pending_handshake in server.loop.pending_handshakes] == ready_fds[16:], (
+            "the newest connections are still queued"
+        )
         server.run_iterations(1)
         assert (len(server.workers.messages), server.loop.connections) == (10, {})
 
@@ -507,9 +479,7 @@ def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> No
             phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         server.run_iterations()
         response = (RESPONSE % (1, 1)).replace(b";branch", port)
-        response = response.replace(
-            b"Call-ID", b"From: <sip:a@b>;tag=1\r\nTo: <sip:a@b>;tag=2\r\nCall-ID"
-        )
+        response = response.replace(b"Call-ID", b"From: <sip:a@b>;tag=1\r\nTo: <sip:a@b>;tag=2\r\nCall-ID")
         for _ in range(2):
             server.send(from_ring(server.workers.messages[0][0]), response)
         server.run_iterations()
@@ -519,10 +489,7 @@ def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> No
             assert new_connection.recv(4096) == 2 * response, "both responses use one connection"
 
 
-RINGING, CANCEL = (
-    RESPONSE.replace(b"200 OK", b"180 Ringing"),
-    REQUEST.replace(b"OPTIONS", b"CANCEL"),
-)
+RINGING, CANCEL = (RESPONSE.replace(b"200 OK", b"180 Ringing"), REQUEST.replace(b"OPTIONS", b"CANCEL"))
 # Messages sent and received by the phone in turn, and the seconds until it is disconnected.
 IDLE_CASES: dict[str, tuple[tuple[bytes, ...], int]] = {
     "nothing": ((), 40),
@@ -532,10 +499,7 @@ IDLE_CASES: dict[str, tuple[tuple[bytes, ...], int]] = {
     "a request sent after 100 seconds": ((REQUEST, RESPONSE), 140),
     "a call that rings": ((REQUEST, RINGING), 220),
     "a call that rings, and no more": ((REQUEST, RINGING), 220),
-    "a call that was given up": (
-        (REQUEST, RINGING, CANCEL, RESPONSE.replace(b"OPT", b"CANC")),
-        220,
-    ),
+    "a call that was given up": ((REQUEST, RINGING, CANCEL, RESPONSE.replace(b"OPT", b"CANC")), 220),
     "a call that was answered": ((REQUEST, RINGING, b"", RESPONSE), 120),
     "that it rings": ((REQUEST, RESPONSE, b"", REQUEST, RINGING), 220),
 }
@@ -564,14 +528,10 @@ def test_idle_loop_sleeps() -> None:
         assert not server.mailbox.inbox.pending_wakeup_id(), "the wakeup request is withdrawn"
 
 
-@pytest.mark.parametrize(
-    "work", ["a message", "a pending handshake", "a timer", "a handshake slot to free"]
-)
+@pytest.mark.parametrize("work", ["a message", "a pending handshake", "a timer", "a handshake slot to free"])
 def test_loop_with_pending_work_does_not_sleep(work: str) -> None:
     """If it slept, it would return with the event of the closed connection."""
-    with harness(
-        proxies=("127.0.0.0/8",), handshakes=1 + (work != "a handshake slot to free")
-    ) as server:
+    with harness(proxies=("127.0.0.0/8",), handshakes=1 + (work != "a handshake slot to free")) as server:
         caller = socket.create_connection(("127.0.0.1", server.port))
         server.run_iterations(2)
         loop, (connection,) = server.loop, server.loop.connections.values()
@@ -683,10 +643,7 @@ def test_reset_connection_is_closed_without_waiting_for_responses(notices: str) 
             server.send(from_ring(server.workers.messages[0][0]), REQUEST % (2, 2))
         elif notices == "going on":
             (connection,) = server.loop.connections.values()
-            connection.bytes_awaiting_writable_socket, events = (
-                b"the rest",
-                [select.EPOLLOUT << 32 | connection.fd],
-            )
+            connection.bytes_awaiting_writable_socket, events = (b"the rest", [select.EPOLLOUT << 32 | connection.fd])
         server.loop.run_iteration(events, server.now)
         assert not server.loop.connections
         assert server.workers.unsent == [REQUEST % (2, 2)] * (notices == "writing")
@@ -714,11 +671,7 @@ def test_closed_connection_frees_its_buffers():
         assert connection.partial_message_bytes() > 9_000
         connection.bytes_awaiting_writable_socket = connection.output = b"never to be written"
         server.loop.close(connection, "peer is not reading")
-        assert (
-            connection.partial_message_bytes(),
-            connection.bytes_awaiting_writable_socket,
-            connection.output,
-        ) == (
+        assert (connection.partial_message_bytes(), connection.bytes_awaiting_writable_socket, connection.output) == (
             0,
             b"",
             b"",
@@ -777,9 +730,7 @@ def test_silent_connections_yield_to_waiting_ones_oldest_first() -> None:
         for iteration in range(4):
             server.run_iterations(3)
             assert server.events == [], "a queued connection does not wake the loop"
-            results.append(
-                [ports.index(c.peer_address.port) for c in server.loop.connections.values()]
-            )
+            results.append([ports.index(c.peer_address.port) for c in server.loop.connections.values()])
             if iteration == 1:
                 callers[0].sendall(b"PROXY UNKNOWN\r\n")
                 server.run_iterations(2)
@@ -788,9 +739,7 @@ def test_silent_connections_yield_to_waiting_ones_oldest_first() -> None:
 
 
 def test_connection_is_kept_while_any_tracked_call_is_ringing() -> None:
-    connection = StreamConnection(
-        ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), False, 0.0
-    )
+    connection = StreamConnection(ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), False, 0.0)
     for branch, until in ((b"a", 5.0), (b"a", 9.0), *((b"%d" % n, 7.0) for n in range(1_023))):
         connection.track_ringing_call(branch, until)
     connection.track_ringing_call(b"one too many", 99.0)
@@ -809,9 +758,7 @@ def test_request_for_a_removed_listener_is_returned_unsent() -> None:
 def test_request_is_returned_unsent_when_out_of_descriptors() -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with harness() as server:
-        server.send(
-            address_with_transport(parse_address(b"127.0.0.1", server.port), TCP), REQUEST % (1, 1)
-        )
+        server.send(address_with_transport(parse_address(b"127.0.0.1", server.port), TCP), REQUEST % (1, 1))
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
         try:
             server.loop.run_iteration([], server.now)

@@ -65,9 +65,7 @@ def test_torture_messages_in_pieces(data):
 @given(st.lists(st.integers(1, len(3 * MESSAGE)), max_size=6))
 def test_framing_is_independent_of_split_points(cuts):
     stun = b"\0\1\1\4" + bytes(16 + 260)
-    stream = (
-        stun + MESSAGE + KEEPALIVE_PING + MESSAGE + b"\r\n" + MESSAGE + b"\r\n" + stun + MESSAGE
-    )
+    stream = stun + MESSAGE + KEEPALIVE_PING + MESSAGE + b"\r\n" + MESSAGE + b"\r\n" + stun + MESSAGE
     edges = [0, *sorted(cuts), len(stream)]
     pieces = [stream[a:b] for a, b in pairwise(edges)]
     assert framed(*pieces) == [stun, MESSAGE, KEEPALIVE_PING, MESSAGE, MESSAGE, stun, MESSAGE]
@@ -148,15 +146,7 @@ def test_message_size_limit_equals_the_datagram_limit():
     assert SipStreamFramer().extract_complete_message(largest, 0) is largest
     assert framed(largest + MESSAGE[:30], MESSAGE[30:]) == [largest, MESSAGE]
     framer = SipStreamFramer()
-    assert (
-        framer.extract_complete_message(larger, 0),
-        framer.feed(larger),
-        framer.error.status,
-    ) == (
-        None,
-        [],
-        513,
-    )
+    assert (framer.extract_complete_message(larger, 0), framer.feed(larger), framer.error.status) == (None, [], 513)
 
 
 def test_header_terminator_may_span_pieces():
@@ -205,11 +195,7 @@ def test_call_id_hash_matches_that_of_the_datagram(data):
     second = framer.extract_complete_message(data + data + data[:-9], len(data))
     assert second == data
     head = scan_headers(second)  # already scanned in the buffer
-    assert (
-        second[head.branch_start : head.branch_end],
-        head.ack_or_cancel_marker,
-        head.call_id_hash,
-    ) == (
+    assert (second[head.branch_start : head.branch_end], head.ack_or_cancel_marker, head.call_id_hash) == (
         *branch,
         datagram_call_id_hash(data),
     )
@@ -234,11 +220,7 @@ def test_call_id_hash_matches_that_of_the_datagram(data):
 )
 def test_header_names_may_be_compact_or_have_space_before_the_colon(lines):
     data = b"OPTIONS sip:x SIP/2.0\r\n" + lines.replace(b"|", b"\r\n") + b"\r\n\r\n"
-    assert (
-        scan_headers(data).call_id_hash
-        == datagram_call_id_hash(MESSAGE[:22] + b"\r\nCall-ID: c1@x\r\n\r\n")
-        != 0
-    )
+    assert scan_headers(data).call_id_hash == datagram_call_id_hash(MESSAGE[:22] + b"\r\nCall-ID: c1@x\r\n\r\n") != 0
     assert branch_and_kind(data)[0] == b"z9hG4bKa"
     assert ensure_content_length(data) is data
     without = data.replace(lines[lines.rindex(b"|") + 1 :] + b"\r\n", b"") + b"hello world"
@@ -246,9 +228,7 @@ def test_header_names_may_be_compact_or_have_space_before_the_colon(lines):
     assert branch_and_kind(data.replace(b"z9hG4bKa", b"").replace(b"ranch", b""))[0] == b""
 
 
-@pytest.mark.parametrize(
-    "rest", [b"\r\nSIP/2.0 200 OK\r\nContent-Length: 0\r\n\r\n", b"X-Content-Length: 0\r\n\r\n"]
-)
+@pytest.mark.parametrize("rest", [b"\r\nSIP/2.0 200 OK\r\nContent-Length: 0\r\n\r\n", b"X-Content-Length: 0\r\n\r\n"])
 def test_content_length_is_added_despite_a_lookalike_at_the_end(rest):
     """Otherwise the next hop closes a shared connection, or reads the body as a message."""
     sent = ensure_content_length(parse(HEAD + rest).data)
@@ -272,9 +252,7 @@ def test_other_last_header_is_not_mistaken_for_content_length():
 
 def test_request_is_paired_with_its_responses():
     request = MESSAGE
-    answer = (
-        b"SIP/2.0 200 OK\r\nv: SIP/2.0/TCP 192.0.2.9:40001;received=192.0.2.9; branch = z9hG4bKa"
-    )
+    answer = b"SIP/2.0 200 OK\r\nv: SIP/2.0/TCP 192.0.2.9:40001;received=192.0.2.9; branch = z9hG4bKa"
     answer += b"\r\nCSeq: 1 OPTIONS\r\n\r\n"
     assert branch_and_kind(request) == branch_and_kind(answer) == (b"z9hG4bKa", 1)
 

@@ -36,9 +36,7 @@ def test_header_is_parsed_once_complete(header, expected):
         assert parse_proxy_header(header[:end]) is None
     parsed = parse_proxy_header(header + b"OPTIONS sip:")
     assert parsed is not None
-    assert parsed == parse_proxy_header(header), (
-        "the client behind the proxy may send nothing at first"
-    )
+    assert parsed == parse_proxy_header(header), "the client behind the proxy may send nothing at first"
     size, source = parsed
     assert size == len(header)
     assert (source.hostport if source else None) == expected

@@ -34,9 +34,7 @@ def deliver_response(retransmitter: StreamRequestRetryQueue, connection: Any, da
     retransmitter.on_response(connection, scan_headers(response_to(data)), response_to(data))
 
 
-def new_retransmitter(
-    max_bytes: int = 1_000,
-) -> tuple[Timers, list[tuple[Any, bytes]], StreamRequestRetryQueue]:
+def new_retransmitter(max_bytes: int = 1_000) -> tuple[Timers, list[tuple[Any, bytes]], StreamRequestRetryQueue]:
     timers = Timers()
     resent: list[tuple[Any, bytes]] = []
 
@@ -58,9 +56,7 @@ def test_request_is_retransmitted_until_it_gets_a_response():
     deliver_response(retransmitter, "other", INVITE)  # a response on another connection
     deliver_response(retransmitter, "phone", request("CANCEL", 1))  # a response to another method
     assert retransmitter.pending_count == 2
-    assert [
-        retransmitter.has_pending_request(connection) for connection in ("phone", "other", "third")
-    ] == [
+    assert [retransmitter.has_pending_request(connection) for connection in ("phone", "other", "third")] == [
         True,
         True,
         False,
@@ -97,9 +93,7 @@ def test_duplicate_request_is_stored_once():
     timers, resent, retransmitter = new_retransmitter()
     hold(retransmitter, "phone", request("CANCEL", 3), 0.0)
     hold(retransmitter, "phone", BYE, 0.0)
-    assert retransmitter.pending_cancel_count == 1, (
-        "counted so that its response is not matched to another request"
-    )
+    assert retransmitter.pending_cancel_count == 1, "counted so that its response is not matched to another request"
     deliver_response(retransmitter, "phone", request("CANCEL", 3))
     assert (retransmitter.pending_cancel_count, retransmitter.pending_count) == (0, 1)
     hold(retransmitter, "phone", BYE, 0.3)
@@ -113,9 +107,7 @@ def test_duplicate_request_is_stored_once():
 def test_response_is_matched_by_branch_alone_unless_a_cancel_is_pending():
     _, _, retransmitter = new_retransmitter()
     hold(retransmitter, "phone", BYE, 0.0)
-    retransmitter.on_response(
-        "phone", scan_transaction_key(response_to(BYE), False), response_to(BYE)
-    )
+    retransmitter.on_response("phone", scan_transaction_key(response_to(BYE), False), response_to(BYE))
     assert retransmitter.pending_count == 0
 
 

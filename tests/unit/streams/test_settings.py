@@ -21,9 +21,7 @@ from workers.settings.streams import StreamSettings, TlsSettings
 
 
 def openssl(*arguments: str | Path, stdin: bytes = b"") -> bytes:
-    return subprocess.run(
-        ["openssl", *arguments], input=stdin, check=True, capture_output=True
-    ).stdout
+    return subprocess.run(["openssl", *arguments], input=stdin, check=True, capture_output=True).stdout
 
 
 @pytest.fixture(scope="module")
@@ -33,11 +31,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = certificate(directory, "Root", stem="root")
     for name, issuer, extension in (
         ("middle", root, "basicConstraints=CA:TRUE"),
-        (
-            "leaf",
-            (directory / "middle.crt", directory / "middle.key"),
-            "subjectAltName=DNS:SIP.test,IP:::1",
-        ),
+        ("leaf", (directory / "middle.crt", directory / "middle.key"), "subjectAltName=DNS:SIP.test,IP:::1"),
     ):
         path, key = directory / f"{name}.crt", directory / f"{name}.key"
         (directory / "extension").write_text(extension)
@@ -93,9 +87,7 @@ def test_key_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("order", ["root middle stray leaf", "leaf stray leaf root middle"])
-def test_concatenated_bundle_is_accepted_in_any_order(
-    pki: Path, tmp_path: Path, order: str
-) -> None:
+def test_concatenated_bundle_is_accepted_in_any_order(pki: Path, tmp_path: Path, order: str) -> None:
     certificate(pki, "stray", stem="stray")
     parts = [(pki / f"{name}.crt").read_text().strip() for name in order.split()]
     (tmp_path / "all.pem").write_text("".join(parts) + (pki / "leaf.key").read_text().strip())
@@ -105,35 +97,23 @@ def test_concatenated_bundle_is_accepted_in_any_order(
     assert [key_pair.chain for key_pair in tls_contexts.key_pairs] == [chain, chain]
 
 
-@pytest.mark.parametrize(
-    ("subject", "names"), [("/O=Office", ()), ("/O=b/CN=sip.test", ("sip.test",))]
-)
+@pytest.mark.parametrize(("subject", "names"), [("/O=Office", ()), ("/O=b/CN=sip.test", ("sip.test",))])
 def test_certificate_without_san_uses_its_common_name(
     pki: Path, tmp_path: Path, subject: str, names: tuple[str, ...]
 ) -> None:
     """It may have no name at all; of two with the same name, the first is presented."""
     generated = openssl("req", "-x509", "-new", "-key", pki / "leaf.key", "-subj", subject)
     (tmp_path / "some.crt").write_bytes(generated)
-    pairs = [
-        {"certificate": path, "key": pki / "leaf.key"}
-        for path in (tmp_path / "some.crt", pki / "leaf.crt")
-    ]
+    pairs = [{"certificate": path, "key": pki / "leaf.key"} for path in (tmp_path / "some.crt", pki / "leaf.crt")]
     tls_contexts = TlsContexts(TlsSettings.model_validate({**pairs[0], "more": pairs[1:]}))
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
     assert tls_contexts.certificate_infos[0].host_names == names
-    assert handshake_in_memory(tls_contexts.server, client).getpeercert(True) == der(
-        tmp_path / "some.crt"
-    )
-    assert tls_contexts.server_contexts == [
-        tls_contexts.server,
-        tls_contexts.contexts_by_host_name["sip.test"],
-    ]
+    assert handshake_in_memory(tls_contexts.server, client).getpeercert(True) == der(tmp_path / "some.crt")
+    assert tls_contexts.server_contexts == [tls_contexts.server, tls_contexts.contexts_by_host_name["sip.test"]]
 
 
-def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(
-    pki: Path, tmp_path: Path
-) -> None:
+def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(pki: Path, tmp_path: Path) -> None:
     wide = certificate(tmp_path, "a.example", more=",DNS:b.example,DNS:*.test")
     files = [(pki / "root.crt", pki / "root.key"), wide, (pki / "leaf.crt", pki / "leaf.key")]
     first, *more = ({"certificate": path, "key": key} for path, key in files)
@@ -143,11 +123,7 @@ def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(
     for name, index in (("b.example", 1), ("b.test", 1), ("sip.test", 2), ("a.b.test", 0)):
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
         phone = client.wrap_bio(to_client, to_server, server_hostname=name)
-        for end in (
-            phone,
-            tls_contexts.server_contexts[0].wrap_bio(to_server, to_client, server_side=True),
-            phone,
-        ):
+        for end in (phone, tls_contexts.server_contexts[0].wrap_bio(to_server, to_client, server_side=True), phone):
             with suppress(ssl.SSLWantReadError):
                 end.do_handshake()
         assert phone.getpeercert(True) == der(files[index][0]), name
@@ -155,10 +131,7 @@ def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(
 
 def test_client_uses_the_first_certificate_and_the_configured_ciphers(pki: Path) -> None:
     cipher = "ECDHE-ECDSA-AES128-GCM-SHA256"
-    first, more = (
-        {"certificate": pki / f"{name}.crt", "key": pki / f"{name}.key"}
-        for name in ("root", "leaf")
-    )
+    first, more = ({"certificate": pki / f"{name}.crt", "key": pki / f"{name}.key"} for name in ("root", "leaf"))
     options = {"more": [more], "client_ca": pki / "root.crt", "verify_servers": False}
     tls_contexts = TlsContexts(TlsSettings.model_validate({**first, **options, "ciphers": cipher}))
     for context in (*tls_contexts.server_contexts, tls_contexts.client):
@@ -206,10 +179,7 @@ def test_wrong_file_contents_are_explained(pki: Path, tmp_path: Path) -> None:
         (openssl(*locked), "some is protected by a passphrase"),
         (openssl(*locked) + (pki / "root.key").read_bytes(), "some is protected by a passphrase"),
         (openssl(*locked, "-outform", "der"), "is protected by a passphrase"),
-        (
-            openssl("ec", "-aes128", "-passout", "pass:secret", "-in", key),
-            "is protected by a passphrase",
-        ),
+        (openssl("ec", "-aes128", "-passout", "pass:secret", "-in", key), "is protected by a passphrase"),
         (crt.read_bytes(), "is not a PEM private key"),
         (key.read_bytes().replace(b"PRIVATE", b"PUBLIC"), "is not a PEM private key"),
         (key.read_bytes().replace(b"M", b"N", 1), "leaf.crt or its key cannot be used: "),
@@ -227,23 +197,16 @@ def test_ca_files_are_accepted_in_any_encoding(pki: Path, tmp_path: Path) -> Non
     trusted = (pki / "root.crt", pki / "middle.crt")
     (tmp_path / "ca").write_bytes(b"\xef\xbb\xbf" + b"".join(map(Path.read_bytes, trusted)))
     settings = TlsSettings(
-        certificate=pki / "leaf.crt",
-        key=pki / "leaf.key",
-        client_ca=tmp_path / "ca",
-        server_ca=tmp_path / "ca",
+        certificate=pki / "leaf.crt", key=pki / "leaf.key", client_ca=tmp_path / "ca", server_ca=tmp_path / "ca"
     )
     tls_contexts = TlsContexts(settings)
     assert tls_contexts.server is not None
     for context in (tls_contexts.server, tls_contexts.client):
         assert {*context.get_ca_certs(True)} == {*map(der, trusted)}
-    with pytest.raises(
-        CertificateError, match='ciphers "GOOD" matches no cipher that OpenSSL supports'
-    ):
+    with pytest.raises(CertificateError, match='ciphers "GOOD" matches no cipher that OpenSSL supports'):
         TlsContexts(settings.model_copy(update={"ciphers": "GOOD"}))
     lines = (pki / "root.crt").read_text().splitlines()
-    for valid_lines, other in product(
-        (lines[:2] + lines[3:], lines[:1] + lines[-1:]), ("server", "client")
-    ):
+    for valid_lines, other in product((lines[:2] + lines[3:], lines[:1] + lines[-1:]), ("server", "client")):
         (tmp_path / "ca").write_text("\n".join(valid_lines))
         with pytest.raises(CertificateError, match="ca has a corrupt CERTIFICATE"):
             TlsContexts(settings.model_copy(update={f"{other}_ca": None}))
@@ -263,10 +226,7 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
     more = [{"certificate": tmp_path / "old.crt", "key": pki / "leaf.key"}]
     both = {**more[0], "certificate": pki / "leaf.crt", "more": more}
     two = TlsContexts(TlsSettings.model_validate(both))
-    assert (two.days_until_expiry, [*two.validity_warnings(time.time())]) == (
-        0,
-        [*old.validity_warnings(time.time())],
-    )
+    assert (two.days_until_expiry, [*two.validity_warnings(time.time())]) == (0, [*old.validity_warnings(time.time())])
     not_before = 1_800_040_000  # 15 January 2027, in Tokyo the 16th
     tls_contexts.certificate_infos[0] = replace(
         tls_contexts.certificate_infos[0], not_before=not_before, not_after=not_before + 30 * DAY_S
@@ -326,18 +286,13 @@ def test_origins_are_normalized_as_browsers_send_them(written, sent):
 def test_origin_that_can_never_match_is_reported_by_check(origin, warning):
     settings = StreamSettings(origins=[origin, "https://phone.example.com", origin])
     assert settings.origins[0] == origin
-    assert [
-        f'origins: "{origin}" {warning}' in origin_error
-        for origin_error in settings.websocket_origin_errors
-    ] == [
+    assert [f'origins: "{origin}" {warning}' in origin_error for origin_error in settings.websocket_origin_errors] == [
         True,
         True,
     ]
 
 
-@pytest.mark.parametrize(
-    ("files", "default_limit"), [(1_024, 100), (4_096, 3_096), (1 << 20, 100_000)]
-)
+@pytest.mark.parametrize(("files", "default_limit"), [(1_024, 100), (4_096, 3_096), (1 << 20, 100_000)])
 def test_default_connection_limit_follows_the_open_file_limit(files, default_limit, monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, files))
     assert StreamSettings().connections == default_limit

@@ -12,12 +12,7 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.shm import layout
-from proxy.shm.flows import (
-    STREAMS_PROCESS_STATE_ACCEPTING,
-    STREAMS_PROCESS_STATE_STOPPED,
-    FlowTable,
-    FlowTables,
-)
+from proxy.shm.flows import STREAMS_PROCESS_STATE_ACCEPTING, STREAMS_PROCESS_STATE_STOPPED, FlowTable, FlowTables
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.transaction.layer import QueuedOutgoingDatagram
@@ -46,14 +41,10 @@ class SenderSetup:
         self.flows = FlowTable.create(0, 7)
         self.flows.reset()
         self.mailbox = IpcMailbox.open(1 << 16)
-        streams: Any = SimpleNamespace(
-            flow_tables=FlowTables([self.flows]), outgoing_message_queues=[self.mailbox]
-        )
+        streams: Any = SimpleNamespace(flow_tables=FlowTables([self.flows]), outgoing_message_queues=[self.mailbox])
         self.sender = StreamSender(streams)
         phone = parse_address(b"192.0.2.9", 40_001)
-        flow = self.flows.add_connection(
-            0, FIRST_STREAM_LISTENER_ID, transport, False, 0, phone.sockaddr
-        )
+        flow = self.flows.add_connection(0, FIRST_STREAM_LISTENER_ID, transport, False, 0, phone.sockaddr)
         self.address = address_with_transport(phone, transport, flow)
 
     def destination_of(self, data: bytes) -> Address | None:
@@ -72,11 +63,7 @@ def test_routing_of_requests_and_responses_after_a_connection_closed() -> None:
     via_address = address_with_transport(parse_address(b"192.0.2.9", 5070), TCP)
     for transport, elsewhere in ((TCP, via_address), (WS, None)):
         setup, destinations = SenderSetup(transport), []
-        for end in (
-            lambda _: None,
-            setup.flows.mark_half_closed,
-            setup.flows.mark_connection_closed,
-        ):
+        for end in (lambda _: None, setup.flows.mark_half_closed, setup.flows.mark_connection_closed):
             end(0)
             destinations.append((setup.destination_of(REQUEST), setup.destination_of(RESPONSE)))
         source = setup.address
@@ -88,17 +75,13 @@ def test_requests_are_queued_before_responses() -> None:
     both = [(data, setup.address, FIRST_STREAM_LISTENER_ID, None) for data in (RESPONSE, REQUEST)]
     assert setup.sender.send_requests(both * 2, []) == []
     setup.sender.send_responses([])
-    assert [data for *_, data in setup.mailbox.inbox.pop_batch(10)] == [REQUEST] * 2 + [
-        RESPONSE
-    ] * 2
+    assert [data for *_, data in setup.mailbox.inbox.pop_batch(10)] == [REQUEST] * 2 + [RESPONSE] * 2
 
 
 def test_datagrams_are_returned_to_the_caller() -> None:
     setup, phone = SenderSetup(TCP), parse_address(b"192.0.2.9", 5060)
     datagram = (REQUEST, phone, 0, None)
-    assert setup.sender.send_requests([datagram, (REQUEST, setup.address, 0, None)], []) == [
-        datagram
-    ]
+    assert setup.sender.send_requests([datagram, (REQUEST, setup.address, 0, None)], []) == [datagram]
 
 
 def test_outgoing_connection_uses_a_running_streams_process() -> None:
@@ -114,20 +97,10 @@ def test_outgoing_connection_uses_a_running_streams_process() -> None:
         assert setup.destination_of(REQUEST) == setup.address
     setup.sender.open_connection_tables.tables[1].reset()
     mailboxes = [setup.mailbox, IpcMailbox.open(1 << 16)]
-    streams: Any = SimpleNamespace(
-        flow_tables=setup.sender.open_connection_tables, outgoing_message_queues=mailboxes
-    )
-    destinations = [
-        address_with_transport(parse_address(b"192.0.2.77", port), TCP)
-        for port in range(5060, 5160)
-    ]
-    sender, asleep = (
-        StreamSender(streams),
-        [mailbox.inbox.request_wakeup() for mailbox in mailboxes],
-    )
-    sender.send_requests(
-        [(REQUEST, destination, FIRST_STREAM_LISTENER_ID, None) for destination in destinations], []
-    )
+    streams: Any = SimpleNamespace(flow_tables=setup.sender.open_connection_tables, outgoing_message_queues=mailboxes)
+    destinations = [address_with_transport(parse_address(b"192.0.2.77", port), TCP) for port in range(5060, 5160)]
+    sender, asleep = (StreamSender(streams), [mailbox.inbox.request_wakeup() for mailbox in mailboxes])
+    sender.send_requests([(REQUEST, destination, FIRST_STREAM_LISTENER_ID, None) for destination in destinations], [])
     assert not any(mailbox.inbox.is_empty for mailbox in mailboxes), "two processes share the load"
     sender.send_responses([])
     assert [is_readable(mailbox.eventfd) for mailbox in mailboxes] == asleep == [True, True]
@@ -141,9 +114,7 @@ def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
     )
     setup.address = address_with_transport(setup.address, TCP, flow)
     dead_table.mark_connection_closed(0)
-    assert setup.destination_of(RESPONSE) == address_with_transport(
-        parse_address(b"192.0.2.9", 5070), TCP
-    )
+    assert setup.destination_of(RESPONSE) == address_with_transport(parse_address(b"192.0.2.9", 5070), TCP)
 
 
 def test_full_ring_fails_the_send_and_a_sleeping_process_is_woken() -> None:
@@ -189,9 +160,7 @@ def test_unsent_request_fails_its_client_transaction(tmp_path: Path, method: str
     world, caller = World(tmp_path), Caller()
     request = REQUEST.replace(b"Content-Length", b"Max-Forwards: 70\r\nContent-Length")
     layer, request = world.worker.transaction_layer, request.replace(b"INVITE", method.encode())
-    layer.send_request(
-        b"z9hG4bK1", method, request, parse_address(b"192.0.2.9", 5060), 0, caller, 0
-    )
+    layer.send_request(b"z9hG4bK1", method, request, parse_address(b"192.0.2.9", 5060), 0, caller, 0)
     on_request_send_failed(world.worker, request.replace(b"z9hG4bK1", b"z9hG4bK2"))
     assert caller.failures == 0
     on_request_send_failed(world.worker, request)

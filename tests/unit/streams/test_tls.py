@@ -117,8 +117,7 @@ def test_certificate_is_selected_by_sni(settings: TlsSettings, directory: Path) 
             with call(server, client(), name) as phone:
                 presented[name] = ssl.DER_cert_to_PEM_cert(phone.getpeercert(True))
     first, other, third = (
-        (directory / f"{stem}-ec.crt").read_text()
-        for stem in ("sip.test", "any.other.test", "third.test")
+        (directory / f"{stem}-ec.crt").read_text() for stem in ("sip.test", "any.other.test", "third.test")
     )
     defaults = dict.fromkeys(("sip.test", "unknown.test", None), first)
     assert presented == defaults | {"A.Other.test": other, "Third.test": third}
@@ -133,9 +132,7 @@ def test_each_sni_name_gets_a_certificate_that_covers_it(tmp_path: Path) -> None
     with harness(transport=TLS, tls=settings) as server:
         for name, expected in (("a.test", path), ("b.test", more[0]), (None, path)):
             with call(server, client(), name) as phone:
-                assert phone.getpeercert(True) == ssl.PEM_cert_to_DER_cert(expected.read_text()), (
-                    name
-                )
+                assert phone.getpeercert(True) == ssl.PEM_cert_to_DER_cert(expected.read_text()), name
 
 
 def test_a_renewed_certificate_leaves_connections_alone(tmp_path: Path) -> None:
@@ -144,9 +141,7 @@ def test_a_renewed_certificate_leaves_connections_alone(tmp_path: Path) -> None:
     with harness(transport=TLS, tls=settings) as server, call(server, client()) as phone:
         old = phone.getpeercert(True)
         certificate(tmp_path, "sip.test", stem="now")
-        server.loop.connection_handshaker = ConnectionHandshaker(
-            server.settings, TlsContexts(settings)
-        )
+        server.loop.connection_handshaker = ConnectionHandshaker(server.settings, TlsContexts(settings))
         with call(server, client()) as later:
             assert later.getpeercert(True) != old
         phone.sendall(REQUEST % (1, 1))
@@ -159,11 +154,7 @@ def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
         for piece, left in ((b"\x16\x03", 1), (REQUEST % (1, 1), 0)):
             phone.sendall(piece)
             server.run_iterations()
-            assert (
-                len(server.loop.connections)
-                == server.loop.connection_limiter.pending_handshake_count
-                == left
-            )
+            assert len(server.loop.connections) == server.loop.connection_limiter.pending_handshake_count == left
         assert server.counters.values[counters.TLS_OR_WS_HANDSHAKES_FAILED] == 1
         refused = call(server, client("aNULL:@SECLEVEL=0", ssl.TLSVersion.TLSv1_2))
         assert refused.reason == "SSLV3_ALERT_HANDSHAKE_FAILURE", "a TLS client gets an alert"
@@ -202,9 +193,7 @@ def test_post_handshake_output_is_written(settings: TlsSettings) -> None:
     context, client_context = TlsContexts(settings).server_contexts[0], client()
     context.verify_mode = ssl.CERT_OPTIONAL
     context.post_handshake_auth = client_context.post_handshake_auth = True
-    connection = StreamConnection(
-        ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), True, 0.0
-    )
+    connection = StreamConnection(ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), True, 0.0)
     trunk, connection.tls_layer = after_handshake(context, client_context)
     trunk.ssl_object.verify_client_post_handshake()
     assert connection.tls_layer.decrypt(trunk.encrypt(b"who?")) == b"who?"
@@ -220,9 +209,7 @@ def test_records_are_decrypted_however_they_are_split(settings: TlsSettings) -> 
     pieces = [bytes([n]) * length for n, length in enumerate((1, 300, 16_384, 16_385, 50_000))]
     for size in (7, 1_400, 16_384, 100_000):
         encrypted = b"".join(map(phone.encrypt, pieces))
-        received = [
-            server.decrypt(encrypted[at : at + size]) for at in range(0, len(encrypted), size)
-        ]
+        received = [server.decrypt(encrypted[at : at + size]) for at in range(0, len(encrypted), size)]
         assert b"".join(received) == b"".join(pieces)
     assert server.decrypt(phone.encrypt(b"two ") + phone.encrypt(b"records")) == b"two records"
     encrypted = phone.encrypt(b"first") + phone.encrypt(bytes(70_000))
@@ -253,17 +240,12 @@ def test_no_state_leaks_between_connections(settings: TlsSettings) -> None:
     assert other[1].decrypt(other[0].encrypt(b"answer")) == b"answer"
     leaving = after_handshake(context)
     encrypted = leaving[1].encrypt(b"bye") + leaving[1].build_close_notify_alert()
-    assert (leaving[0].decrypt(encrypted + b"and more"), leaving[0].is_peer_closed) == (
-        b"bye",
-        True,
-    )
+    assert (leaving[0].decrypt(encrypted + b"and more"), leaving[0].is_peer_closed) == (b"bye", True)
     assert other[0].decrypt(other[1].encrypt(b"still")) == b"still"
 
 
 @pytest.mark.parametrize("proxies", [(), ("127.0.0.0/8",)])
-def test_frame_sent_before_the_websocket_upgrade_completes_is_handled(
-    settings: TlsSettings, proxies
-) -> None:
+def test_frame_sent_before_the_websocket_upgrade_completes_is_handled(settings: TlsSettings, proxies) -> None:
     request = REQUEST % (1, 1)
     greeting = (
         b"GET / HTTP/1.1\r\nHost: sip.test\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -271,10 +253,7 @@ def test_frame_sent_before_the_websocket_upgrade_completes_is_handled(
         b"Sec-WebSocket-Protocol: sip\r\n\r\n"
     )
     frame = b"\x81\xfe" + len(request).to_bytes(2, "big") + bytes(4) + request
-    with (
-        harness(transport=WSS, tls=settings, proxies=proxies) as server,
-        call(server, client()) as browser,
-    ):
+    with harness(transport=WSS, tls=settings, proxies=proxies) as server, call(server, client()) as browser:
         browser.sendall(greeting + frame)
         server.run_iterations(10)
         assert [data for _, data in server.workers.messages] == [request]
@@ -316,10 +295,7 @@ def test_silent_connections_do_not_block_handshakes(settings: TlsSettings) -> No
 def test_outgoing_tls_verifies_the_server_name(directory: Path) -> None:
     path, key = certificate(directory, "trunk.test")
     settings = TlsSettings(certificate=path, key=key, server_ca=path, client_ca=path)
-    with (
-        harness(transport=TLS, tls=settings) as trunk,
-        harness(transport=TLS, tls=settings) as server,
-    ):
+    with harness(transport=TLS, tls=settings) as trunk, harness(transport=TLS, tls=settings) as server:
         address = parse_address(b"127.0.0.1", trunk.port)
         server.send(address_with_transport(address, TLS, 0, b"trunk.test"), REQUEST % (1, 1))
         server.send(address_with_transport(address, TLS, 0, b"bank.test"), REQUEST % (2, 2))
@@ -338,21 +314,15 @@ def test_outgoing_tls_verifies_the_server_name(directory: Path) -> None:
         for _ in range(5):
             server.run_iterations(1)
             trunk.run_iterations(1)
-        assert [data for _, data in trunk.workers.messages[1:]] == [
-            REQUEST % (n, n) for n in (3, 4)
-        ]
+        assert [data for _, data in trunk.workers.messages[1:]] == [REQUEST % (n, n) for n in (3, 4)]
         assert len(trunk.loop.connections) == 1
         trunk.send(from_ring(trunk.workers.messages[0][0]), REQUEST % (5, 5))
         trunk.run_iterations(), server.run_iterations()
         ((source, data),) = server.workers.messages
-        assert (data, source.tls_server_name) == (REQUEST % (5, 5), b""), (
-            "the peer presented no client certificate"
-        )
+        assert (data, source.tls_server_name) == (REQUEST % (5, 5), b""), "the peer presented no client certificate"
         with call(server, client()) as guest:  # an unauthenticated client could be any host there
             guest_address = parse_address(b"127.0.0.1", guest.getsockname()[1])
-            server.send(
-                address_with_transport(guest_address, TLS, 0, guest_address.host), REQUEST % (6, 6)
-            )
+            server.send(address_with_transport(guest_address, TLS, 0, guest_address.host), REQUEST % (6, 6))
             server.run_iterations()
             assert server.workers.unsent[1:] == [REQUEST % (6, 6)]
 
@@ -370,9 +340,7 @@ def test_certificate_errors_have_clear_messages(tmp_path: Path) -> None:
     assert TlsContexts(TlsSettings(certificate=path, key=key)).days_until_expiry == 29
 
 
-def test_trunk_is_identified_by_its_client_certificate_names(
-    settings: TlsSettings, directory: Path
-) -> None:
+def test_trunk_is_identified_by_its_client_certificate_names(settings: TlsSettings, directory: Path) -> None:
     path, key = certificate(directory, "trunk.test", stem="client", more=",URI:sip:b.test")
     trunk = client()
     trunk.load_cert_chain(path, key)
@@ -386,10 +354,7 @@ def test_trunk_is_identified_by_its_client_certificate_names(
                 assert source.tls_server_name == name
                 server.send(from_ring(source), RESPONSE % (1, 1))
                 server.run_iterations()
-                assert run_in_thread(server, lambda sock=phone: sock.recv(4096)) == RESPONSE % (
-                    1,
-                    1,
-                )
+                assert run_in_thread(server, lambda sock=phone: sock.recv(4096)) == RESPONSE % (1, 1)
 
 
 def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
@@ -419,13 +384,8 @@ def test_connection_is_closed_when_tls_blocks_writing(directory: Path) -> None:
     (context, *_) = TlsContexts(settings).server_contexts
     context.num_tickets = 1
     trunk = TlsLayer(context, True)
-    with (
-        harness(transport=TLS, tls=settings) as server,
-        socket.create_server(ANY_LOCAL_PORT) as peer,
-    ):
-        to = address_with_transport(
-            parse_address(b"127.0.0.1", peer.getsockname()[1]), TLS, 0, b"trunk.test"
-        )
+    with harness(transport=TLS, tls=settings) as server, socket.create_server(ANY_LOCAL_PORT) as peer:
+        to = address_with_transport(parse_address(b"127.0.0.1", peer.getsockname()[1]), TLS, 0, b"trunk.test")
         server.send(to, RESPONSE % (1, 1))
         server.run_iterations(2)
         with peer.accept()[0] as accepted:
@@ -441,38 +401,22 @@ def test_connection_is_closed_when_tls_blocks_writing(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("name", [b"a..test", b"a" * 64, b"a." * 200 + b"test"])
-def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
-    settings: TlsSettings, name: bytes
-) -> None:
-    with (
-        harness(transport=TLS, tls=settings) as server,
-        socket.create_server(ANY_LOCAL_PORT) as peer,
-    ):
+def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(settings: TlsSettings, name: bytes) -> None:
+    with harness(transport=TLS, tls=settings) as server, socket.create_server(ANY_LOCAL_PORT) as peer:
         port = peer.getsockname()[1]
         response = (RESPONSE % (1, 1)).replace(b"TCP 192.0.2.9", b"TLS %b:%d" % (name, port))
         response = response.replace(b"Call-ID", b"f: <sip:a@b>;tag=1\r\nt: <sip:a@b>\r\nCall-ID")
         # a closed flow
         server.send(address_with_transport(parse_address(b"127.0.0.1", port), TLS, 7), response)
         server.run_iterations(2)
-        assert (
-            server.loop.connections,
-            server.loop.connection_by_address,
-            server.workers.unsent,
-        ) == (
-            {},
-            {},
-            [],
-        )
+        assert (server.loop.connections, server.loop.connection_by_address, server.workers.unsent) == ({}, {}, [])
         assert server.log.warnings == [], "a disconnected phone is no reason for a warning"
 
 
 def test_close_during_our_handshake_returns_requests_at_once() -> None:
     """No server name is needed when servers are not verified."""
     settings = TlsSettings(verify_servers=False)
-    with (
-        harness(transport=TLS, tls=settings) as server,
-        socket.create_server(ANY_LOCAL_PORT) as peer,
-    ):
+    with harness(transport=TLS, tls=settings) as server, socket.create_server(ANY_LOCAL_PORT) as peer:
         to = address_with_transport(parse_address(b"127.0.0.1", peer.getsockname()[1]), TLS)
         server.send(to, REQUEST % (1, 1))
         server.run_iterations(2)
@@ -524,6 +468,4 @@ def test_partial_record_does_not_extend_the_message_timeout(settings: TlsSetting
             server.run_iterations(2)
         (connection,) = server.loop.connections.values()
         server.loop.timers.fire_due(server.loop.now + 4.5)
-        assert (server.loop.connections, connection.tls_layer) == ({}, None), (
-            "the TLS state is released too"
-        )
+        assert (server.loop.connections, connection.tls_layer) == ({}, None), "the TLS state is released too"

@@ -50,9 +50,7 @@ def test_fragmented_client_messages_are_reassembled(size):
         stream += peer.send(BytesMessage(pieces[-1]))
         messages = [message for part in split(stream, rng) for message in reader.feed(part)]
         assert reader.close_code == 0
-        assert messages == [(OPCODE_PONG, b"in between")] * (len(pieces) - 1) + [
-            (OPCODE_BINARY, payload)
-        ]
+        assert messages == [(OPCODE_PONG, b"in between")] * (len(pieces) - 1) + [(OPCODE_BINARY, payload)]
 
 
 def test_ping_size_extremes_and_non_minimal_length_encoding():
@@ -98,10 +96,7 @@ def test_wsproto_accepts_our_frames(size):
         (b"\x88\x81\0\0\0\0x", CLOSE_PROTOCOL_ERROR),  # a truncated close code
         # a ping too large to buffer
         (b"\x89\xff" + bytes(5) + b"\1" + bytes(6), CLOSE_MESSAGE_TOO_BIG),
-        *(
-            (b"\x82\xff" + bytes(n) + b"\1" + bytes(11 - n), CLOSE_MESSAGE_TOO_BIG)
-            for n in range(6)
-        ),
+        *((b"\x82\xff" + bytes(n) + b"\1" + bytes(11 - n), CLOSE_MESSAGE_TOO_BIG) for n in range(6)),
     ],
 )
 def test_invalid_client_frames_are_rejected(data, fault):
@@ -115,9 +110,7 @@ def test_fragmented_message_has_the_same_size_limit():
     reader = WebSocketFrameReader()
     first = b"\x02\xfe\xff\xff\0\0\0\0" + bytes(MAX_DATAGRAM_BYTES)
     for _ in range(2):
-        assert reader.feed(first + b"\x80\x80\0\0\0\0") == [
-            (OPCODE_BINARY, bytes(MAX_DATAGRAM_BYTES))
-        ]
+        assert reader.feed(first + b"\x80\x80\0\0\0\0") == [(OPCODE_BINARY, bytes(MAX_DATAGRAM_BYTES))]
     reader.feed(first)
     assert reader.buffered_bytes == MAX_DATAGRAM_BYTES
     reader.feed(b"\x80\x81\0")

@@ -20,10 +20,7 @@ class Browser:
         self.server, self.socket = server, server.connect()
         self.ws = WSConnection(ConnectionType.CLIENT)
         upgrade = Request(
-            host="sip.test",
-            target="/",
-            subprotocols=[protocol],
-            extra_headers=[(b"Origin", origin.encode())],
+            host="sip.test", target="/", subprotocols=[protocol], extra_headers=[(b"Origin", origin.encode())]
         )
         self.socket.sendall(self.ws.send(upgrade))
         self.first = self.events()[0]
@@ -102,9 +99,7 @@ def test_incomplete_frame_times_out_with_going_away() -> None:
         slow.close()
 
 
-@pytest.mark.parametrize(
-    ("settings", "status"), [({"protocol": "chat"}, 400), ({"origin": "https://evil.test"}, 403)]
-)
+@pytest.mark.parametrize(("settings", "status"), [({"protocol": "chat"}, 400), ({"origin": "https://evil.test"}, 403)])
 def test_wrong_subprotocol_or_origin_is_rejected(settings: dict[str, str], status: int) -> None:
     with harness(transport=WS, origins=("https://phone.test",)) as server:
         browser = Browser(server, **settings)
@@ -150,9 +145,7 @@ def test_subprotocols_on_several_lines_and_version_negotiation() -> None:
         (b"-Key", b"-Lock", b"426"),
     ],
 )
-def test_fragmented_upgrade_request_needs_an_origin_and_a_key(
-    old: bytes, new: bytes, status: bytes
-):
+def test_fragmented_upgrade_request_needs_an_origin_and_a_key(old: bytes, new: bytes, status: bytes):
     upgrade = WebSocketUpgrade(("https://Phone.test",))
     request = (HANDSHAKE + b"Origin: https://phone.test\r\n\r\n").replace(old, new)
     assert (upgrade.feed(request[:30]), upgrade.feed(request[30:])) == (None, status == b"101")
@@ -165,10 +158,7 @@ def test_fragmented_upgrade_request_needs_an_origin_and_a_key(
         (b"X-Forwarded-For: 198.51.100.7\r\n", b"198.51.100.7"),
         (b"X-Forwarded-For: 192.0.2.66, 198.51.100.7:4711, 127.0.0.9\r\n", b"198.51.100.7"),
         (b"X-Forwarded-For: a, b, 198.51.100.7, 127.0.0.8, 127.0.0.9\r\n", b"198.51.100.7"),
-        (
-            b"X-Forwarded-For: 192.0.2.66\r\nX-Forwarded-For: ::ffff:198.51.100.7\r\n",
-            b"198.51.100.7",
-        ),
+        (b"X-Forwarded-For: 192.0.2.66\r\nX-Forwarded-For: ::ffff:198.51.100.7\r\n", b"198.51.100.7"),
         (b"X-Forwarded-For: [2001:db8::7]:443\r\n", b"2001:db8::7"),
         (b"X-Forwarded-For: 2001:db8::7\r\n", b"2001:db8::7"),
         (b"X-Forwarded-For: 198.51.100.7, ,\r\n", b"198.51.100.7"),

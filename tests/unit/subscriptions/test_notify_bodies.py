@@ -34,9 +34,7 @@ def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
     call = DialogRecord(b"id\0from", from_uri=b"sip:1@x", to_uri=b"sip:2@x", caller=Leg(b"from"))
     part = UserRoleInCall(call, None if calls else Leg(b"to"))
     for shows_callers in (True, False):
-        text = dialog_info_document(
-            b"sip:" + name, 7, build_dialog_info_element(part, b"sip:" + name, shows_callers)
-        )
+        text = dialog_info_document(b"sip:" + name, 7, build_dialog_info_element(part, b"sip:" + name, shows_callers))
         (dialog,) = ElementTree.fromstring(text)
         assert dialog.get("direction") == ("initiator" if calls else "recipient")
         other = dialog.findtext(f"{INFO}remote/{INFO}identity")
@@ -45,9 +43,7 @@ def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
 
 @pytest.mark.parametrize(("uri", "display_name"), [(b"sip:102@x", "102"), (b"sip:102@", "")])
 def test_display_name_is_user_part_unless_uri_is_truncated(uri, display_name):
-    assert build_dialog_info_party_xml(uri).startswith(
-        f'<identity display="{display_name}">{uri.decode()}</identity>'
-    )
+    assert build_dialog_info_party_xml(uri).startswith(f'<identity display="{display_name}">{uri.decode()}</identity>')
 
 
 @pytest.mark.parametrize(
@@ -68,9 +64,7 @@ def test_notify_headers_match_subscription(event, left, kind, state):
         WATCHED_URI_FIELD: b"sip:desk@x",
         WATCHER_URI_FIELD: b"sip:104@x",
     }
-    notice = Notification.decode(
-        Notification(b"102@x", watcher, 7, left, "<xmlé/>".encode()).encode()
-    )
+    notice = Notification.decode(Notification(b"102@x", watcher, 7, left, "<xmlé/>".encode()).encode())
     lines = (
         b"NOTIFY sip:104@192.0.2.4 SIP/2.0",
         b"Via: v",
@@ -89,9 +83,7 @@ def test_notify_headers_match_subscription(event, left, kind, state):
         "<xmlé/>".encode(),
     )
     routing = notice.destination_of_watcher(b"")
-    assert notice.build_request(routing, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(
-        lines
-    )
+    assert notice.build_request(routing, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(lines)
     assert (routing.next_hop, routing.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
     watcher.path = b""
     nearer = Notification(b"102@x", watcher, 7, left, b"")

@@ -43,25 +43,19 @@ EDGE = b"<sip:edge.example.net;lr>"
         (b"", b"", b"", EDGE, b"203.0.113.9:5060", False),
     ],
 )
-def test_phone_is_identified_by_where_it_is_reached(
-    tmp_path, received, path, source, routes, seen, is_same
-):
+def test_phone_is_identified_by_where_it_is_reached(tmp_path, received, path, source, routes, seen, is_same):
     table = LocationTable.create(str(tmp_path / "location.table"), 10)
     binding = Binding(INSIDE, b"c", 1)
     binding.received, binding.path = received, path
     assert commit_bindings(table, b"101@example.com", 0, [binding])
     (phone,) = lookup(table, b"101@example.com", "", 0)
-    assert (
-        device_id_of_binding(phone) in possible_device_ids_of_party(INSIDE, source, routes, seen)
-    ) == is_same
+    assert (device_id_of_binding(phone) in possible_device_ids_of_party(INSIDE, source, routes, seen)) == is_same
 
 
 def test_contact_is_normalised_for_matching():
     written = b"SIP:101@Desk.example.com;transport=tcp"
     other = b"sip:101@desk.example.com:5060"
-    assert possible_device_ids_of_party(written, b"", b"", b"") == possible_device_ids_of_party(
-        other, b"", b"", b""
-    )
+    assert possible_device_ids_of_party(written, b"", b"", b"") == possible_device_ids_of_party(other, b"", b"", b"")
 
 
 @pytest.mark.parametrize("registered", [b"", b":5060"])
@@ -91,6 +85,4 @@ def test_phone_that_fails_pings_has_presence_closed(tmp_path, silent, state):
 
 def test_presence_is_on_the_phone_while_second_call_rings():
     call = DialogRecord(b"key")
-    assert "On the phone" in presence_state(
-        [], [UserRoleInCall(call, Leg(b"rings")), UserRoleInCall(call, None)]
-    )
+    assert "On the phone" in presence_state([], [UserRoleInCall(call, Leg(b"rings")), UserRoleInCall(call, None)])

@@ -36,14 +36,10 @@ class Node:
 
     def replicate_from(self, other, now=NOW):
         for key, body in other.subscriptions.table.scan(0, 100)[0]:
-            self.store.merge_peer_record(
-                SUBSCRIPTIONS_TABLE_ID, key, body, RecordExpiryCutoffs(1, now, 5, 0)
-            )
+            self.store.merge_peer_record(SUBSCRIPTIONS_TABLE_ID, key, body, RecordExpiryCutoffs(1, now, 5, 0))
 
     def watchers(self, now=NOW):
-        return sorted(
-            w.call_id for w in self.subscriptions.list_subscriptions(AOR) if w.is_live(now)
-        )
+        return sorted(w.call_id for w in self.subscriptions.list_subscriptions(AOR) if w.is_live(now))
 
 
 @pytest.fixture

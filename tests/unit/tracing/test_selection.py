@@ -59,9 +59,7 @@ def test_anonymous_caller_is_traced_by_identity_headers(line):
     assert selection(caller="4930111").bitmask_of_matching_traces(anonymous, PHONE) == 0
     identified = anonymous.replace(b"Max-Forwards", line.encode() + b"\r\nMax-Forwards")
     assert selection(caller="4930111").bitmask_of_matching_traces(identified, PHONE) == 8
-    assert (
-        selection(caller="4930111@other.example").bitmask_of_matching_traces(identified, PHONE) == 0
-    )
+    assert selection(caller="4930111@other.example").bitmask_of_matching_traces(identified, PHONE) == 0
 
 
 @pytest.mark.parametrize(
@@ -83,9 +81,7 @@ def test_anonymous_caller_is_traced_by_identity_headers(line):
     ],
 )
 def test_message_is_traced_if_all_filters_match(filters, is_traced):
-    assert selection(**filters).bitmask_of_matching_traces(message(), PHONE) == (
-        8 if is_traced else 0
-    )
+    assert selection(**filters).bitmask_of_matching_traces(message(), PHONE) == (8 if is_traced else 0)
 
 
 def test_ip_filter_ignores_address_notation():
@@ -107,12 +103,7 @@ def test_later_messages_of_a_traced_call_are_traced():
     assert traced.bitmask_of_matching_traces(message(), PHONE) == 8
     assert traced.bitmask_of_matching_traces(message(), CARRIER) == 8
     assert traced.bitmask_of_matching_traces(bye, CARRIER) == 8
-    assert (
-        traced.bitmask_of_matching_traces(
-            message(call="2", caller="sip:4930999@example.com"), PHONE
-        )
-        == 0
-    )
+    assert traced.bitmask_of_matching_traces(message(call="2", caller="sip:4930999@example.com"), PHONE) == 0
 
 
 def test_keepalives_sharing_a_call_id_are_matched_individually():
@@ -136,15 +127,9 @@ def test_traced_calls_are_limited_and_survive_a_trace_change():
     for call in ("last", "one-more"):
         traced.bitmask_of_matching_traces(message(call=call), PHONE)
     assert len(traced.trace_mask_by_call_id_hash) == MAX_TRACED_CALLS
-    masks = [
-        traced.bitmask_of_matching_traces(message(call=call), CARRIER)
-        for call in ("oldest", "last", "one-more")
-    ]
+    masks = [traced.bitmask_of_matching_traces(message(call=call), CARRIER) for call in ("oldest", "last", "one-more")]
     assert masks == [0, 8, 8]
-    trace_selector, ended = (
-        selection(ip="192.0.2.1"),
-        TraceSelector([Trace(4, "two", "", 1, ip="192.0.2.1")]),
-    )
+    trace_selector, ended = (selection(ip="192.0.2.1"), TraceSelector([Trace(4, "two", "", 1, ip="192.0.2.1")]))
     for after in (trace_selector, ended):
         after.inherit_traced_calls(traced)
     assert trace_selector.trace_mask_by_call_id_hash == traced.trace_mask_by_call_id_hash
@@ -154,9 +139,7 @@ def test_traced_calls_are_limited_and_survive_a_trace_change():
 def test_trace_list_of_a_later_version_can_be_read():
     traces = [Trace(0, "hep", "udp:127.0.0.1:9060"), Trace(1, "x", "tcp:127.0.0.1:1", 9, ip="::1")]
     assert decode_traces(encode_traces(traces)) == traces
-    assert decode_traces(b'[{"number":1,"name":"x","collector":"c","colour":"red"}]') == [
-        Trace(1, "x", "c")
-    ]
+    assert decode_traces(b'[{"number":1,"name":"x","collector":"c","colour":"red"}]') == [Trace(1, "x", "c")]
     assert decode_traces(b"") == []
 
 
@@ -167,19 +150,9 @@ def test_one_call_can_match_several_traces():
     after = TraceSelector([every, one])
     after.inherit_traced_calls(traced)
     assert after.bitmask_of_matching_traces(message(), CARRIER) == 1 | 2
-    later = TraceSelector(
-        [one, Trace(3, "d", "", ip="192.0.2.12"), Trace(4, "e", "", callee="4930222")]
-    )
-    assert [later.bitmask_of_matching_traces(message(), side) for side in (PHONE, CARRIER)] == [
-        2 | 16,
-        2 | 8 | 16,
-    ]
-    last = TraceSelector(
-        [every, one, Trace(3, "d", "", ip="192.0.2.12"), Trace(5, "f", "", ip="::1")]
-    )
+    later = TraceSelector([one, Trace(3, "d", "", ip="192.0.2.12"), Trace(4, "e", "", callee="4930222")])
+    assert [later.bitmask_of_matching_traces(message(), side) for side in (PHONE, CARRIER)] == [2 | 16, 2 | 8 | 16]
+    last = TraceSelector([every, one, Trace(3, "d", "", ip="192.0.2.12"), Trace(5, "f", "", ip="::1")])
     last.inherit_traced_calls(later)
-    assert (
-        last.bitmask_of_matching_traces(message(), parse_address(b"192.0.2.99", 5060).sockaddr)
-        == 1 | 2 | 8
-    )
+    assert last.bitmask_of_matching_traces(message(), parse_address(b"192.0.2.99", 5060).sockaddr) == 1 | 2 | 8
     assert last.bitmask_of_matching_traces(b"INVITE what is this", PHONE) == 1

@@ -10,12 +10,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
 from proxy.transaction.layer import Transaction, TransactionLayer, TransactionUser
-from proxy.transaction.states import (
-    TransactionCounterId,
-    TransactionEvent,
-    TransactionMatchResult,
-    TransactionState,
-)
+from proxy.transaction.states import TransactionCounterId, TransactionEvent, TransactionMatchResult, TransactionState
 from proxy.transaction.timers import TimerConfig
 
 CALLER = Address.parse(b"192.0.2.1", 5060)
@@ -79,9 +74,7 @@ class Bench:
 
     def call(self, method: str = "INVITE") -> Transaction:
         datagram = request(method).data
-        return self.layer.send_request(
-            b"z9hG4bKa", method, datagram, CALLEE, 0, self.user, self.now
-        )
+        return self.layer.send_request(b"z9hG4bKa", method, datagram, CALLEE, 0, self.user, self.now)
 
     def serve(self, method: str = "INVITE") -> Transaction:
         self.server = self.layer.create_server_transaction(request(method), CALLER, 0, self.user)
@@ -133,13 +126,7 @@ def test_timer_a_doubles_without_bound_and_timer_b_ends_it():
     assert bench.user.releases == 1
     assert bench.empty
     assert len(bench.layer.timers) == 0
-    assert nonzero_counters(bench) == {
-        7: 1,
-        8: 1,
-        9: 1,
-        10: 3,
-        TransactionCounterId.CLIENT_TIMEOUTS: 1,
-    }
+    assert nonzero_counters(bench) == {7: 1, 8: 1, 9: 1, 10: 3, TransactionCounterId.CLIENT_TIMEOUTS: 1}
 
 
 def test_a_provisional_ends_timers_a_and_b():
@@ -164,9 +151,7 @@ def test_timer_d_lets_each_retransmitted_failure_be_acknowledged(rings):
     assert bench.user.releases == 1
     for seconds in (1, 20, 31.9):
         bench.advance_to(seconds)
-        assert (
-            bench.receive(response_message(486)) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
-        )
+        assert bench.receive(response_message(486)) == TransactionMatchResult.ABSORBED_BY_TRANSACTION
     assert bench.advance_to(31.99) == []
     acks = [data for data in bench.sent if data.startswith(b"ACK ")]
     assert len(acks) == 4
@@ -252,10 +237,7 @@ def test_timer_k_absorbs_late_responses(status, rings):
     bench.receive(response_message(status, "MESSAGE"))
     assert client.state == TransactionState.COMPLETED
     bench.advance_to(4.9)
-    assert (
-        bench.receive(response_message(status, "MESSAGE"))
-        == TransactionMatchResult.RESPONSE_AFTER_FINAL
-    )
+    assert bench.receive(response_message(status, "MESSAGE")) == TransactionMatchResult.RESPONSE_AFTER_FINAL
     bench.advance_to(5)
     assert bench.empty
     assert bench.user.events == [*[("100", 0.0)] * rings, (str(status), 0.0)]
@@ -372,9 +354,9 @@ def test_timer_j_resends_the_last_response(status, rings):
     bench.record_sent()
     expected = [response_message(code, "MESSAGE").data for code in (100, status)]
     assert bench.sent == expected[:1] * 2 * rings + expected[1:] * 3
-    assert nonzero_counters(bench) == {
-        TransactionCounterId.FINAL_RESPONSES_BY_CLASS + status // 100: 1
-    }, "no timer has retransmitted the response"
+    assert nonzero_counters(bench) == {TransactionCounterId.FINAL_RESPONSES_BY_CLASS + status // 100: 1}, (
+        "no timer has retransmitted the response"
+    )
     bench.advance_to(32)
     assert bench.empty
 
@@ -383,10 +365,7 @@ def test_unfinished_transactions_and_their_calls_are_reported():
     bench = Bench()
     bench.call()
     bench.serve()
-    assert (
-        bench.layer.count_pending_transactions(),
-        bench.layer.call_id_hashes_of_transactions(),
-    ) == (
+    assert (bench.layer.count_pending_transactions(), bench.layer.call_id_hashes_of_transactions()) == (
         2,
         {hash_call_id(b"c1")},
     )
@@ -416,9 +395,7 @@ def test_nothing_is_retransmitted_over_tcp(method):
 def test_response_to_the_worker_itself_bypasses_the_socket():
     bench, looped_back = Bench(), []
     bench.layer.on_response_to_local_request = looped_back.append
-    bench.server = bench.layer.create_server_transaction(
-        request(), CALLER, LISTENER_ID_FOR_OWN_REQUESTS, bench.user
-    )
+    bench.server = bench.layer.create_server_transaction(request(), CALLER, LISTENER_ID_FOR_OWN_REQUESTS, bench.user)
     bench.respond(180)
     bench.layer.send_stateless(b"200", CALLER, LISTENER_ID_FOR_OWN_REQUESTS)
     assert looped_back == [response_message(180).data, b"200"]
@@ -521,10 +498,7 @@ def test_request_without_the_magic_cookie_is_matched_by_its_other_fields():
         *((b"tag=a", b"tag=x"), (b"c1", b"c2"), (b"CSeq: 1", b"CSeq: 2")),
         *((b"INVITE sip:bob@", b"INVITE sip:eve@"), (b"UDP 192.0.2.1", b"UDP 192.0.2.9")),
     ):
-        assert (
-            bench.receive(parse(old.data.replace(part, other)))
-            == TransactionMatchResult.NEW_REQUEST
-        )
+        assert bench.receive(parse(old.data.replace(part, other))) == TransactionMatchResult.NEW_REQUEST
 
 
 def test_capacity_counts_client_and_server_transactions():

@@ -12,10 +12,7 @@ from proxy.constants import OWN_VIA_BRANCH_LENGTH
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.sip.message import Message, parse
 from proxy.transaction.matching import TransactionEntry, TransactionTable, server_transaction_key
-from proxy.transaction.states import (
-    TRANSITION_TABLES,
-    TransactionKind,
-)
+from proxy.transaction.states import TRANSITION_TABLES, TransactionKind
 from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
 
 
@@ -53,21 +50,15 @@ def test_other_parameters_of_the_via_do_not_matter(via):
     assert server_transaction_key(request(via, "ACK")) == server_transaction_key(request(via))
 
 
-@pytest.mark.parametrize(
-    "via", ["192.0.2.1:5060;branch=z9hG4bKtwo", "192.0.2.2:5060;branch=z9hG4bKone"]
-)
+@pytest.mark.parametrize("via", ["192.0.2.1:5060;branch=z9hG4bKtwo", "192.0.2.2:5060;branch=z9hG4bKone"])
 def test_another_branch_or_sender_is_another_transaction(via):
-    assert server_transaction_key(request(via)) != server_transaction_key(
-        request("192.0.2.1:5060;branch=z9hG4bKone")
-    )
+    assert server_transaction_key(request(via)) != server_transaction_key(request("192.0.2.1:5060;branch=z9hG4bKone"))
 
 
 @pytest.mark.parametrize("via", ["192.0.2.1", "192.0.2.1;branch=1", "192.0.2.1;branch=z9hG4bK"])
 def test_without_an_rfc_3261_branch_the_whole_request_is_the_key(via):
     assert server_transaction_key(request(via)) == server_transaction_key(request(via, "ACK"))
-    assert server_transaction_key(request(via)) != server_transaction_key(
-        request(via, call_id="c2")
-    )
+    assert server_transaction_key(request(via)) != server_transaction_key(request(via, call_id="c2"))
 
 
 def test_latest_entry_for_a_key_is_found_and_entries_are_removed_singly():
@@ -196,10 +187,7 @@ def test_a_timer_started_by_a_timer_waits_its_own_time():
 
 @given(
     st.lists(
-        st.tuples(
-            st.floats(0, 100, allow_nan=False), st.sampled_from([0.5, 1.0, 2.0, 4.0, 5.0, 32.0])
-        ),
-        max_size=40,
+        st.tuples(st.floats(0, 100, allow_nan=False), st.sampled_from([0.5, 1.0, 2.0, 4.0, 5.0, 32.0])), max_size=40
     ),
     st.lists(st.floats(0, 200), max_size=10),
 )

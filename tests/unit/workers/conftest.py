@@ -14,12 +14,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.nodes.servers import wait_for
-from tests.support.workers.child_fixtures import (
-    context,
-    lines,
-    log,
-    tokyo,
-)
+from tests.support.workers.child_fixtures import context, lines, log, tokyo
 from workers.runtime.child import ChildProcessContext
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
@@ -58,9 +53,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
     """Return a list that gets one entry per heartbeat that a child sends during long work."""
     beats: list[None] = []
     pause = ChildProcessContext.heartbeat_and_yield_cpu
-    monkeypatch.setattr(
-        ChildProcessContext, "heartbeat_and_yield_cpu", lambda context: beats.append(pause(context))
-    )
+    monkeypatch.setattr(ChildProcessContext, "heartbeat_and_yield_cpu", lambda context: beats.append(pause(context)))
     return beats
 
 

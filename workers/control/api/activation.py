@@ -60,28 +60,18 @@ class ProvisioningChangeApplier(CommandGroup):
             # The command can return for an older load. After the first round the first worker has
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
-                refresh_caches_in_all_workers(
-                    process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES
-                )
-        elif any(
-            gateway.table == DR_GATEWAYS_TABLE
-            for gateway in process_context.config.gateways.values()
-        ):
+                refresh_caches_in_all_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
+        elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in process_context.config.gateways.values()):
             self._control_command_registry.call("dr_reload", {})
-            refresh_caches_in_all_workers(
-                process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS
-            )
+            refresh_caches_in_all_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
 
     def _invalidate_cached_users(self, changes: ChangedRecords) -> None:
         # A lookup that read the old row must be cached before the drop, not after it.
-        refresh_caches_in_all_workers(
-            self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES
-        )
+        refresh_caches_in_all_workers(self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
         names = changes.changed_users_and_aliases | changes.removed_users
         for user, domain in names:
             apply_credential_invalidation(
-                self._process_context,
-                CacheInvalidationRequest(user, domain, is_user_deleted=False, issued_at_ms=0),
+                self._process_context, CacheInvalidationRequest(user, domain, is_user_deleted=False, issued_at_ms=0)
             )
         for user, domain in changes.removed_users:
             self._remove_bindings(user, domain)
@@ -105,8 +95,6 @@ class ProvisioningChangeApplier(CommandGroup):
         process, which sends the notification, cannot accept it, retry for a few seconds and then
         raise ProvisioningChangeNotAppliedError.
         """
-        send = partial(
-            invalidate_peer_credentials, self._process_context, user, domain, is_removed, table
-        )
+        send = partial(invalidate_peer_credentials, self._process_context, user, domain, is_removed, table)
         if not send() and not self._poll_until(lambda: send() or None, CLUSTERER_TIMEOUT_S):
             raise ProvisioningChangeNotAppliedError("the other nodes could not be notified")

@@ -102,9 +102,7 @@ class ApiEndpoint(HttpCommandEndpoint):
             return plain_response
         problem = ApiProblem(plain_response.status, str(rejection))
         if plain_response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            problem = ApiProblem(
-                plain_response.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")]
-            )
+            problem = ApiProblem(plain_response.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")])
         response = _json_response(plain_response.status, orjson.dumps(problem.to_problem_json()))
         headers = {**dict(response.headers), **dict(plain_response.headers)}
         return response._replace(headers=tuple(headers.items()), must_discard_request_body=True)
@@ -126,14 +124,10 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     async def _respond_from_child_process(self, request: h11.Request, body: bytes) -> HttpResponse:
         try:
-            output = await self._child_process_runner.run_in_child_process(
-                partial(self._execute, request, body)
-            )
+            output = await self._child_process_runner.run_in_child_process(partial(self._execute, request, body))
         except (OSError, TimeoutError) as error:
             self._log.error("API request failed", error=repr(error))
-            problem = ApiProblem(
-                HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it."
-            )
+            problem = ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it.")
             return _json_response(problem.status, orjson.dumps(problem.to_problem_json()))
         return _json_response(HTTPStatus(int(output[:3])), output[3:])
 
@@ -155,9 +149,7 @@ def _is_api_request(request: h11.Request) -> bool:
 def _resolve_api_path_or_raise_404(request: h11.Request) -> ResolvedApiPath:
     target = resolve_api_path(request_path(request).decode())
     if target is None:
-        raise HttpRejection(
-            HTTPStatus.NOT_FOUND, f"Unknown path. {_OPENAPI_DOCUMENT_PATH} lists all paths."
-        )
+        raise HttpRejection(HTTPStatus.NOT_FOUND, f"Unknown path. {_OPENAPI_DOCUMENT_PATH} lists all paths.")
     return target
 
 

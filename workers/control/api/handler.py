@@ -16,10 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import h11
 from sqlalchemy import Connection
 
-from workers.control.api.activation import (
-    ProvisioningChangeApplier,
-    ProvisioningChangeNotAppliedError,
-)
+from workers.control.api.activation import ProvisioningChangeApplier, ProvisioningChangeNotAppliedError
 from workers.control.api.requests import (
     ResolvedApiPath,
     WriteRequest,
@@ -33,12 +30,7 @@ from workers.provisioning.problems import ApiProblem, make_http_409_error, make_
 from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
-from workers.storage.database import (
-    Database,
-    SqlSchemaMismatch,
-    SqlStatementRejected,
-    StatementTimeout,
-)
+from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected, StatementTimeout
 
 # Captures a database's error message up to where it quotes the row, which may hold credentials.
 # MySQL's messages start like this: (1062, "Duplicate entry
@@ -65,19 +57,13 @@ class RequestHandler:
     """
 
     def __init__(
-        self,
-        process_context: ChildProcessContext,
-        commands: CommandRegistry,
-        lock_fd: int,
-        target: ResolvedApiPath,
+        self, process_context: ChildProcessContext, commands: CommandRegistry, lock_fd: int, target: ResolvedApiPath
     ) -> None:
         self._process_context, self._config = process_context, process_context.config
         self._change_activator = ProvisioningChangeApplier(process_context, commands)
         self._write_lock_fd = lock_fd
         self._parsed_request_path, self._api_resource_type = target, target.resource
-        self._databases = [
-            Database(url, process_context.log) for url in self._config.storage.sql_urls
-        ]
+        self._databases = [Database(url, process_context.log) for url in self._config.storage.sql_urls]
 
     def handle(self, request: h11.Request, body: bytes) -> StatusAndBody:
         """Execute a provisioning API request and return the HTTP status and body. A failure is
@@ -89,9 +75,7 @@ class RequestHandler:
             return problem.status, problem.to_problem_json()
         except Exception as error:  # noqa: BLE001 - its message might contain a password
             trace = "".join(format_tb(error.__traceback__))[-2_500:]
-            self._process_context.log.error(
-                "API request failed", error=type(error).__name__, trace=trace
-            )
+            self._process_context.log.error("API request failed", error=type(error).__name__, trace=trace)
             failure = ApiProblem(HTTPStatus.INTERNAL_SERVER_ERROR, "See the server's log.")
             return failure.status, failure.to_problem_json()
         finally:
@@ -101,9 +85,7 @@ class RequestHandler:
     def _dispatch(self, request: h11.Request, body: bytes) -> StatusAndBody:
         headers = dict(request.headers)
         if b"if-match" in headers:  # ignoring it would overwrite what the client wants to protect
-            raise make_invalid_value_error(
-                ("If-Match",), "is not supported, because records have no entity tags"
-            )
+            raise make_invalid_value_error(("If-Match",), "is not supported, because records have no entity tags")
         if request.method == b"PATCH":
             return self._handle_patch(parse_batch(self._api_resource_type, body, self._config))
         if not self._parsed_request_path.path_segments:
@@ -117,42 +99,26 @@ class RequestHandler:
             result = self._store_and_apply_changes(write, record_id)[0]
             return HTTPStatus.CREATED if result.created_count else HTTPStatus.OK, result.record
         if request.method == b"DELETE":
-            write = WriteRequest(
-                ids_to_delete=[(record_id, (self._api_resource_type.path_parameters[0].name,))]
-            )
-            if any(
-                result.deleted_count for result in self._store_and_apply_changes(write, record_id)
-            ):
+            write = WriteRequest(ids_to_delete=[(record_id, (self._api_resource_type.path_parameters[0].name,))])
+            if any(result.deleted_count for result in self._store_and_apply_changes(write, record_id)):
                 return HTTPStatus.NO_CONTENT, None
         elif record := self._query_first_reachable_database(lambda store: store.get(record_id)):
             return HTTPStatus.OK, record
-        raise ApiProblem(
-            HTTPStatus.NOT_FOUND, f"{self._api_resource_type.name}/{record_id} does not exist."
-        )
+        raise ApiProblem(HTTPStatus.NOT_FOUND, f"{self._api_resource_type.name}/{record_id} does not exist.")
 
     def _handle_patch(self, write: WriteRequest) -> StatusAndBody:
         created, deleted, _ = self._store_and_apply_changes(write)[0]
-        counts = {
-            "created": created,
-            "updated": len(write.records_to_put) - created,
-            "deleted": deleted,
-        }
+        counts = {"created": created, "updated": len(write.records_to_put) - created, "deleted": deleted}
         return HTTPStatus.OK, counts
 
-    def _query_first_reachable_database(
-        self, query: Callable[[ProvisioningRecordStore[Any]], ResultT]
-    ) -> ResultT:
+    def _query_first_reachable_database(self, query: Callable[[ProvisioningRecordStore[Any]], ResultT]) -> ResultT:
         """Run a query on the first database that is reachable."""
         for url in self._config.storage.sql_urls:
             database = Database(url, self._process_context.log, is_read_only=True)
             try:
                 with self._translate_database_errors():
                     return database.run_in_transaction(
-                        lambda item: query(
-                            self._api_resource_type.store_class(
-                                item, self._config, ChangedRecords()
-                            )
-                        )
+                        lambda item: query(self._api_resource_type.store_class(item, self._config, ChangedRecords()))
                     )
             except DatabaseUnavailable:
                 continue
@@ -160,9 +126,7 @@ class RequestHandler:
                 database.close()
         raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, "No database is reachable.")
 
-    def _store_and_apply_changes(
-        self, write: WriteRequest, record_id: str = ""
-    ) -> list[DatabaseWriteResult]:
+    def _store_and_apply_changes(self, write: WriteRequest, record_id: str = "") -> list[DatabaseWriteResult]:
         """Write a provisioning request to every database, and wait until the running server on this
         node uses the new data.
 

@@ -8,12 +8,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 
-from workers.control.api.requests import (
-    BASE_PATH,
-    DEFAULT_PAGE_SIZE,
-    MAX_CURSOR_CHARS,
-    MAX_PAGE_SIZE,
-)
+from workers.control.api.requests import BASE_PATH, DEFAULT_PAGE_SIZE, MAX_CURSOR_CHARS, MAX_PAGE_SIZE
 from workers.control.http_endpoint import MAX_BODY_BYTES
 from workers.provisioning.models import User
 from workers.provisioning.resources import ApiResource
@@ -46,8 +41,7 @@ _PAGING_PARAMETERS: Final = (
         "name": "limit",
         "in": "query",
         "description": "The maximum number of records.",
-        "schema": _INTEGER_SCHEMA
-        | {"minimum": 1, "maximum": MAX_PAGE_SIZE, "default": DEFAULT_PAGE_SIZE},
+        "schema": _INTEGER_SCHEMA | {"minimum": 1, "maximum": MAX_PAGE_SIZE, "default": DEFAULT_PAGE_SIZE},
     },
     {
         "name": "after",
@@ -109,18 +103,13 @@ def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
         ref_template=_SCHEMA_REF_PREFIX + "{model}",
         schema_generator=_SchemaGeneratorWithoutTitles,
     )
-    algorithms = {
-        "type": "array",
-        "items": _STRING_SCHEMA | {"enum": list(DIGEST_ALGORITHM_BY_COLUMN.values())},
-    }
+    algorithms = {"type": "array", "items": _STRING_SCHEMA | {"enum": list(DIGEST_ALGORITHM_BY_COLUMN.values())}}
     field_errors = {"type": "array", "items": _schema_ref("FieldError")}
     schemas: JsonObject = generated["$defs"] | {
         "UserInfo": _object_schema(
             id=_STRING_SCHEMA, username=_STRING_SCHEMA, domain=_STRING_SCHEMA, algorithms=algorithms
         ),
-        "BatchResult": _object_schema(
-            created=_INTEGER_SCHEMA, updated=_INTEGER_SCHEMA, deleted=_INTEGER_SCHEMA
-        ),
+        "BatchResult": _object_schema(created=_INTEGER_SCHEMA, updated=_INTEGER_SCHEMA, deleted=_INTEGER_SCHEMA),
         "FieldError": _object_schema(field=_STRING_SCHEMA, detail=_STRING_SCHEMA),
         "Problem": _object_schema(
             type=_STRING_SCHEMA,
@@ -132,21 +121,16 @@ def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
     }
     for resource in resources:
         items = {"type": "array", "items": _schema_ref(_response_model(resource))}
-        schemas[f"{resource.body_model.__name__}Page"] = _object_schema(
-            items=items, next={"type": ["string", "null"]}
-        )
+        schemas[f"{resource.body_model.__name__}Page"] = _object_schema(items=items, next={"type": ["string", "null"]})
     return schemas
 
 
 def _operations_for_collection(resource: ApiResource) -> JsonObject:
     name = resource.name
-    page = _build_response(
-        "One page. `next` is null on the last one.", f"{resource.body_model.__name__}Page"
-    )
+    page = _build_response("One page. `next` is null on the last one.", f"{resource.body_model.__name__}Page")
     counts = _build_response("All changes are stored and in effect.", "BatchResult")
     return {
-        "get": _build_operation(resource, f"list_{name}", {200: page})
-        | {"parameters": list(_PAGING_PARAMETERS)},
+        "get": _build_operation(resource, f"list_{name}", {200: page}) | {"parameters": list(_PAGING_PARAMETERS)},
         "patch": _build_operation(resource, f"change_{name}", {200: counts}, 400, 413)
         | {"requestBody": _request_body(resource.patch_request_model)},
     }
@@ -154,10 +138,7 @@ def _operations_for_collection(resource: ApiResource) -> JsonObject:
 
 def _operations_for_one_record(resource: ApiResource) -> JsonObject:
     name, model = resource.singular_name, _response_model(resource)
-    put_responses = {
-        200: _build_response("Replaced.", model),
-        201: _build_response("Created.", model),
-    }
+    put_responses = {200: _build_response("Replaced.", model), 201: _build_response("Created.", model)}
     return {
         "parameters": [
             {
@@ -170,17 +151,10 @@ def _operations_for_one_record(resource: ApiResource) -> JsonObject:
             }
             for parameter in resource.path_parameters
         ],
-        "get": _build_operation(
-            resource, f"get_{name}", {200: _build_response("The record.", model)}, 404
-        ),
+        "get": _build_operation(resource, f"get_{name}", {200: _build_response("The record.", model)}, 404),
         "put": _build_operation(resource, f"put_{name}", put_responses, 400, 404, 412, 413)
-        | {
-            "parameters": [_IF_NONE_MATCH_PARAMETER],
-            "requestBody": _request_body(resource.body_model),
-        },
-        "delete": _build_operation(
-            resource, f"delete_{name}", {204: {"description": "Deleted."}}, 404
-        ),
+        | {"parameters": [_IF_NONE_MATCH_PARAMETER], "requestBody": _request_body(resource.body_model)},
+        "delete": _build_operation(resource, f"delete_{name}", {204: {"description": "Deleted."}}, 404),
     }
 
 
@@ -195,9 +169,7 @@ def _build_operation(
         "operationId": operation_id,
         "summary": operation_id.replace("_", " ").capitalize(),
         "tags": [resource.name],
-        "responses": {
-            str(status): item for status, item in sorted((success_responses | failures).items())
-        },
+        "responses": {str(status): item for status, item in sorted((success_responses | failures).items())},
     }
 
 
@@ -211,15 +183,10 @@ def _response_model(resource: ApiResource) -> str:
 
 def _request_body(model: type[BaseModel]) -> JsonObject:
     is_required = any(field.is_required() for field in model.model_fields.values())
-    return {
-        "required": is_required,
-        "content": {JSON_CONTENT_TYPE: {"schema": _schema_ref(model.__name__)}},
-    }
+    return {"required": is_required, "content": {JSON_CONTENT_TYPE: {"schema": _schema_ref(model.__name__)}}}
 
 
-def _build_response(
-    description: str, schema: str, content_type: str = JSON_CONTENT_TYPE
-) -> JsonObject:
+def _build_response(description: str, schema: str, content_type: str = JSON_CONTENT_TYPE) -> JsonObject:
     return {"description": description, "content": {content_type: {"schema": _schema_ref(schema)}}}
 
 

@@ -12,12 +12,7 @@ import orjson
 from pydantic import BaseModel, ValidationError
 
 from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST
-from workers.provisioning.problems import (
-    ApiProblem,
-    FieldPath,
-    make_invalid_value_error,
-    problem_from_validation_error,
-)
+from workers.provisioning.problems import ApiProblem, FieldPath, make_invalid_value_error, problem_from_validation_error
 from workers.provisioning.resources import API_RESOURCES_BY_NAME, ApiResource
 from workers.provisioning.store import ApiWriteOperation
 from workers.settings.sections import Config
@@ -74,9 +69,7 @@ def parse_record_id(target: ResolvedApiPath, config: Config) -> str:
     spelling under which it is stored. Raise `ApiProblem` if it is malformed.
     """
     values = []
-    for parameter, segment in zip(
-        target.resource.path_parameters, target.path_segments, strict=True
-    ):
+    for parameter, segment in zip(target.resource.path_parameters, target.path_segments, strict=True):
         try:
             values.append(parameter.type_adapter.validate_python(unquote(segment, errors="strict")))
         except UnicodeDecodeError:
@@ -99,24 +92,18 @@ def parse_paging(query: str) -> tuple[str, int]:
             raise make_invalid_value_error((name,), "is given more than once")
     after, limit = values.get("after", ""), values.get("limit", str(DEFAULT_PAGE_SIZE))
     if len(after) > MAX_CURSOR_CHARS or "\0" in after:
-        raise make_invalid_value_error(
-            ("after",), "must be the value of `next` from the previous page"
-        )
+        raise make_invalid_value_error(("after",), "must be the value of `next` from the previous page")
     is_number = limit.isascii() and limit.isdecimal() and len(limit) < 10
     if not is_number or not 1 <= int(limit) <= MAX_PAGE_SIZE:
         raise make_invalid_value_error(("limit",), f"must be an integer from 1 to {MAX_PAGE_SIZE}")
     return after, int(limit)
 
 
-def parse_put(
-    resource: ApiResource, record_id: str, body: bytes, headers: dict[bytes, bytes]
-) -> WriteRequest:
+def parse_put(resource: ApiResource, record_id: str, body: bytes, headers: dict[bytes, bytes]) -> WriteRequest:
     """Parse and validate a provisioning PUT request, and return the write that it asks for."""
     condition = headers.get(b"if-none-match")
     if condition not in (None, b"*"):
-        raise make_invalid_value_error(
-            ("If-None-Match",), "must be *, because records have no entity tags"
-        )
+        raise make_invalid_value_error(("If-None-Match",), "must be *, because records have no entity tags")
     fields = _load_json(body)
     if isinstance(fields, dict) and fields.get("id") == record_id:
         del fields["id"]  # lets a client send back what it got from GET
@@ -141,10 +128,7 @@ def parse_batch(resource: ApiResource, body: bytes, config: Config) -> WriteRequ
         path = ("delete", index)
         write.ids_to_delete.append((_canonical_id(resource, raw_id, path, config), path))
     _reject_duplicates(
-        [
-            *((item.id, (*item.location_in_batch, "id")) for item in write.records_to_put),
-            *write.ids_to_delete,
-        ]
+        [*((item.id, (*item.location_in_batch, "id")) for item in write.records_to_put), *write.ids_to_delete]
     )
     return write
 

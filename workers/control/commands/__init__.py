@@ -25,11 +25,7 @@ from workers.control.commands.command import (
 from workers.control.commands.core import ConnectionCommands, CoreCommands
 from workers.control.commands.dialog import DialogCommands
 from workers.control.commands.gateways import GatewayCommands
-from workers.control.commands.help_texts import (
-    describe_parameters,
-    describe_result,
-    describe_result_fields,
-)
+from workers.control.commands.help_texts import describe_parameters, describe_result, describe_result_fields
 from workers.control.commands.history import HistoryCommands
 from workers.control.commands.limits import LimitCommands
 from workers.control.commands.location import LocationCommands
@@ -129,9 +125,7 @@ class CommandRegistry(CommandGroup):
         """Run the command `name` and return its result. Raise CommandError on failure."""
         method = self._find_command(name)
         if method is None:
-            raise CommandError(
-                METHOD_NOT_FOUND, f"Method not found: {name}", self._suggest_command(name)
-            )
+            raise CommandError(METHOD_NOT_FOUND, f"Method not found: {name}", self._suggest_command(name))
         return invoke_command(method, params)
 
     def can_run_without_subprocess(self, name: str) -> bool:
@@ -150,14 +144,8 @@ class CommandRegistry(CommandGroup):
         opensips4_name = name.replace(".", ":")
         command = self._find_command(opensips4_name)
         names = [command.__name__] if command else []
-        names = names or get_close_matches(
-            opensips4_name, self._commands, 3, MIN_SUGGESTION_SIMILARITY
-        )
-        return (
-            f"Did you mean {' or '.join(names)}? {HELP_COMMAND_HINT}"
-            if names
-            else HELP_COMMAND_HINT
-        )
+        names = names or get_close_matches(opensips4_name, self._commands, 3, MIN_SUGGESTION_SIMILARITY)
+        return f"Did you mean {' or '.join(names)}? {HELP_COMMAND_HINT}" if names else HELP_COMMAND_HINT
 
     @runs_in_control_process
     @command
@@ -232,8 +220,7 @@ def command_help(subject: str = "") -> dict[str, str]:
         raise CommandError(NOT_FOUND, UNKNOWN_COMMAND_MESSAGE, HELP_COMMAND_HINT)
     _, *parameters = inspect.signature(method).parameters.values()
     usage_words = [
-        parameter.name if parameter.default is parameter.empty else f"[{parameter.name}]"
-        for parameter in parameters
+        parameter.name if parameter.default is parameter.empty else f"[{parameter.name}]" for parameter in parameters
     ]
     return {
         "Help": inspect.getdoc(method) or "",
@@ -244,9 +231,7 @@ def command_help(subject: str = "") -> dict[str, str]:
     }
 
 
-def _resolve_command(
-    name: str, commands: dict[str, Callable[..., Any]]
-) -> Callable[..., Any] | None:
+def _resolve_command(name: str, commands: dict[str, Callable[..., Any]]) -> Callable[..., Any] | None:
     """Return the command with the given name, or None if there is no such command.
 
     Both spellings are accepted: `dlg_list`, as before OpenSIPS 4, and `dialog:list`, as in OpenSIPS

@@ -71,11 +71,7 @@ class AccessCommands(CommandGroup):
             for key in subscriber_cache_keys(self._process_context.config, user, realm)
         ]
         entry = next(
-            (
-                cached_result
-                for cached_result in cached_results
-                if cached_result.lookup_status == RESULT_FOUND
-            ),
+            (cached_result for cached_result in cached_results if cached_result.lookup_status == RESULT_FOUND),
             cached_results[0],
         )
         if entry.lookup_status not in (RESULT_FOUND, RESULT_NOT_FOUND):
@@ -86,11 +82,7 @@ class AccessCommands(CommandGroup):
             "realm": realm,
             "state": "known" if entry.lookup_status == RESULT_FOUND else "absent",
             "age": int(time.time()) - entry.result_received_at,
-            "algorithms": [
-                name
-                for bit, name in enumerate(("MD5", "SHA-256", "SHA-512-256"))
-                if hash_flags >> bit & 1
-            ],
+            "algorithms": [name for bit, name in enumerate(("MD5", "SHA-256", "SHA-512-256")) if hash_flags >> bit & 1],
         }
 
     @command
@@ -176,9 +168,7 @@ class AccessCommands(CommandGroup):
         groups = AddressGroups()
         groups.replace_entries(self._read_cached_db_table_rows(ADDRESS_CACHED_TABLE_ID))
         rows = [
-            _format_address_row(entry)
-            for entry in groups.entries
-            if _is_single_ip_address(entry) == hosts_not_subnets
+            _format_address_row(entry) for entry in groups.entries if _is_single_ip_address(entry) == hosts_not_subnets
         ]
         return {"Partitions": [{"name": "default", "Destinations": rows}]}
 
@@ -187,38 +177,28 @@ class AccessCommands(CommandGroup):
 
         `table_id` identifies the list. Return "OK" once the new rows are available to all workers.
         """
-        shared_lists, list_index = (
-            self._require_access_control_tables().locate_cached_database_table(table_id)
-        )
+        shared_lists, list_index = self._require_access_control_tables().locate_cached_database_table(table_id)
         old_generation = shared_lists.table_version(list_index)
-        worker = self._process_context.tables.worker_by_call_id_shard.owning_worker(
-            0
-        )  # any active worker will do
+        worker = self._process_context.tables.worker_by_call_id_shard.owning_worker(0)  # any active worker will do
         if not send_internal_message(
             self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((table_id,))
         ):
-            raise CommandError(
-                _UNAVAILABLE_ERROR_CODE, "The first worker's inbox is full: try again"
-            )
+            raise CommandError(_UNAVAILABLE_ERROR_CODE, "The first worker's inbox is full: try again")
 
         def check_published() -> str | None:
             return "OK" if shared_lists.table_version(list_index) != old_generation else None
 
         result = self._poll_until(
-            check_published,
-            self._process_context.config.storage.wait_seconds + _DB_TABLE_RELOAD_EXTRA_WAIT_S,
+            check_published, self._process_context.config.storage.wait_seconds + _DB_TABLE_RELOAD_EXTRA_WAIT_S
         )
         if result is None:
             raise CommandError(
-                _UNAVAILABLE_ERROR_CODE,
-                "The table was not reloaded, so the old rows remain in use: see the log",
+                _UNAVAILABLE_ERROR_CODE, "The table was not reloaded, so the old rows remain in use: see the log"
             )
         return result
 
     def _read_cached_db_table_rows(self, table_id: int) -> list[list[bytes | None]]:
-        shared_lists, list_index = (
-            self._require_access_control_tables().locate_cached_database_table(table_id)
-        )
+        shared_lists, list_index = self._require_access_control_tables().locate_cached_database_table(table_id)
         for _ in range(10):
             published = shared_lists.read_rows(list_index)
             if published is not None:

@@ -42,10 +42,7 @@ _BRIDGE_COMMAND_NAME, _CLICK_TO_DIAL_COMMAND_NAME = b"b2b_bridge", b"b2b_trigger
 SESSION_NOT_FOUND_MESSAGE: Final = "B2B session not found"
 SESSION_STATE_BRIDGING, SESSION_STATE_BRIDGED = 3, 4  # OpenSIPS session states
 _LEG_STATE_CONFIRMED: Final = 1  # OpenSIPS leg state
-LEG_TYPE_SERVER, LEG_TYPE_CLIENT = (
-    0,
-    1,
-)  # OpenSIPS leg types: the party is the caller, or the callee
+LEG_TYPE_SERVER, LEG_TYPE_CLIENT = (0, 1)  # OpenSIPS leg types: the party is the caller, or the callee
 
 
 class B2bSessionParty(NamedTuple):
@@ -79,9 +76,7 @@ class B2bCommands(DialogCommandBase):
     """Management commands that start, bridge, list and end B2B sessions."""
 
     @command
-    def b2b_bridge(
-        self, dialog_id: str, new_uri: str, flag: int | None = None, prov_media_uri: str = ""
-    ) -> str:
+    def b2b_bridge(self, dialog_id: str, new_uri: str, flag: int | None = None, prov_media_uri: str = "") -> str:
         """Transfer the caller of a call, or with flag=1 the callee, to `new_uri`.
 
         The call continues until the transfer target answers; then the replaced party gets a BYE.
@@ -97,18 +92,14 @@ class B2bCommands(DialogCommandBase):
         if not session_parties:
             raise CommandError(_CONFLICT_ERROR_CODE, "The call is not established yet")
         if any(party.dialog_record.transfer_state for party in session_parties):
-            raise CommandError(
-                _CONFLICT_ERROR_CODE, "A transfer of this call is already in progress"
-            )
+            raise CommandError(_CONFLICT_ERROR_CODE, "A transfer of this call is already in progress")
         session_party = session_parties[0 if flag else 1]
         if (
             flag is None
             and ";" in dialog_id
             and session_parties[0].call_party.dialog_key != session_parties[1].call_party.dialog_key
         ):
-            session_party = next(
-                party for party in session_parties if party.call_party.dialog_key == dialog.key
-            )
+            session_party = next(party for party in session_parties if party.call_party.dialog_key == dialog.key)
         self._start_transfer(session_party.call_party, target, media_uri)
         return "OK"
 
@@ -121,10 +112,7 @@ class B2bCommands(DialogCommandBase):
         Each entity is ID,URI or ID,URI,DISPLAY-NAME, for example: call alice,sip:alice@example.com
         bob,sip:bob@example.com. `context` sets dialog variables, as name=value.
         """
-        first, second = (
-            parse_click_to_dial_party("entity1", entity1),
-            parse_click_to_dial_party("entity2", entity2),
-        )
+        first, second = (parse_click_to_dial_party("entity1", entity1), parse_click_to_dial_party("entity2", entity2))
         variables = {b"scenario": scenario_id.encode()}
         for item in context or []:
             name, equals_sign, value = item.partition("=")
@@ -143,18 +131,12 @@ class B2bCommands(DialogCommandBase):
         sessions: dict[bytes, dict[str, Any]] = {}
         for dialog in self._iter_dialogs():
             payload = dialog.encoded_record
-            if not (
-                is_dialog_in_b2bua_mode(payload)
-                or read_bridge_state(payload)
-                or read_transfer_state(payload)
-            ):
+            if not (is_dialog_in_b2bua_mode(payload) or read_bridge_state(payload) or read_transfer_state(payload)):
                 continue
             with suppress(CorruptRecord):
                 session_parties = self._connected_parties(dialog)
                 if session_parties:
-                    sessions[session_parties[0].call_party.dialog_key] = _format_session(
-                        session_parties
-                    )
+                    sessions[session_parties[0].call_party.dialog_key] = _format_session(session_parties)
         return {"Tuples": list(sessions.values())}
 
     @command
@@ -173,17 +155,10 @@ class B2bCommands(DialogCommandBase):
         if len(tags) != 2:
             session = self._find_dialog(name)
         else:
-            dialogs = (
-                self._require_dialog_tracker().get_dialog(dialog_key(call_id, tag)) for tag in tags
-            )
+            dialogs = (self._require_dialog_tracker().get_dialog(dialog_key(call_id, tag)) for tag in tags)
             pairs = zip(dialogs, reversed(tags), strict=True)
             session = next(
-                (
-                    dialog
-                    for dialog, tag in pairs
-                    if dialog and find_leg_offset(dialog.encoded_record, tag) >= 0
-                ),
-                None,
+                (dialog for dialog, tag in pairs if dialog and find_leg_offset(dialog.encoded_record, tag) >= 0), None
             )
         if session is None or not session.is_live:
             raise CommandError(NOT_FOUND, SESSION_NOT_FOUND_MESSAGE)
@@ -202,36 +177,22 @@ class B2bCommands(DialogCommandBase):
             if tag is None:
                 return []
             caller = CallPartyReference(dialog.key, dialog.did, tag, True)
-            return [
-                B2bSessionParty(caller, record),
-                B2bSessionParty(caller.opposite_party, record),
-            ]
+            return [B2bSessionParty(caller, record), B2bSessionParty(caller.opposite_party, record)]
         partner = bridge.bridged_call_reference
-        partner_dialog = (
-            None
-            if partner is None
-            else self._require_dialog_tracker().get_dialog(partner.dialog_key)
-        )
+        partner_dialog = None if partner is None else self._require_dialog_tracker().get_dialog(partner.dialog_key)
         if partner is None or partner_dialog is None or not partner_dialog.is_live:
             return []
-        call_party = CallPartyReference(
-            dialog.key, dialog.did, bridge.callee_tag, not bridge.has_caller_left
-        )
+        call_party = CallPartyReference(dialog.key, dialog.did, bridge.callee_tag, not bridge.has_caller_left)
         session_parties = [
             B2bSessionParty(call_party, record),
             B2bSessionParty(partner.opposite_party, partner_dialog.record()),
         ]
         return sorted(
             session_parties,
-            key=lambda party: (
-                party.dialog_record.created_ms,
-                party.dialog_record.dialog_id_serial_number,
-            ),
+            key=lambda party: (party.dialog_record.created_ms, party.dialog_record.dialog_id_serial_number),
         )
 
-    def _start_transfer(
-        self, replaced_party: CallPartyReference, target: bytes, media_uri: bytes
-    ) -> None:
+    def _start_transfer(self, replaced_party: CallPartyReference, target: bytes, media_uri: bytes) -> None:
         """Start a transfer that replaces `replaced_party` with a new call to the URI `target`.
 
         If `media_uri` is not empty, the remaining party is connected to that media server while the
@@ -259,16 +220,12 @@ class B2bCommands(DialogCommandBase):
             return True
 
         if dialog is None or not dialog.is_live or not dialog.modify_record(store_transfer):
-            raise CommandError(
-                _CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
-            )
+            raise CommandError(_CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress")
         send_to_worker_owning_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 
-    def _originate_call(
-        self, first: ClickToDialParty, second: ClickToDialParty, variables: dict[bytes, bytes]
-    ) -> None:
+    def _originate_call(self, first: ClickToDialParty, second: ClickToDialParty, variables: dict[bytes, bytes]) -> None:
         """Start a click-to-dial call, which calls `first` and then connects it to `second`.
 
         This only creates the dialog record, with the dialog variables `variables`, and notifies a
@@ -280,10 +237,7 @@ class B2bCommands(DialogCommandBase):
             self._require_dialog_tracker(), first, second, variables, tokens, renegotiate
         )
         if dialog is None:
-            raise CommandError(
-                SERVICE_UNAVAILABLE,
-                "The dialog table is full, or the context variables are too large",
-            )
+            raise CommandError(SERVICE_UNAVAILABLE, "The dialog table is full, or the context variables are too large")
         send_to_worker_owning_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
@@ -314,11 +268,7 @@ def create_click_to_dial_dialog(
         return None
     end = CallPartyReference(dialog.key, dialog.did, b"", True)
     transfer_state = make_server_initiated_transfer(
-        end,
-        second_party.uri,
-        tokens[1],
-        _CLICK_TO_DIAL_COMMAND_NAME,
-        second_party.build_from_header(first_party.uri),
+        end, second_party.uri, tokens[1], _CLICK_TO_DIAL_COMMAND_NAME, second_party.build_from_header(first_party.uri)
     )
     transfer_state.has_transferor_left = 1
     initial_state = TransferState(
@@ -336,9 +286,7 @@ def create_click_to_dial_dialog(
         record.next_check_at = tracker.store.wall
         return True
 
-    if all(dialog.set_variable(*item) for item in variables.items()) and dialog.modify_record(
-        store_transfer
-    ):
+    if all(dialog.set_variable(*item) for item in variables.items()) and dialog.modify_record(store_transfer):
         return dialog
     dialog.end(DialogEvent.INVITE_ABANDONED, EndReason.FAILED, 0)
     return None
@@ -395,10 +343,7 @@ def _validate_target_uri(value: str) -> bytes:
 def _format_session(parties: list[B2bSessionParty]) -> dict[str, Any]:
     """Format one session for the output of `b2b_list`."""
     first = parties[0].dialog_record
-    formatted = [
-        _format_session_party(index, party, parties[1 - index])
-        for index, party in enumerate(parties)
-    ]
+    formatted = [_format_session_party(index, party, parties[1 - index]) for index, party in enumerate(parties)]
     return {
         "id": first.dialog_id_serial_number,
         "key": first.did,
@@ -414,9 +359,7 @@ def _format_session(parties: list[B2bSessionParty]) -> dict[str, Any]:
     }
 
 
-def _format_session_party(
-    index: int, party: B2bSessionParty, peer: B2bSessionParty
-) -> dict[str, Any]:
+def _format_session_party(index: int, party: B2bSessionParty, peer: B2bSessionParty) -> dict[str, Any]:
     """Format one party of a B2BUA session for the output of `b2b_list`.
 
     `index` is the party's position in the session, and `peer` is the party that it is connected to.

@@ -79,18 +79,12 @@ class ClusterCommands(CommandGroup):
     def clusterer_set_status(self, cluster_id: int, status: int, node_id: int = 0) -> str:
         """Disable (0) or enable (1) this node in a cluster, or this node's link to `node_id`."""
         node = node_id or self._process_context.config.node.id
-        return self._send_to_clusterer(
-            "set_status", cluster=cluster_id, node=node, status=_parse_status_flag(status)
-        )
+        return self._send_to_clusterer("set_status", cluster=cluster_id, node=node, status=_parse_status_flag(status))
 
     @command
     def clusterer_set_cap_status(self, cluster_id: int, capability: str, status: int) -> str:
         """Disable (0) or enable (1) replication of one capability, in both directions."""
-        arguments = {
-            "cluster": cluster_id,
-            "capability": capability,
-            "status": _parse_status_flag(status),
-        }
+        arguments = {"cluster": cluster_id, "capability": capability, "status": _parse_status_flag(status)}
         return self._send_to_clusterer("set_cap_status", **arguments)
 
     @command

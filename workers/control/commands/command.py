@@ -92,10 +92,7 @@ class CommandGroup:
         Return None on timeout, or at once if the server is shutting down.
         """
         deadline = time.monotonic() + seconds
-        while (
-            time.monotonic() < deadline
-            and not self._process_context.tables.worker_table.is_stopping
-        ):
+        while time.monotonic() < deadline and not self._process_context.tables.worker_table.is_stopping:
             result = check()
             if result is not None:
                 return result

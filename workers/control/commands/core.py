@@ -43,16 +43,10 @@ class CoreCommands(CommandGroup):
     @command
     def uptime(self) -> dict[str, str]:
         """Show the start time and uptime. Fails until the database has been loaded."""
-        if reason := database_not_loaded_reason(
-            collect_health_check_inputs(self._process_context.tables)
-        ):
+        if reason := database_not_loaded_reason(collect_health_check_inputs(self._process_context.tables)):
             raise CommandError(SERVICE_UNAVAILABLE, f"Not serving yet: {reason}")
         now, started_at = int(time.time()), self._process_table.read_row(0).started_at
-        return {
-            "Now": time.ctime(now),
-            "Up since": time.ctime(started_at),
-            "Up time": f"{now - started_at} [sec]",
-        }
+        return {"Now": time.ctime(now), "Up since": time.ctime(started_at), "Up time": f"{now - started_at} [sec]"}
 
     @runs_in_control_process
     @command
@@ -66,9 +60,7 @@ class CoreCommands(CommandGroup):
                     "Type": row.role,
                     "Started": row.started_at,
                     "Starts": row.start_count,
-                    "Edition": self._process_context.config_reload_state.get_active_revision(
-                        row.row_index
-                    ),
+                    "Edition": self._process_context.config_reload_state.get_active_revision(row.row_index),
                     "Version": row.program_version,
                     "Folder": row.program_directory,
                     **self._worker_state(row.row_index - FIRST_WORKER_PROCESS_TABLE_ROW),
@@ -89,11 +81,7 @@ class CoreCommands(CommandGroup):
         worker_table = self._process_context.tables.worker_table
         phase = worker_table.lifecycle_phase(worker_index)
         fields = {"Generation": worker_table.generation(worker_index), "State": phase.name.lower()}
-        return (
-            {**fields, "Calls": worker_table.active_calls(worker_index)}
-            if phase is WorkerPhase.DRAINING
-            else fields
-        )
+        return {**fields, "Calls": worker_table.active_calls(worker_index)} if phase is WorkerPhase.DRAINING else fields
 
     @runs_in_control_process
     @command
@@ -150,9 +138,7 @@ def _parse_log_level(level: str) -> int:
     except ValueError:
         raise CommandError(INVALID_PARAMS, f"Invalid params: unknown log level {level}") from None
     return max(
-        level_number
-        for level_number in LEVEL_NUMBER_BY_NAME.values()
-        if level_number <= max(-1, min(number, 4))
+        level_number for level_number in LEVEL_NUMBER_BY_NAME.values() if level_number <= max(-1, min(number, 4))
     )
 
 
@@ -192,11 +178,7 @@ class ConnectionCommands(CommandGroup):
             flow_id = int(flow, 16)
         except ValueError:
             flow_id = 0
-        if (
-            streams is None
-            or not 0 <= flow_id < 1 << 64
-            or not streams.flow_tables.is_open(flow_id)
-        ):
+        if streams is None or not 0 <= flow_id < 1 << 64 or not streams.flow_tables.is_open(flow_id):
             raise CommandError(NOT_FOUND, "no such connection")
         if not streams.outgoing_message_queues[flow_id >> 56].put(flow_id.to_bytes(8, "little")):
             raise CommandError(SERVER_ERROR, "The streams process is busy: try again")

@@ -19,13 +19,7 @@ from proxy.registrar.binding import decode_bindings
 from proxy.shm.event_ring import normalize_search_term
 from proxy.sip.socket_names import to_opensips_socket
 from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, watched_aor
-from workers.control.commands.command import (
-    INVALID_PARAMS,
-    NOT_FOUND,
-    CommandError,
-    bytes_to_json_safe_str,
-    command,
-)
+from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, bytes_to_json_safe_str, command
 from workers.control.commands.dialog_base import DIALOGS_DISABLED_MESSAGE, DialogCommandBase
 
 _NO_DIALOG_MESSAGE: Final = "No such dialog"
@@ -71,8 +65,7 @@ def _format_dialog_with_context(record: DialogRecord) -> dict[str, Any]:
                 if name != VARIABLE_NAME_FOR_OPENSIPS_DATA
             ],
             "profiles": [
-                {bytes_to_json_safe_str(name): bytes_to_json_safe_str(value)}
-                for name, value in record.profiles
+                {bytes_to_json_safe_str(name): bytes_to_json_safe_str(value)} for name, value in record.profiles
             ],
         },
     }
@@ -87,9 +80,7 @@ def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any
         return [
             {
                 "pres_uri": f"sip:{bytes_to_json_safe_str(aor)}",
-                "watcher": bytes_to_json_safe_str(
-                    binding.optional_fields.get(WATCHER_URI_FIELD, b"")
-                ),
+                "watcher": bytes_to_json_safe_str(binding.optional_fields.get(WATCHER_URI_FIELD, b"")),
                 "event": bytes_to_json_safe_str(binding.optional_fields.get(EVENT_FIELD, b"")),
                 "expires": binding.expires_at - now,
                 "contact": bytes_to_json_safe_str(binding.contact),
@@ -126,22 +117,16 @@ class DialogCommands(DialogCommandBase):
     """Management commands for the dialog table and dialog profiles."""
 
     @command
-    def dlg_list(
-        self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0
-    ) -> dict[str, Any]:
+    def dlg_list(self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0) -> dict[str, Any]:
         """List dialogs: all, `counter` of them starting at `index`, or the one with a given
         Call-ID.
         """
         return self._list_dialogs(callid, from_tag, index, counter, _format_dialog)
 
     @command
-    def dlg_list_ctx(
-        self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0
-    ) -> dict[str, Any]:
+    def dlg_list_ctx(self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0) -> dict[str, Any]:
         """List dialogs with their variables and profiles, including those that have just ended."""
-        return self._list_dialogs(
-            callid, from_tag, index, counter, _format_dialog_with_context, include_ended=True
-        )
+        return self._list_dialogs(callid, from_tag, index, counter, _format_dialog_with_context, include_ended=True)
 
     @command
     def dlg_find(self, about: str) -> dict[str, Any]:
@@ -152,10 +137,7 @@ class DialogCommands(DialogCommandBase):
             if normalize_search_term(search_bytes) in dialog.key + dialog.encoded_record:
                 record = dialog.record()
                 if build_call_history_entry(record).matches_search(search_bytes):
-                    dialogs.append(
-                        _format_dialog(record)
-                        | {"account": bytes_to_json_safe_str(caller_account(record))}
-                    )
+                    dialogs.append(_format_dialog(record) | {"account": bytes_to_json_safe_str(caller_account(record))})
         return {"Dialogs": dialogs}
 
     @command
@@ -167,9 +149,7 @@ class DialogCommands(DialogCommandBase):
         if headers and not headers.endswith("\r\n"):
             headers += "\r\n"
         if headers and not HEADER_LINES_PATTERN.fullmatch(headers.encode()):
-            raise CommandError(
-                INVALID_PARAMS, "Invalid params: extra_hdrs must be SIP header lines"
-            )
+            raise CommandError(INVALID_PARAMS, "Invalid params: extra_hdrs must be SIP header lines")
         self._terminate_dialog(self._require_dialog(dialog_id), headers.encode())
         return "OK"
 
@@ -178,15 +158,11 @@ class DialogCommands(DialogCommandBase):
         """Count the dialogs in a profile, in total or for one value."""
         tracker = self._require_dialog_tracker()
         size = self._run_profile_operation(
-            lambda: tracker.store.profiles.count_dialogs(
-                profile.encode(), value.encode() or None, int(time.time())
-            )
+            lambda: tracker.store.profiles.count_dialogs(profile.encode(), value.encode() or None, int(time.time()))
         )
         result = {"name": profile, "value": value or None, "count": size}
         config = self._process_context.config
-        is_replicated = config.is_data_kind_replicated("dialogs") or config.is_data_kind_replicated(
-            "profiles"
-        )
+        is_replicated = config.is_data_kind_replicated("dialogs") or config.is_data_kind_replicated("profiles")
         common_fields = {"shared": "no", "replicated": "yes" if is_replicated else "no"}
         return {"Profile": {**result, **common_fields}}
 
@@ -195,21 +171,14 @@ class DialogCommands(DialogCommandBase):
         """List the values of a profile with the number of dialogs for each."""
         tracker = self._require_dialog_tracker()
         counts = self._run_profile_operation(
-            lambda: tracker.store.profiles.dialog_counts_by_value(
-                profile.encode(), int(time.time())
-            )
+            lambda: tracker.store.profiles.dialog_counts_by_value(profile.encode(), int(time.time()))
         )
-        return [
-            {"value": bytes_to_json_safe_str(value) or None, "count": size}
-            for value, size in counts
-        ]
+        return [{"value": bytes_to_json_safe_str(value) or None, "count": size} for value, size in counts]
 
     @command
     def profile_list_dlgs(self, profile: str, value: str = "") -> dict[str, Any]:
         """List the dialogs in a profile."""
-        dialogs = [
-            _format_dialog(dialog.record()) for dialog in self._profile_members(profile, value)
-        ]
+        dialogs = [_format_dialog(dialog.record()) for dialog in self._profile_members(profile, value)]
         return {"Dialogs": dialogs}
 
     @command
@@ -234,11 +203,7 @@ class DialogCommands(DialogCommandBase):
         if config.gateways:
             configured.add(bytes_to_json_safe_str(GATEWAY_CALLS_PROFILE))
         profiles = [(bytes_to_json_safe_str(name), has_value) for name, has_value in names.items()]
-        return {
-            "Profiles": [
-                {"name": name, "has value": t} for name, t in profiles if name in configured
-            ]
-        }
+        return {"Profiles": [{"name": name, "has value": t} for name, t in profiles if name in configured]}
 
     @command
     def profile_end_dlgs(self, profile: str, value: str = "") -> str:
@@ -260,9 +225,7 @@ class DialogCommands(DialogCommandBase):
         return "OK"
 
     @command
-    def dlg_set_profile(
-        self, dlg_id: str, profile: str, value: str = "", clear_values: bool = False
-    ) -> str:
+    def dlg_set_profile(self, dlg_id: str, profile: str, value: str = "", clear_values: bool = False) -> str:
         """Add a dialog to a profile, ignoring limits. clear_values first removes it from the
         profile's other values.
         """
@@ -284,9 +247,7 @@ class DialogCommands(DialogCommandBase):
     def dlg_unset_profile(self, dlg_id: str, profile: str, value: str = "") -> str:
         """Remove a dialog from a profile."""
         dialog = self._require_dialog(dlg_id)
-        if not self._run_profile_operation(
-            lambda: dialog.leave_profile(profile.encode(), value.encode())
-        ):
+        if not self._run_profile_operation(lambda: dialog.leave_profile(profile.encode(), value.encode())):
             raise CommandError(NOT_FOUND, _NO_PROFILE_MESSAGE)
         return "OK"
 
@@ -318,9 +279,7 @@ class DialogCommands(DialogCommandBase):
                 raise CommandError(NOT_FOUND, _NO_DIALOG_MESSAGE)
             return {"Dialog": formatter(min(dialog_records, key=lambda record: record.state))}
         if index < 0 or counter < 0:
-            raise CommandError(
-                INVALID_PARAMS, "Invalid params: index and counter must not be negative"
-            )
+            raise CommandError(INVALID_PARAMS, "Invalid params: index and counter must not be negative")
         early, active = self._require_dialog_tracker().store.table.count_early_and_active()
         formatted: list[dict[str, Any]] = []
         seen_count = 0
@@ -340,15 +299,9 @@ class DialogCommands(DialogCommandBase):
         if name not in profiles.takes_value_by_profile_name:
             raise CommandError(NOT_FOUND, _NO_PROFILE_MESSAGE)
         if value:
-            members = self._run_profile_operation(
-                lambda: profiles.local_dialog_ids(name, value.encode())
-            )
+            members = self._run_profile_operation(lambda: profiles.local_dialog_ids(name, value.encode()))
         else:
             values = [item for item, _ in profiles.dialog_counts_by_value(name, int(time.time()))]
             members = [did for item in values for did in profiles.local_dialog_ids(name, item)]
         dids = set(members)
-        return [
-            dialog
-            for dialog in self._iter_dialogs()
-            if read_dialog_id(dialog.encoded_record) in dids
-        ]
+        return [dialog for dialog in self._iter_dialogs() if read_dialog_id(dialog.encoded_record) in dids]

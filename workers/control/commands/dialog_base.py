@@ -61,9 +61,7 @@ class DialogCommandBase(CommandGroup):
         tracker = self._require_dialog_tracker()
         for key, _ in self._scan_records(tracker.store.table):
             dialog = tracker.get_dialog(key)
-            if dialog is not None and (
-                dialog.is_live or (include_ended and self._is_in_delete_delay(dialog))
-            ):
+            if dialog is not None and (dialog.is_live or (include_ended and self._is_in_delete_delay(dialog))):
                 yield dialog
 
     def _is_in_delete_delay(self, dialog: Dialog) -> bool:
@@ -71,9 +69,7 @@ class DialogCommandBase(CommandGroup):
         delete_delay` has not passed yet.
         """
         store = self._require_dialog_tracker().store
-        return not is_dialog_removable(
-            dialog.encoded_record, store.wall, store.rules.ended_dialog_retention_s
-        )
+        return not is_dialog_removable(dialog.encoded_record, store.wall, store.rules.ended_dialog_retention_s)
 
     def _find_dialog(self, dialog_id: str) -> Dialog | None:
         """Return the live dialog that has this dialog ID (`did`), database ID or Call-ID, or None.
@@ -111,9 +107,7 @@ class DialogCommandBase(CommandGroup):
             return
         if headers and not dialog.set_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
-        dialog.modify_record(
-            partial(mark_dialog_for_termination, now=self._require_dialog_tracker().store.wall)
-        )
+        dialog.modify_record(partial(mark_dialog_for_termination, now=self._require_dialog_tracker().store.wall))
         send_to_worker_owning_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )

@@ -94,19 +94,12 @@ class GatewayTableCommands(CommandGroup):
         A row is allocated if the gateway has none yet. Only that allocation locks the table.
         """
         row = self._state_table.find_row(entry.name.encode())
-        return (
-            row
-            if row >= 0
-            else self._state_table.find_or_allocate_row(entry.name.encode(), int(time.time()))
-        )
+        return row if row >= 0 else self._state_table.find_or_allocate_row(entry.name.encode(), int(time.time()))
 
     def _reload_tables(self) -> None:
         """Make the storage process reload the gateway tables, and wait until it has."""
         # A load already in progress may have missed the operator's latest changes.
-        self._poll_until(
-            lambda: None if self._state_table.is_loading_from_db else True,
-            _GATEWAY_RELOAD_TIMEOUT_S,
-        )
+        self._poll_until(lambda: None if self._state_table.is_loading_from_db else True, _GATEWAY_RELOAD_TIMEOUT_S)
         old_generation = self._state_table.db_gateway_list_version
         load_attempts = self._state_table.db_load_attempts
         query = encode_storage_query(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
@@ -114,8 +107,7 @@ class GatewayTableCommands(CommandGroup):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
         if (
             self._poll_until(
-                lambda: self._state_table.db_load_attempts != load_attempts or None,
-                _GATEWAY_RELOAD_TIMEOUT_S,
+                lambda: self._state_table.db_load_attempts != load_attempts or None, _GATEWAY_RELOAD_TIMEOUT_S
             )
             is None
         ):
@@ -145,9 +137,7 @@ class GatewayCommands(GatewayTableCommands):
         sets = [
             {
                 "id": group.database_set_id if group.database_table else set_name,
-                "Destinations": [
-                    self._format_ds_list_entry(member, group, full) for member in group.members
-                ],
+                "Destinations": [self._format_ds_list_entry(member, group, full) for member in group.members],
             }
             for set_name, group in self._gateway_sets().items()
         ]
@@ -206,10 +196,7 @@ class GatewayCommands(GatewayTableCommands):
     def lb_resize(self, destination_id: str, res_name: str, new_capacity: int) -> str:
         """Change a gateway's limit on concurrent calls on this node until the next lb_reload."""
         entry = self._find_lb_destination(destination_id)
-        capacities = {
-            resource["name"]: resource["max"]
-            for resource in self._format_load_balancer_resources(entry)
-        }
+        capacities = {resource["name"]: resource["max"] for resource in self._format_load_balancer_resources(entry)}
         if res_name not in capacities:
             raise CommandError(NOT_FOUND, "Destination has no such resource")
         if new_capacity > _MAX_GATEWAY_CALL_CAPACITY:
@@ -221,9 +208,7 @@ class GatewayCommands(GatewayTableCommands):
         if (row := self._state_table.find_row(name)) >= 0:
             self._state_table.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, capacities[res_name] + 1)
         # A call that names no resource uses all of them.
-        self._state_table.write_u32(
-            self._state_row(entry), CALL_LIMIT_OVERRIDE_FIELD, min(capacities.values()) + 1
-        )
+        self._state_table.write_u32(self._state_row(entry), CALL_LIMIT_OVERRIDE_FIELD, min(capacities.values()) + 1)
         return "OK"
 
     @command
@@ -284,21 +269,16 @@ class GatewayCommands(GatewayTableCommands):
             return "No match"
         prefix, rule = match
         gateway_list = [
-            {"CARRIER": name[1:]} if name.startswith("#") else {"GATEWAY": name}
-            for name, _ in rule.destinations
+            {"CARRIER": name[1:]} if name.startswith("#") else {"GATEWAY": name} for name, _ in rule.destinations
         ]
         result = {"Matched Prefix": prefix, "GW List": gateway_list}
         return result | ({"ATTRS": rule.attrs} if rule.attrs else {})
 
     @command
-    def dr_carrier_status(
-        self, carrier_id: str = "", status: str = "", partition_name: str = ""
-    ) -> Any:
+    def dr_carrier_status(self, carrier_id: str = "", status: str = "", partition_name: str = "") -> Any:
         """Show the state of all carriers or of one, or enable (1) or disable (0) a carrier."""
         carriers = self._require_dynamic_router().carriers
-        enabled_by_name = {
-            item.name[1:]: self._is_enabled(item) for item in self._gateway_definitions.carriers
-        }
+        enabled_by_name = {item.name[1:]: self._is_enabled(item) for item in self._gateway_definitions.carriers}
         if not carrier_id:
             listing = [
                 {
@@ -314,8 +294,7 @@ class GatewayCommands(GatewayTableCommands):
             raise CommandError(NOT_FOUND, "Carrier ID not found")
         if status:
             self._set_enabled(
-                build_carrier_entry(carrier_id, carrier.enabled),
-                convert_parameter("status", status, bool),
+                build_carrier_entry(carrier_id, carrier.enabled), convert_parameter("status", status, bool)
             )
             return "OK"
         return {"Enabled": _yes_or_no(enabled_by_name[carrier_id])}
@@ -326,17 +305,8 @@ class GatewayCommands(GatewayTableCommands):
     def reg_list(self, aor: str = "", contact: str = "", registrar: str = "") -> dict[str, Any]:
         """List all outbound registrations at carriers, or one of them, with their state."""
         if aor or contact or registrar:
-            return {
-                "Registrant": self._format_registrant(
-                    self._find_registrant(aor, contact, registrar)
-                )
-            }
-        return {
-            "Records": [
-                self._format_registrant(registrant)
-                for registrant in self._gateways_with_registration()
-            ]
-        }
+            return {"Registrant": self._format_registrant(self._find_registrant(aor, contact, registrar))}
+        return {"Records": [self._format_registrant(registrant) for registrant in self._gateways_with_registration()]}
 
     @command
     def reg_reload(self, aor: str = "", contact: str = "", registrar: str = "") -> str:
@@ -392,9 +362,7 @@ class GatewayCommands(GatewayTableCommands):
         return {
             "AOR": entry.aor,
             "expires": entry.register,
-            "state": REGISTRATION_STATE_NAMES[
-                self._state_table.read_u32(row, REGISTRATION_STATE_FIELD)
-            ],
+            "state": REGISTRATION_STATE_NAMES[self._state_table.read_u32(row, REGISTRATION_STATE_FIELD)],
             "enabled": _yes_or_no(not self._state_table.is_disabled(row)),
             "last_register_sent": time.ctime(self._state_table.read_u64(row, REGISTERED_AT_FIELD)),
             "registration_t_out": time.ctime(registered_until),
@@ -418,9 +386,7 @@ class GatewayCommands(GatewayTableCommands):
                 with suppress(TableFull):
                     self._state_row(entry)
             # the workers may not have applied the new tables yet
-            sync_gateway_disabled_flags(
-                self._gateway_definitions, self._state_table, self._cluster_wide_gateway_states
-            )
+            sync_gateway_disabled_flags(self._gateway_definitions, self._state_table, self._cluster_wide_gateway_states)
         return self._gateway_definitions.gateway_sets
 
     def _find_sets(self, name: str) -> list[GatewaySetDefinition]:
@@ -432,9 +398,7 @@ class GatewayCommands(GatewayTableCommands):
         groups, set_id = self._gateway_sets(), name.rpartition(":")[2]
         if name in groups:
             return [groups[name]]
-        matching = [
-            item for set_name, item in groups.items() if set_name.rpartition(":")[2] == set_id
-        ]
+        matching = [item for set_name, item in groups.items() if set_name.rpartition(":")[2] == set_id]
         return sorted(matching, key=lambda item: item.database_table != DISPATCHER_TABLE)
 
     def _require_dynamic_router(self) -> DynamicRouter:
@@ -460,11 +424,7 @@ class GatewayCommands(GatewayTableCommands):
 
     def _count_gateway_calls(self, name: bytes) -> int:
         profiles = self._process_context.tables.dialog_profiles
-        return (
-            0
-            if profiles is None
-            else profiles.member_count(GATEWAY_CALLS_PROFILE + b"\0" + name, int(time.time()))
-        )
+        return 0 if profiles is None else profiles.member_count(GATEWAY_CALLS_PROFILE + b"\0" + name, int(time.time()))
 
     def _format_load_balancer_resources(self, entry: GatewayEntry) -> list[dict[str, Any]]:
         """Return the name, call limit and load of each load_balancer resource of a gateway.
@@ -479,9 +439,7 @@ class GatewayCommands(GatewayTableCommands):
             row = self._state_table.find_row(name if name in loads else entry.name.encode())
             override = self._state_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
             limit = override - 1 if override else limit
-            resources.append(
-                {"name": resource, "max": limit, "load": unnamed_load + loads.get(name, 0)}
-            )
+            resources.append({"name": resource, "max": limit, "load": unnamed_load + loads.get(name, 0)})
         return resources
 
     def _format_ds_list_entry(
@@ -498,11 +456,7 @@ class GatewayCommands(GatewayTableCommands):
             **_format_attrs(entry, "attr"),
         }
         if full:
-            priority = (
-                -entry.priority
-                if gateway_set.database_table == DISPATCHER_TABLE
-                else entry.priority
-            )
+            priority = -entry.priority if gateway_set.database_table == DISPATCHER_TABLE else entry.priority
             output |= {"weight": entry.weight, "priority": priority}
             output |= {"description": entry.description} if entry.description else {}
         return output
@@ -546,14 +500,10 @@ class GatewayCommands(GatewayTableCommands):
             "unheard": table.read_counter(row, RESPONSE_TIMEOUTS_COUNTER),
             "refused_full": table.read_counter(row, OVER_CALL_LIMIT_COUNTER),
             "refused_too_fast": table.read_counter(row, OVER_CPS_LIMIT_COUNTER),
-            "post_dial_delay_ms": round(
-                table.read_counter(row, POST_DIAL_DELAY_MS_COUNTER) / ringing_calls
-            )
+            "post_dial_delay_ms": round(table.read_counter(row, POST_DIAL_DELAY_MS_COUNTER) / ringing_calls)
             if ringing_calls
             else None,
-            "failures": {
-                str(code): count for code, count in sorted(table.failures_by_code(row).items())
-            },
+            "failures": {str(code): count for code, count in sorted(table.failures_by_code(row).items())},
             "other_sites": state_by_site,
         }
 
@@ -576,12 +526,9 @@ class GatewayCommands(GatewayTableCommands):
         """
         local_site = self._process_context.config.node.site.encode()
         states: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        for record in self._cluster_wide_gateway_states.iter_states_of_type(
-            RECORD_KIND_GATEWAY_HEALTH
-        ):
+        for record in self._cluster_wide_gateway_states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH):
             site, name = (
-                bytes_to_json_safe_str(item)
-                for item in (record.gateway_or_node_key[0], record.gateway_or_node_key[-1])
+                bytes_to_json_safe_str(item) for item in (record.gateway_or_node_key[0], record.gateway_or_node_key[-1])
             )
             if record.gateway_or_node_key[0] != local_site:
                 states[name][site] = "down" if record.payload[:1] == b"\1" else "up"
@@ -589,9 +536,7 @@ class GatewayCommands(GatewayTableCommands):
 
     def _reload_gateways(self, preserve_states: bool = True) -> str:
         if not any(gateway.table for gateway in self._process_context.config.gateways.values()):
-            raise CommandError(
-                SERVER_ERROR, "No [gateways] set uses a table: reload the configuration instead"
-            )
+            raise CommandError(SERVER_ERROR, "No [gateways] set uses a table: reload the configuration instead")
         self._reload_tables()
         if not preserve_states:
             self._reset_states()

@@ -21,13 +21,7 @@ from proxy.shm.history import (
     HistoryEvent,
 )
 from proxy.sip.address import parse_hostport_with_uri_params
-from workers.control.commands.command import (
-    NOT_FOUND,
-    CommandError,
-    CommandGroup,
-    bytes_to_json_safe_str,
-    command,
-)
+from workers.control.commands.command import NOT_FOUND, CommandError, CommandGroup, bytes_to_json_safe_str, command
 from workers.control.commands.location import decode_bindings_without_tombstones
 from workers.control.event_text import (
     PLAIN_TEXT_FORMATTER,
@@ -35,11 +29,7 @@ from workers.control.event_text import (
     format_clock_time,
     format_event_sentence,
 )
-from workers.control.number_matching import (
-    MIN_DIGITS_FOR_SUFFIX_MATCH,
-    matches_phone_number,
-    normalize_phone_number,
-)
+from workers.control.number_matching import MIN_DIGITS_FOR_SUFFIX_MATCH, matches_phone_number, normalize_phone_number
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
 MAX_LISTED_EVENTS: Final = 1_000
@@ -87,10 +77,7 @@ class HistoryCommands(CommandGroup):
             }
             events.append(row | _event_fields(event) if full else row)
         oldest_ms = history.oldest_event_ms()
-        result: dict[str, Any] = {
-            "events": events,
-            "begins": _format_timestamp_ms(oldest_ms) if oldest_ms else None,
-        }
+        result: dict[str, Any] = {"events": events, "begins": _format_timestamp_ms(oldest_ms) if oldest_ms else None}
         if len(names) > 1:
             result["perhaps"] = [bytes_to_json_safe_str(name) for name in names]
         return result
@@ -107,11 +94,7 @@ class HistoryCommands(CommandGroup):
                 listed_aors.add(key)
                 if aor_filter in key.lower():
                     rows.append(self._format_phone(key, bindings))
-        rows += [
-            row
-            for row in self._unregistered_phones(listed_aors)
-            if aor_filter in row["phone"].lower().encode()
-        ]
+        rows += [row for row in self._unregistered_phones(listed_aors) if aor_filter in row["phone"].lower().encode()]
         rows.sort(key=lambda row: (PHONE_STATE_ORDER.index(row["state"]), row["phone"]))
         counts = {state: sum(row["state"] == state for row in rows) for state in PHONE_STATE_ORDER}
         return {**counts, "Phones": rows[: max(1, count)]}
@@ -124,9 +107,7 @@ class HistoryCommands(CommandGroup):
         """
         states = [(self._binding_state(item), item) for item in bindings]
         state, binding = max(states, key=lambda item: PHONE_STATE_ORDER.index(item[0]))
-        registered_since = (
-            int(binding.optional_fields.get(REGISTERED_SINCE_FIELD, b"0")) or binding.modified_at
-        )
+        registered_since = int(binding.optional_fields.get(REGISTERED_SINCE_FIELD, b"0")) or binding.modified_at
         source = binding.received or binding.contact.partition(b":")[2].rpartition(b"@")[2]
         return {
             "phone": bytes_to_json_safe_str(key),
@@ -143,11 +124,7 @@ class HistoryCommands(CommandGroup):
         is_open = not flow or streams is None or streams.flow_tables.is_open(flow)
         if is_open and not binding.is_unresponsive:
             return PHONE_STATE_REACHABLE
-        return (
-            PHONE_STATE_PUSH_ONLY
-            if PUSH_TOKEN_FIELD in binding.optional_fields
-            else PHONE_STATE_OFFLINE
-        )
+        return PHONE_STATE_PUSH_ONLY if PUSH_TOKEN_FIELD in binding.optional_fields else PHONE_STATE_OFFLINE
 
     def _unregistered_phones(self, registered_aors: set[bytes]) -> Iterator[dict[str, str]]:
         """Yield a `phone_list` row for each AoR that is in the event history but is not registered.
@@ -157,9 +134,7 @@ class HistoryCommands(CommandGroup):
         """
         history, last_event_by_aor = self.open_event_history(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
-            for event in islice(
-                history.newest_events_in_category(thread), _MAX_EVENTS_SCANNED_FOR_PHONE_LIST
-            ):
+            for event in islice(history.newest_events_in_category(thread), _MAX_EVENTS_SCANNED_FOR_PHONE_LIST):
                 if event.kind in UNREGISTRATION_EVENT_KINDS or _is_wrong_password(event):
                     previous = last_event_by_aor.get(event.user)
                     if previous is None or previous.last_occurrence_ms < event.last_occurrence_ms:
@@ -173,9 +148,7 @@ class HistoryCommands(CommandGroup):
                     else PHONE_STATE_WRONG_PASSWORD,
                     "since": format_clock_time(event.last_occurrence_ms // 1_000),
                     "from": bytes_to_json_safe_str(event.source),
-                    "agent": bytes_to_json_safe_str(event.phrase)
-                    if event.kind in UNREGISTRATION_EVENT_KINDS
-                    else "",
+                    "agent": bytes_to_json_safe_str(event.phrase) if event.kind in UNREGISTRATION_EVENT_KINDS else "",
                 }
 
     def resolve_search_term(self, search_term: str) -> list[bytes]:
@@ -187,15 +160,11 @@ class HistoryCommands(CommandGroup):
         if not digits or history.search(text.encode(), 1):
             return [text.encode()] if text else []
         names = [
-            key
-            for key, payload in self._registrations_matching(digits)
-            if decode_bindings_without_tombstones(payload)
+            key for key, payload in self._registrations_matching(digits) if decode_bindings_without_tombstones(payload)
         ]
         names += [
             item
-            for item in history.phone_numbers_ending_with(
-                digits[-MIN_DIGITS_FOR_SUFFIX_MATCH:].encode()
-            )
+            for item in history.phone_numbers_ending_with(digits[-MIN_DIGITS_FOR_SUFFIX_MATCH:].encode())
             if matches_phone_number(item, digits)
         ]
         return list({normalize_search_term(name): name for name in names}.values())
@@ -245,11 +214,7 @@ def describe_history_event(
     that the operator searched for. If a call failed because the callee was not registered, the time
     at which the registration ended is looked up in `history` and appended.
     """
-    offline_since = (
-        _describe_offline_since(history, event)
-        if event.rejected_by == REJECTED_NO_REGISTERED_PHONE
-        else ""
-    )
+    offline_since = _describe_offline_since(history, event) if event.rejected_by == REJECTED_NO_REGISTERED_PHONE else ""
     return format_event_sentence(event, search_term, formatter) + offline_since
 
 
@@ -270,11 +235,7 @@ def _describe_offline_since(history: CallAndRegistrationHistory, call: HistoryEv
         if event.kind not in (EventKind.CALL, EventKind.REFUSED) and event.at_ms <= call.at_ms
     )
     # A slightly older event may have recurred after the newest one.
-    last_event = max(
-        islice(earlier_events, MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1),
-        key=occurred_ms,
-        default=None,
-    )
+    last_event = max(islice(earlier_events, MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1), key=occurred_ms, default=None)
     if last_event is None:
         return ", and none was recently"
     return (
@@ -291,11 +252,6 @@ def _format_timestamp_ms(at_ms: int) -> str:
 
 def _event_fields(event: HistoryEvent) -> dict[str, Any]:
     """Return an event's raw fields for machine-readable output."""
-    fields = {
-        OUTPUT_NAME_BY_EVENT_FIELD.get(name, name): value for name, value in event._asdict().items()
-    }
+    fields = {OUTPUT_NAME_BY_EVENT_FIELD.get(name, name): value for name, value in event._asdict().items()}
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
-    return {
-        n: bytes_to_json_safe_str(item) if isinstance(item, bytes) else item
-        for n, item in fields.items()
-    }
+    return {n: bytes_to_json_safe_str(item) if isinstance(item, bytes) else item for n, item in fields.items()}

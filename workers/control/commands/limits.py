@@ -43,9 +43,7 @@ class LimitCommands(CommandGroup):
         pipes = rate_limit_admin.list_pipes(self._pipes, monotonic_ms())
         drop_rate = max((item.drop_rate for item in pipes), default=0) / 100
         if pipe:
-            dump = rate_limit_admin.dump_rate_limiter(
-                self._pipes, _encode_pipe_name(pipe), monotonic_ms()
-            )
+            dump = rate_limit_admin.dump_rate_limiter(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
             if dump is None:
                 raise CommandError(NOT_FOUND, "Pipe Not Found")
             return {"Pipe": _format_pipe(dump.snapshot), "drop_rate": drop_rate}
@@ -53,35 +51,25 @@ class LimitCommands(CommandGroup):
             item
             for item in pipes
             if (not filter or fnmatch.fnmatchcase(bytes_to_json_safe_str(item.name), filter))
-            and (
-                not filter_out
-                or not fnmatch.fnmatchcase(bytes_to_json_safe_str(item.name), filter_out)
-            )
+            and (not filter_out or not fnmatch.fnmatchcase(bytes_to_json_safe_str(item.name), filter_out))
         ]
         return {"Pipes": [_format_pipe(item) for item in selected], "drop_rate": drop_rate}
 
     @command
     def rl_dump_pipe(self, pipe: str) -> dict[str, Any]:
         """Show a pipe with its sliding window and the counters of the other nodes."""
-        dump = rate_limit_admin.dump_rate_limiter(
-            self._pipes, _encode_pipe_name(pipe), monotonic_ms()
-        )
+        dump = rate_limit_admin.dump_rate_limiter(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
         if dump is None:
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         result: dict[str, Any] = {}
         if dump.snapshot.algorithm == algorithms.ALGORITHM_SLOT_BASED_TAILDROP:
             result["Window"] = {
-                "Buckets": [
-                    {"Index": index, "Count": n}
-                    for index, n in enumerate(dump.request_counts_by_time_slot)
-                ],
+                "Buckets": [{"Index": index, "Count": n} for index, n in enumerate(dump.request_counts_by_time_slot)],
                 "Status": "OK",
                 "Window Size": len(dump.request_counts_by_time_slot),
                 "Bucket Total": sum(dump.request_counts_by_time_slot),
             }
-        nodes = [
-            {"MachineID": node, "NodeCounter": n} for node, n in sorted(dump.counts_by_peer.items())
-        ]
+        nodes = [{"MachineID": node, "NodeCounter": n} for node, n in sorted(dump.counts_by_peer.items())]
         return {
             **result,
             "Pipe": bytes_to_json_safe_str(dump.snapshot.name),

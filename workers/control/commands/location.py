@@ -12,12 +12,7 @@ from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.contact_id import contact_id
 from proxy.registrar.edit import LocationEditor
-from proxy.registrar.layout import (
-    FIRST_USER_DEFINED_FLAG_BIT,
-    FLAG_BEHIND_NAT,
-    REGISTERED_SINCE_FIELD,
-    TOMBSTONE_FLAG,
-)
+from proxy.registrar.layout import FIRST_USER_DEFINED_FLAG_BIT, FLAG_BEHIND_NAT, REGISTERED_SINCE_FIELD, TOMBSTONE_FLAG
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.headers import parse_contacts
 from proxy.sip.socket_names import to_opensips_socket
@@ -51,9 +46,7 @@ class LocationCommands(CommandGroup):
     def __init__(self, process_context: ChildProcessContext) -> None:
         super().__init__(process_context)
         self._table = process_context.tables.location
-        self._location_editor = LocationEditor(
-            self._table, build_registrar_rules(process_context), HybridClock()
-        )
+        self._location_editor = LocationEditor(self._table, build_registrar_rules(process_context), HybridClock())
 
     @command
     def ul_dump(self, brief: bool = False, index: int = 0, counter: int = 0) -> dict[str, Any]:
@@ -105,11 +98,7 @@ class LocationCommands(CommandGroup):
             raise CommandError(INVALID_PARAMS, "Invalid params: expires or methods out of range")
         binding = Binding(_contact_uri(contact), _MANUAL_BINDING_CALL_ID, 1)
         binding.expires_at = now + expires if expires else 0
-        binding.modified_at, binding.allowed_methods_mask, binding.q = (
-            now,
-            methods,
-            _parse_q_value(q),
-        )
+        binding.modified_at, binding.allowed_methods_mask, binding.q = (now, methods, _parse_q_value(q))
         binding.user_agent = f"sipherd ctl {VERSION}".encode()
         binding.origin_node = self._process_context.config.node.id
         binding.flags = _binding_flags(flags, cflags)
@@ -166,9 +155,7 @@ class LocationCommands(CommandGroup):
     def _default_sip_domain(self) -> str:
         config = self._process_context.config
         first_host = config.listen.udp[0].host
-        return next(
-            iter(config.node.domains), f"[{first_host}]" if ":" in first_host else first_host
-        )
+        return next(iter(config.node.domains), f"[{first_host}]" if ":" in first_host else first_host)
 
 
 def decode_bindings_without_tombstones(encoded_record: bytes) -> list[Binding] | None:
@@ -177,11 +164,7 @@ def decode_bindings_without_tombstones(encoded_record: bytes) -> list[Binding] |
     Return None if all bindings are removed, and an empty list if the record is corrupt.
     """
     try:
-        return [
-            binding
-            for binding in decode_bindings(encoded_record)
-            if not binding.flags & TOMBSTONE_FLAG
-        ] or None
+        return [binding for binding in decode_bindings(encoded_record) if not binding.flags & TOMBSTONE_FLAG] or None
     except CorruptRecord:
         return []
 
@@ -197,11 +180,7 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "Contact": bytes_to_json_safe_str(binding.contact),
         "ContactID": str(contact_id(key, binding.contact)),
-        "Expires": "permanent"
-        if binding.expires_at == 0
-        else remaining_s
-        if remaining_s > 0
-        else "expired",
+        "Expires": "permanent" if binding.expires_at == 0 else remaining_s if remaining_s > 0 else "expired",
         "Q": "" if binding.q < 0 else f"{binding.q / 1_000:g}",
         "Callid": bytes_to_json_safe_str(binding.call_id),
         "Cseq": binding.cseq,
@@ -214,9 +193,7 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     fields["State"] = "CS_NEW"
     fields["Flags"] = binding.flags >> FIRST_USER_DEFINED_FLAG_BIT
     fields["Cflags"] = _NAT_CFLAG_NAME if binding.flags & FLAG_BEHIND_NAT else ""
-    fields["Socket"] = (
-        bytes_to_json_safe_str(to_opensips_socket(binding.socket)) if binding.socket else ""
-    )
+    fields["Socket"] = bytes_to_json_safe_str(to_opensips_socket(binding.socket)) if binding.socket else ""
     fields["Methods"] = binding.allowed_methods_mask
     if REGISTERED_SINCE_FIELD in binding.optional_fields:
         fields["Since"] = time.ctime(int(binding.optional_fields[REGISTERED_SINCE_FIELD]))
@@ -245,9 +222,7 @@ def _binding_flags(flags: int, cflags: str) -> int:
         raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {_MAX_USER_FLAGS}")
     if cflags.strip() not in {"", "0", _NAT_CFLAG_NAME}:
         raise CommandError(INVALID_PARAMS, f"Invalid params: the only cflag is {_NAT_CFLAG_NAME}")
-    return flags << FIRST_USER_DEFINED_FLAG_BIT | (
-        FLAG_BEHIND_NAT if cflags.strip() == _NAT_CFLAG_NAME else 0
-    )
+    return flags << FIRST_USER_DEFINED_FLAG_BIT | (FLAG_BEHIND_NAT if cflags.strip() == _NAT_CFLAG_NAME else 0)
 
 
 def _parse_q_value(q: str) -> int:

@@ -7,13 +7,7 @@ from typing import Any, Final
 from proxy.gateways import health
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, IS_DOWN_FIELD
-from workers.control.commands.command import (
-    NOT_FOUND,
-    SERVER_ERROR,
-    CommandError,
-    command,
-    convert_parameter,
-)
+from workers.control.commands.command import NOT_FOUND, SERVER_ERROR, CommandError, command, convert_parameter
 from workers.control.commands.gateways import GatewayTableCommands
 from workers.runtime.media_relays import (
     MediaRelaySets,
@@ -36,10 +30,7 @@ class MediaCommands(GatewayTableCommands):
     def rtpengine_show(self) -> list[dict[str, Any]]:
         """List the rtpengine instances. `down` marks those that are not responding."""
         return [
-            {
-                "Set": number,
-                "Nodes": [self._format_relay(number, *item) for item in enumerate(members)],
-            }
+            {"Set": number, "Nodes": [self._format_relay(number, *item) for item in enumerate(members)]}
             for number, members in self._relay_sets().items()
         ]
 
@@ -48,30 +39,22 @@ class MediaCommands(GatewayTableCommands):
         """Enable (1), enable after a successful probe (2) or disable (0) an rtpengine instance for
         new calls, in all sets or in `setid`.
         """
-        is_enabled = enable == _ENABLE_AFTER_PROBE_ARGUMENT or convert_parameter(
-            "enable", enable, bool
-        )
+        is_enabled = enable == _ENABLE_AFTER_PROBE_ARGUMENT or convert_parameter("enable", enable, bool)
         sets, now_ms = self._relay_sets(), wall_ms()
         selected_sets = sets if setid is None else {setid: sets.get(setid, [])}
         address = url.removeprefix("udp:")
-        entry = next(
-            (relay for relay in iter_media_relays(selected_sets) if relay.uri == address), None
-        )
+        entry = next((relay for relay in iter_media_relays(selected_sets) if relay.uri == address), None)
         if entry is None:
             raise CommandError(NOT_FOUND, "RTPEngine not found")
         if setid is None:
-            set_relay_enabled_in_all_sets(
-                sets, entry, is_enabled, self._cluster_wide_gateway_states, now_ms
-            )
+            set_relay_enabled_in_all_sets(sets, entry, is_enabled, self._cluster_wide_gateway_states, now_ms)
         else:
             set_relay_enabled(setid, entry, is_enabled, self._cluster_wide_gateway_states, now_ms)
         row = self._state_row(entry)
         if enable == _ENABLE_AFTER_PROBE_ARGUMENT:
             health.set_gateway_health(self._state_table, row, True, b"to be probed", now_ms)
         self._state_table.write_u32(
-            row,
-            IS_DISABLED_FIELD,
-            not is_relay_enabled_in_any_set(sets, entry, self._cluster_wide_gateway_states),
+            row, IS_DISABLED_FIELD, not is_relay_enabled_in_any_set(sets, entry, self._cluster_wide_gateway_states)
         )
         return "OK"
 
@@ -81,17 +64,13 @@ class MediaCommands(GatewayTableCommands):
         each instance are kept, as in OpenSIPS' `soft` reload.
         """
         if not self._process_context.config.media.table:
-            raise CommandError(
-                SERVER_ERROR, "[media] table is not set: reload the configuration instead"
-            )
+            raise CommandError(SERVER_ERROR, "[media] table is not set: reload the configuration instead")
         self._reload_tables()
         return "OK"
 
     def _relay_sets(self) -> MediaRelaySets:
         self._gateway_definitions.reload_if_changed(self._process_context.config.gateways)
-        return build_media_relay_sets(
-            self._process_context.config.media, self._gateway_definitions.data_from_database
-        )
+        return build_media_relay_sets(self._process_context.config.media, self._gateway_definitions.data_from_database)
 
     def _format_relay(self, set_id: int, index: int, entry: GatewayEntry) -> dict[str, Any]:
         row = self._state_row(entry)

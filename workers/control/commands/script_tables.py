@@ -5,12 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from proxy.script_tables.record import NEVER_EXPIRES, TableValue
-from proxy.script_tables.table import (
-    KeyValueTableContext,
-    ScriptTable,
-    decode_record_or_default,
-    validate_value,
-)
+from proxy.script_tables.table import KeyValueTableContext, ScriptTable, decode_record_or_default, validate_value
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
     INVALID_PARAMS,
@@ -41,11 +36,7 @@ class ScriptTableCommands(CommandGroup):
             tables = self._process_context.tables.script_tables
             return {
                 "Tables": [
-                    {
-                        "name": name,
-                        "records": tables[name].total_item_count,
-                        "capacity": table_settings.capacity,
-                    }
+                    {"name": name, "records": tables[name].total_item_count, "capacity": table_settings.capacity}
                     for name, table_settings in self._process_context.config.tables.items()
                 ]
             }
@@ -58,9 +49,7 @@ class ScriptTableCommands(CommandGroup):
                 listing.append(
                     {
                         "key": bytes_to_json_safe_str(record_key),
-                        **_format_value(
-                            value, record.unexpired_per_node_values(now_ms)[-1].expires_at_ms
-                        ),
+                        **_format_value(value, record.unexpired_per_node_values(now_ms)[-1].expires_at_ms),
                     }
                 )
         return {"Records": listing}
@@ -76,9 +65,7 @@ class ScriptTableCommands(CommandGroup):
 
     @runs_in_control_process
     @command
-    def table_set(
-        self, table: str, key: str, value: str | int, seconds: float | None = None
-    ) -> str:
+    def table_set(self, table: str, key: str, value: str | int, seconds: float | None = None) -> str:
         """Store a string or a JSON integer under a key in a shared table, for `seconds` or for the
         table's default lifetime.
         """
@@ -107,24 +94,13 @@ class ScriptTableCommands(CommandGroup):
         if settings is None:
             raise CommandError(NOT_FOUND, "Table not found", f"There is no [tables.{name}].")
         counters = process_context.tables.process_table.counters(process_context.process_table_row)
-        table_context = KeyValueTableContext(
-            process_context.config.node.id, self._clock, wall_ms, counters
-        )
-        return ScriptTable(
-            name, process_context.tables.script_tables[name], settings.seconds, table_context
-        )
+        table_context = KeyValueTableContext(process_context.config.node.id, self._clock, wall_ms, counters)
+        return ScriptTable(name, process_context.tables.script_tables[name], settings.seconds, table_context)
 
 
 def _format_value(value: TableValue, expires_at_ms: int) -> dict[str, Any]:
-    lifetime = (
-        {}
-        if expires_at_ms == NEVER_EXPIRES
-        else {"seconds": max(0, (expires_at_ms - wall_ms()) // 1_000)}
-    )
-    return {
-        "value": bytes_to_json_safe_str(value) if isinstance(value, bytes) else value,
-        **lifetime,
-    }
+    lifetime = {} if expires_at_ms == NEVER_EXPIRES else {"seconds": max(0, (expires_at_ms - wall_ms()) // 1_000)}
+    return {"value": bytes_to_json_safe_str(value) if isinstance(value, bytes) else value, **lifetime}
 
 
 def _to_bytes(value: str) -> bytes:

@@ -13,19 +13,10 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from workers.control.commands.cluster import ClusterCommands
-from workers.control.commands.command import (
-    NOT_FOUND,
-    CommandError,
-    CommandGroup,
-    command,
-)
+from workers.control.commands.command import NOT_FOUND, CommandError, CommandGroup, command
 from workers.control.commands.gateways import GatewayCommands
 from workers.control.commands.storage import DatabaseCommands
-from workers.control.health import (
-    HealthStatus,
-    collect_health_check_inputs,
-    evaluate_current_health,
-)
+from workers.control.health import HealthStatus, collect_health_check_inputs, evaluate_current_health
 from workers.runtime.child import ChildProcessContext
 
 _STATUS_NOT_READY: Final = -1
@@ -74,11 +65,7 @@ class StatusReportCommands(CommandGroup):
         if identifier.lower() == _WILDCARD_IDENTIFIER or (not identifier and len(parts) != 1):
             is_ready = all(part.status > 0 for part in parts)
             return _format_status(
-                StatusReportEntry(
-                    _WILDCARD_IDENTIFIER,
-                    _STATUS_READY if is_ready else _STATUS_NOT_READY,
-                    "aggregated",
-                )
+                StatusReportEntry(_WILDCARD_IDENTIFIER, _STATUS_READY if is_ready else _STATUS_NOT_READY, "aggregated")
             )
         return _format_status(_find_component_status(parts, identifier or parts[0].name))
 
@@ -91,25 +78,15 @@ class StatusReportCommands(CommandGroup):
     def sr_list_reports(self, group: str = "", identifier: str = "") -> list[dict[str, Any]]:
         """List the status events of all components, of one status group or of one component."""
         if identifier:
-            return _format_reports(
-                _find_component_status(self._component_statuses(group), identifier)
-            )
-        return self._format_group(
-            group, lambda part: {"Name": part.name, "Reports": _format_reports(part)}
-        )
+            return _format_reports(_find_component_status(self._component_statuses(group), identifier))
+        return self._format_group(group, lambda part: {"Name": part.name, "Reports": _format_reports(part)})
 
     @command
     def sr_list_identifiers(self, group: str = "") -> Any:
         """List the component names (identifiers) in all status groups or in one."""
         if group:
-            return {
-                "Group": group,
-                "Identifiers": [component.name for component in self._component_statuses(group)],
-            }
-        return [
-            self.sr_list_identifiers(status_reader)
-            for status_reader in self._status_function_by_group_name
-        ]
+            return {"Group": group, "Identifiers": [component.name for component in self._component_statuses(group)]}
+        return [self.sr_list_identifiers(status_reader) for status_reader in self._status_function_by_group_name]
 
     def _format_group(
         self, group: str, formatter: Callable[[StatusReportEntry], dict[str, Any]]
@@ -144,9 +121,7 @@ class StatusReportCommands(CommandGroup):
             (row.started_at, f"{row.role} started with PID {row.pid}")
             for row in self._process_context.tables.process_table.occupied_rows()
         )
-        yield StatusReportEntry(
-            "main", _OPENSIPS_STATUS_BY_HEALTH_STATUS[health.status], health.reason, start_events
-        )
+        yield StatusReportEntry("main", _OPENSIPS_STATUS_BY_HEALTH_STATUS[health.status], health.reason, start_events)
 
     def _gateway_statuses(self) -> Iterator[StatusReportEntry]:
         for gateway in GatewayCommands(self._process_context).gateway_list()["Gateways"]:
@@ -154,19 +129,13 @@ class StatusReportCommands(CommandGroup):
             is_ready = gateway["enabled"] and gateway["up"]
             details = state if gateway["enabled"] else "disabled by an operator"
             changes = ((gateway["since"], state),) if gateway["since"] else ()
-            yield StatusReportEntry(
-                gateway["name"], _STATUS_READY if is_ready else _STATUS_NOT_READY, details, changes
-            )
+            yield StatusReportEntry(gateway["name"], _STATUS_READY if is_ready else _STATUS_NOT_READY, details, changes)
 
     def _database_statuses(self) -> Iterator[StatusReportEntry]:
-        for index, database in enumerate(
-            DatabaseCommands(self._process_context).db_status()["databases"]
-        ):
+        for index, database in enumerate(DatabaseCommands(self._process_context).db_status()["databases"]):
             is_up = database["state"] == "up"
             details = database["url"] if is_up else f"{database['url']}: {database['error']}"
-            yield StatusReportEntry(
-                str(index), _STATUS_READY if is_up else _STATUS_NOT_READY, details
-            )
+            yield StatusReportEntry(str(index), _STATUS_READY if is_up else _STATUS_NOT_READY, details)
 
     def _cluster_statuses(self) -> Iterator[StatusReportEntry]:
         for cluster in ClusterCommands(self._process_context).cluster_status()["Clusters"]:

@@ -47,9 +47,7 @@ class DatabaseCommands(CommandGroup):
 
     @runs_in_control_process
     @command
-    def db_set(
-        self, set_index: int, db_url_index: int, may_use_db_flag: int, ignore_retries: int = 0
-    ) -> str:
+    def db_set(self, set_index: int, db_url_index: int, may_use_db_flag: int, ignore_retries: int = 0) -> str:
         """Disable (may_use_db_flag=0) or enable (1) a database. `ignore_retries=1` retries it
         immediately.
         """

@@ -11,18 +11,8 @@ import orjson
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import bounds
-from proxy.tracing.traces import (
-    CONFIG_FILE_TRACE_NAME,
-    STATUS_PAGE_AS_TRACE_DESTINATION,
-    Trace,
-    decode_traces,
-)
-from workers.control.commands.command import (
-    INVALID_PARAMS,
-    CommandError,
-    CommandGroup,
-    command,
-)
+from proxy.tracing.traces import CONFIG_FILE_TRACE_NAME, STATUS_PAGE_AS_TRACE_DESTINATION, Trace, decode_traces
+from workers.control.commands.command import INVALID_PARAMS, CommandError, CommandGroup, command
 from workers.settings.tracing import normalize_hep_collector
 from workers.system.wakeups import signal_eventfd
 
@@ -49,18 +39,13 @@ class TraceCommands(CommandGroup):
         }
         traces = self._traces()
         if id in {CONFIG_FILE_TRACE_NAME, *(trace.name for trace in traces)}:
-            raise CommandError(
-                _TRACE_COMMAND_ERROR_CODE, "Bad parameter value", "This id is in use."
-            )
+            raise CommandError(_TRACE_COMMAND_ERROR_CODE, "Bad parameter value", "This id is in use.")
         if len(traces) >= bounds.MAX_CONCURRENT_SIP_TRACES:
             raise CommandError(
-                _TRACE_COMMAND_ERROR_CODE,
-                f"The limit of {len(traces)} traces is reached: stop one with trace_stop",
+                _TRACE_COMMAND_ERROR_CODE, f"The limit of {len(traces)} traces is reached: stop one with trace_stop"
             )
         ends_at = int(time.time()) + self._process_context.config.trace.longest_seconds
-        self._send_to_tracer(
-            {"begin": {**new_trace, "ends_at": ends_at}}, lambda: self._find_trace(id) is not None
-        )
+        self._send_to_tracer({"begin": {**new_trace, "ends_at": ends_at}}, lambda: self._find_trace(id) is not None)
         return "OK"
 
     @command
@@ -68,9 +53,7 @@ class TraceCommands(CommandGroup):
         """Stop a trace that was started with trace_start."""
         trace = self._find_trace(id)
         if trace is None or not trace.ends_at:
-            raise CommandError(
-                _BAD_VALUE_ERROR_CODE, "Bad parameter value", "`trace` lists the traces."
-            )
+            raise CommandError(_BAD_VALUE_ERROR_CODE, "Bad parameter value", "`trace` lists the traces.")
         self._send_to_tracer({"end": id}, lambda: self._find_trace(id) is None)
         return "OK"
 
@@ -83,19 +66,11 @@ class TraceCommands(CommandGroup):
             return self._list_traces(id)
         hep_address = self._process_context.config.trace.hep
         if mode.lower() not in {"on", "off"} or id not in {"", CONFIG_FILE_TRACE_NAME}:
-            raise CommandError(
-                _TRACE_COMMAND_ERROR_CODE,
-                "Bad parameter value",
-                "trace mode should be 'on' or 'off'",
-            )
+            raise CommandError(_TRACE_COMMAND_ERROR_CODE, "Bad parameter value", "trace mode should be 'on' or 'off'")
         if hep_address is None:
-            raise CommandError(
-                _TRACE_COMMAND_ERROR_CODE, "[trace] hep is not set", "`trace_start` starts a trace."
-            )
+            raise CommandError(_TRACE_COMMAND_ERROR_CODE, "[trace] hep is not set", "`trace_start` starts a trace.")
         is_on = mode.lower() == "on"
-        self._send_to_tracer(
-            {"on": is_on}, lambda: (self._find_trace(CONFIG_FILE_TRACE_NAME) is not None) == is_on
-        )
+        self._send_to_tracer({"on": is_on}, lambda: (self._find_trace(CONFIG_FILE_TRACE_NAME) is not None) == is_on)
         return "OK"
 
     def _list_traces(self, name: str) -> dict[str, Any]:
@@ -103,16 +78,14 @@ class TraceCommands(CommandGroup):
         is_on = CONFIG_FILE_TRACE_NAME in traces
         hep_address = self._process_context.config.trace.hep
         if hep_address is not None and not is_on:
-            traces[CONFIG_FILE_TRACE_NAME] = _format_trace(
-                Trace(0, CONFIG_FILE_TRACE_NAME, hep_address)
-            ) | {"state": "off"}
+            traces[CONFIG_FILE_TRACE_NAME] = _format_trace(Trace(0, CONFIG_FILE_TRACE_NAME, hep_address)) | {
+                "state": "off"
+            }
         if not name:
             state = "on" if is_on else "off"
             return {"global": state, "trace destinations": [*traces.values()]}
         if name not in traces:
-            raise CommandError(
-                _BAD_VALUE_ERROR_CODE, "Bad trace id value", "`trace` lists the traces."
-            )
+            raise CommandError(_BAD_VALUE_ERROR_CODE, "Bad trace id value", "`trace` lists the traces.")
         return {"trace destinations": [traces[name]]}
 
     def _traces(self) -> list[Trace]:
@@ -159,9 +132,7 @@ def _parse_collector_uri(uri: str) -> str:
     options = dict(param.strip().lower().partition("=")[::2] for param in params)
     try:
         if scheme.lower() != "hep" or options.get("version", "3") != "3":
-            raise ValueError(
-                "must have the form hep:192.0.2.70:9060;transport=tcp and use HEP version 3"
-            )
+            raise ValueError("must have the form hep:192.0.2.70:9060;transport=tcp and use HEP version 3")
         return normalize_hep_collector(f"{options.get('transport', 'udp')}:{address}")
     except ValueError as error:
         raise CommandError(INVALID_PARAMS, f"Invalid params: uri {error}") from None
@@ -174,13 +145,9 @@ def _parse_filters(filters: list[str]) -> dict[str, str]:
         name, _, value = item.partition("=")
         name = name.strip().lower()
         if name not in _TRACE_FILTER_NAMES:
-            raise CommandError(
-                INVALID_PARAMS, f"Invalid params: filter takes {', '.join(_TRACE_FILTER_NAMES)}"
-            )
+            raise CommandError(INVALID_PARAMS, f"Invalid params: filter takes {', '.join(_TRACE_FILTER_NAMES)}")
         if value:
-            values[name] = (
-                _parse_ip_filter(value) if name == "ip" else _parse_party_filter(name, value)
-            )
+            values[name] = _parse_ip_filter(value) if name == "ip" else _parse_party_filter(name, value)
     return values
 
 
@@ -189,9 +156,7 @@ def _parse_ip_filter(value: str) -> str:
     try:
         return str(ipaddress.ip_address(value.strip("[]"))).partition("%")[0]
     except ValueError:
-        raise CommandError(
-            INVALID_PARAMS, "Invalid params: filter ip is not an IP address"
-        ) from None
+        raise CommandError(INVALID_PARAMS, "Invalid params: filter ip is not an IP address") from None
 
 
 def _parse_party_filter(name: str, value: str) -> str:

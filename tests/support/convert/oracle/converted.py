@@ -8,13 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from converter.compare.message_diff import find_differences, format_messages_of_scenario_step
-from converter.compare.scenarios import (
-    TEST_USER_PASSWORD,
-    CapturedMessage,
-    ScenarioPlayer,
-    ScenarioStep,
-    TransportFlow,
-)
+from converter.compare.scenarios import TEST_USER_PASSWORD, CapturedMessage, ScenarioPlayer, ScenarioStep, TransportFlow
 from converter.conversion import ConversionResult
 from converter.output.report import VERDICT_NEEDS_DECISION
 from proxy.constants import TRANSPORT_NAMES
@@ -71,9 +65,7 @@ def convert_case(case: Case, directory: Path) -> ConversionResult:
 
 def list_decisions(made: ConversionResult) -> list[str]:
     """Return the report's lines that need a decision."""
-    rows = [
-        each for each in made.line_reports if each.report_entry.verdict == VERDICT_NEEDS_DECISION
-    ]
+    rows = [each for each in made.line_reports if each.report_entry.verdict == VERDICT_NEEDS_DECISION]
     return [f"{each.source_line.text.strip()}  <- {each.report_entry.explanation}" for each in rows]
 
 
@@ -93,17 +85,13 @@ def _build_kit(case: Case, directory: Path) -> PolicyKit:
     if sets:  # the kit's own argument for them would also enable dialog tracking
         FakeGateways(kit.world, sets, {})
     kit.database.connection = database
-    for group, ip, mask, port, tag in database.execute(
-        "SELECT grp, ip_addr, mask, port, tag FROM address"
-    ):
+    for group, ip, mask, port, tag in database.execute("SELECT grp, ip_addr, mask, port, tag FROM address"):
         kit.add_address(group, f"{ip}/{mask}", info=tag or "", port=port)
     for plan, match, replacement, attrs in database.execute(
         "SELECT dpid, match_exp, repl_exp, attrs FROM dialplan ORDER BY pr"
     ):
         kit.add_rule(match, replacement, plan=plan, attrs=attrs)
-    for row in database.execute(
-        "SELECT alias_username, alias_domain, username, domain FROM dbaliases"
-    ):
+    for row in database.execute("SELECT alias_username, alias_domain, username, domain FROM dbaliases"):
         kit.users.aliases["sip:{}@{}".format(*row)] = "sip:{}@{}".format(*row[2:])
     return kit
 
@@ -135,9 +123,4 @@ def compare_case(case: Case, directory: Path, expected: list[list[ScenarioStep]]
 
 def format_steps(scenarios: list[list[ScenarioStep]]) -> str:
     """Return all compared lines of the messages that a server sent."""
-    return "\n".join(
-        line
-        for steps in scenarios
-        for step in steps
-        for line in format_messages_of_scenario_step(step)
-    )
+    return "\n".join(line for steps in scenarios for step in steps for line in format_messages_of_scenario_step(step))

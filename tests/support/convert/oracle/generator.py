@@ -68,18 +68,8 @@ ACTIONS = {
         'append_to_reply("X-M: <V>\\r\\n");',
         'append_to_reply("X-M: <" + V + ">\\r\\n");',
     ),
-    "failure": (
-        'append_hf("X-M: $T_reply_code\\r\\n");',
-        *ANYWHERE,
-        *ON_REQUESTS,
-        *BEFORE_RELAY[1:],
-    ),
-    "branch": (
-        *BRANCH_FLAG,
-        *ANYWHERE,
-        *ON_REQUESTS[:2],
-        ON_REQUESTS[4],
-    ),
+    "failure": ('append_hf("X-M: $T_reply_code\\r\\n");', *ANYWHERE, *ON_REQUESTS, *BEFORE_RELAY[1:]),
+    "branch": (*BRANCH_FLAG, *ANYWHERE, *ON_REQUESTS[:2], ON_REQUESTS[4]),
     "reply": ('append_hf("X-M: $rs <$avp(x)>\\r\\n");', 'remove_hf("X-N");', "setflag(N);"),
 }
 ENDS = {
@@ -169,9 +159,7 @@ class ScriptGenerator:
             yield f"$var(e) = {self.expression()}; " + self.fill((SHOW_EXPRESSION,))
         elif form == "call" and self.callable and kind == "request":
             yield f"route({self.random.choice(self.callable)});"
-            yield self.fill(
-                ('if ($rc == N) append_hf("X-M: rc\\r\\n");', "$var(a) = $rc;", "$var(z) = 0;")
-            )
+            yield self.fill(('if ($rc == N) append_hf("X-M: rc\\r\\n");', "$var(a) = $rc;", "$var(z) = 0;"))
         elif form == "while" and kind != "reply":
             yield self.fill(('while ($var(a) < N) { $var(a) = $var(a) + 1; $avp(x) = "xN"; }',))
         elif form == "switch" and depth and kind != "reply":
@@ -212,17 +200,10 @@ class ScriptGenerator:
             # $var belongs to the process, so these routes cannot rely on its earlier value.
             body = [RESET, *self.block(kind, 1, ENDS[kind])]
             body = [
-                each.replace(
-                    't_on_failure("F2");',
-                    "$var(z) = 0;" if "F2" in title else 't_on_failure("F2");',
-                )
+                each.replace('t_on_failure("F2");', "$var(z) = 0;" if "F2" in title else 't_on_failure("F2");')
                 for each in body
             ]
-            routes += [
-                f"{title} {{",
-                *body,
-                f"{self.fill(ENDS[kind][:3]) if kind == 'failure' else 'exit;'} }}",
-            ]
+            routes += [f"{title} {{", *body, f"{self.fill(ENDS[kind][:3]) if kind == 'failure' else 'exit;'} }}"]
         return out + routes
 
 
@@ -236,14 +217,10 @@ def generate_script(seed: int, program: str) -> list[str]:
     return text.split("\n")
 
 
-def compare_scripts(
-    scripts: list[list[str]], program: str, directory: Path
-) -> list[tuple[str, list[str]]]:
+def compare_scripts(scripts: list[list[str]], program: str, directory: Path) -> list[tuple[str, list[str]]]:
     """Return "same", "reported", "differs" or "invalid" for each script, with the details."""
     text = "".join("\n".join([f"== {program}{n}", *each, ""]) for n, each in enumerate(scripts))
-    cases = parse_cases(
-        re.sub(r"{\n(?=})", "{ $var(z) = 0;\n", text)
-    )  # Kamailio rejects an empty block
+    cases = parse_cases(re.sub(r"{\n(?=})", "{ $var(z) = 0;\n", text))  # Kamailio rejects an empty block
     expected, results = play_to_original(cases, directory), []
     for case in cases:
         if isinstance(steps := expected[case.name], str):
@@ -305,21 +282,13 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         results = compare_scripts(scripts, program, Path(name))
         print(dict(Counter(verdict for verdict, _ in results)))
-        reasons = Counter(
-            found[0].rpartition("<-")[2] for v, found in results if v in ("reported", "invalid")
-        )
+        reasons = Counter(found[0].rpartition("<-")[2] for v, found in results if v in ("reported", "invalid"))
         print(*(f"# {number} x {reason}" for reason, number in reasons.most_common(10)), sep="\n")
         differing = [n for n, (verdict, _) in enumerate(results) if verdict == "differs"]
         print("# seeds that differ:", *(seeds[n] for n in differing), flush=True)
         for n in differing[:limit]:
             lines, details = reduce_script(scripts[n], program, Path(name))
-            print(
-                f"\n== seed {seeds[n]}",
-                *lines,
-                *(f"# {detail}" for detail in details),
-                sep="\n",
-                flush=True,
-            )
+            print(f"\n== seed {seeds[n]}", *lines, *(f"# {detail}" for detail in details), sep="\n", flush=True)
     sys.exit(bool(differing))
 
 

@@ -11,22 +11,9 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from converter.compare.comparison import (
-    SERVER_COMMAND_ARGUMENTS,
-    find_opensips_modules,
-    find_peer_addresses,
-)
-from converter.compare.isolated_network import (
-    SimulatedPeerSockets,
-    run_isolated,
-    running_server,
-)
-from converter.compare.scenarios import (
-    PHONE_HOSTS,
-    CapturedMessage,
-    ScenarioPlayer,
-    ScenarioStep,
-)
+from converter.compare.comparison import SERVER_COMMAND_ARGUMENTS, find_opensips_modules, find_peer_addresses
+from converter.compare.isolated_network import SimulatedPeerSockets, run_isolated, running_server
+from converter.compare.scenarios import PHONE_HOSTS, CapturedMessage, ScenarioPlayer, ScenarioStep
 from proxy.errors import SipherdError
 from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, MAIN_ROUTE, SERVER, Case
 
@@ -70,14 +57,8 @@ def _find(pattern: str) -> list[Path]:
 
 def fill_database(database: sqlite3.Connection, case: Case) -> None:
     """Create Kamailio's tables, the test users and the rows of a case."""
-    files = (
-        _find(f"usr/share/kamailio/db_sqlite/{each}-create.sql")[0] for each in SCHEMAS.split()
-    )
-    statements = [
-        *(each.read_text() for each in files),
-        USERS,
-        *case.files.get("sql", "").split("\n"),
-    ]
+    files = (_find(f"usr/share/kamailio/db_sqlite/{each}-create.sql")[0] for each in SCHEMAS.split())
+    statements = [*(each.read_text() for each in files), USERS, *case.files.get("sql", "").split("\n")]
     database.executescript(";".join(["BEGIN", *statements, "COMMIT"]))
 
 
@@ -144,11 +125,7 @@ def _play_group(cases: list[Case], directory: Path) -> Results:
         with closing(sqlite3.connect(database)) as connection:
             fill_database(connection, first)
     script = first.head.replace(DATABASE_URL, f"sqlite:///{database}") + _combine(cases)
-    words = (
-        SERVER_COMMAND_ARGUMENTS[first.program]
-        .replace("-m 64", "-m 16")
-        .format(file=file, folder=directory)
-    )
+    words = SERVER_COMMAND_ARGUMENTS[first.program].replace("-m 64", "-m 16").format(file=file, folder=directory)
     command = [first.program, *words.split()]
     if first.program == "kamailio":
         command += ["-L", ":".join(map(str, _find("usr/lib/*/kamailio/modules")))]

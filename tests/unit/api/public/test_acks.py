@@ -21,9 +21,7 @@ POLICY = """
 BOBS_ADDRESS, PBX = "192.0.2.2:5060", "192.0.2.60:5060"
 
 
-def make_kit(
-    directory, on_ack="request.relay()", on_invite="request.record_route()", acks=True, **options
-):
+def make_kit(directory, on_ack="request.relay()", on_invite="request.record_route()", acks=True, **options):
     policy = POLICY.format(acks=acks, on_ack=on_ack, on_invite=on_invite)
     return kit_for(directory, policy, **options)
 
@@ -58,9 +56,7 @@ def send_ack(kit, **headers):
 def test_ack_goes_only_where_the_policy_relays_it(tmp_path, on_ack, destinations):
     kit = make_kit(tmp_path, on_ack, names={"pbx.example": [PBX]}, gateways=CARRIERS)
     sent = acknowledge_call(kit) + kit.advance(5)
-    assert [(each.line[:3], each.destination) for each in sent] == [
-        ("ACK", each) for each in destinations
-    ]
+    assert [(each.line[:3], each.destination) for each in sent] == [("ACK", each) for each in destinations]
     assert kit.count("sipherd:policy_errors") == 0
     assert kit.count("core:drop_requests") == (not destinations)
 
@@ -75,10 +71,7 @@ def test_ack_goes_only_where_the_policy_relays_it(tmp_path, on_ack, destinations
     ],
 )
 def test_plain_relay_sends_the_same_ack_as_the_core(tmp_path, on_invite, profiles):
-    kits = [
-        make_kit(tmp_path, on_invite=on_invite, acks=acks, profiles=profiles)
-        for acks in (False, True)
-    ]
+    kits = [make_kit(tmp_path, on_invite=on_invite, acks=acks, profiles=profiles) for acks in (False, True)]
     (by_core,), (by_policy,) = map(acknowledge_call, kits)
     assert (by_policy.data, by_policy.to) == (by_core.data, by_core.to)
     assert ["ack {" in " ".join(kit.log) for kit in kits] == [False, True]

@@ -5,13 +5,7 @@ import textwrap
 import pytest
 
 from sipherd.testing import PolicyKit
-from tests.support.decorated_policies import (
-    BOB,
-    REFERENCE_POLICY,
-    invite_handler,
-    logged,
-    write_policy,
-)
+from tests.support.decorated_policies import BOB, REFERENCE_POLICY, invite_handler, logged, write_policy
 from workers.settings.policy_script import compile_script, load_policy
 from workers.settings.script_lint import lint_script, script_config_warnings
 from workers.settings.sections import Config
@@ -49,9 +43,7 @@ def test_reference_policy_has_no_findings(tmp_path):
 )
 def test_error_is_reported_with_its_line(tmp_path, statement, message):
     reported = findings(write_policy(tmp_path, invite_handler(statement)), Config())
-    assert [finding for finding in reported if finding.startswith("4: ") and message in finding], (
-        reported
-    )
+    assert [finding for finding in reported if finding.startswith("4: ") and message in finding], reported
 
 
 def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
@@ -66,11 +58,7 @@ def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
             a.pipe("x")
     """
     reported = findings(write_policy(tmp_path, textwrap.dedent(source) + invite_handler("pass")))
-    assert [finding[:2] for finding in reported if "has no attribute" in finding] == [
-        "4:",
-        "7:",
-        "9:",
-    ]
+    assert [finding[:2] for finding in reported if "has no attribute" in finding] == ["4:", "7:", "9:"]
 
 
 @pytest.mark.parametrize(
@@ -125,8 +113,7 @@ def test_bytes_mixed_with_text_are_reported_by_check_and_by_the_kit(tmp_path, ex
 
 
 @pytest.mark.parametrize(
-    "expression",
-    ["user in RAW", 'f"{user!r} {user.decode()}"', 'b"%b" % user', 'str(user, "utf-8")', "7 % 2"],
+    "expression", ["user in RAW", 'f"{user!r} {user.decode()}"', 'b"%b" % user', 'str(user, "utf-8")', "7 % 2"]
 )
 def test_correct_use_of_bytes_is_not_reported(tmp_path, expression):
     path = first_api_policy(tmp_path, expression)

@@ -83,9 +83,7 @@ def test_forged_dialogs_preloaded_routes_and_exhausted_hops_are_rejected(tmp_pat
         ({"Route": THIRD_PARTY}, 403),
         ({"Max-Forwards": "0"}, 483),
     ):
-        assert [
-            datagram.message.status for datagram in kit.request("INVITE", BOB, headers=headers)
-        ] == [status]
+        assert [datagram.message.status for datagram in kit.request("INVITE", BOB, headers=headers)] == [status]
     assert logged(kit) == []
 
 
@@ -254,14 +252,7 @@ def test_exception_in_a_library_is_logged_with_the_policys_line(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "call",
-    [
-        "authorize()",
-        "relay_to('carriers')",
-        "unpark('701')",
-        "accept_subscription()",
-        "sql_query('SELECT 1')",
-    ],
+    "call", ["authorize()", "relay_to('carriers')", "unpark('701')", "accept_subscription()", "sql_query('SELECT 1')"]
 )
 def test_missing_await_fails_the_request(tmp_path, call):
     body = f"if request.{call}:\n    request.relay(request.lookup())"
@@ -279,9 +270,7 @@ def test_transfer_with_options_also_enters_the_invite_handler(tmp_path):
     kit = kit_for(tmp_path, REFERENCE_POLICY, handler, users={"alice": "pw"}, gateways=CARRIERS)
     _, answer = answered_call(kit, password="pw")
     sent = lines(refer(kit, answer, NUMBER, password="pw") + kit.advance(0))
-    assert {"202 Accepted", "BYE sip:alice@192.0.2.1:5060", "INVITE sip:+4930123@192.0.2.50"} == {
-        *sent
-    }
+    assert {"202 Accepted", "BYE sip:alice@192.0.2.1:5060", "INVITE sip:+4930123@192.0.2.50"} == {*sent}
     assert kit.log == []
 
 

@@ -35,12 +35,7 @@ def test_round_robin_follows_the_weights(tmp_path):
 
 @pytest.mark.parametrize(
     ("weights", "first_gateways"),
-    [
-        ((50, 50), "abababab"),
-        ((9, 9, 9), "abcabcab"),
-        ((20, 0, 60), "acccaccc"),
-        ((30, 20), "aababaab"),
-    ],
+    [((50, 50), "abababab"), ((9, 9, 9), "abcabcab"), ((20, 0, 60), "acccaccc"), ((30, 20), "aababaab")],
 )
 def test_round_robin_spreads_each_gateways_turns(tmp_path, weights, first_gateways):
     members = {

@@ -3,15 +3,7 @@
 import pytest
 
 import sipherd
-from tests.support.decorated_policies import (
-    BOB,
-    BOBS_PHONE,
-    CARRIERS,
-    invite_handler,
-    kit_for,
-    lines,
-    logged,
-)
+from tests.support.decorated_policies import BOB, BOBS_PHONE, CARRIERS, invite_handler, kit_for, lines, logged
 
 TO_PHONES = "request.relay(request.lookup())"
 SDP_TYPE = {"Content-Type": "application/sdp"}
@@ -124,9 +116,7 @@ def test_sdp_edits_change_only_the_sdp(tmp_path, edit, result, forwarded, is_mul
     kit = kit_for(tmp_path, invite_handler(body))
     frame, headers = "{}", SDP_TYPE
     if is_multipart:
-        frame = (
-            "--b\r\nContent-Type: application/sdp\r\n\r\n{}\r\n--b\r\n\r\nm=video 1\r\n--b--\r\n"
-        )
+        frame = "--b\r\nContent-Type: application/sdp\r\n\r\n{}\r\n--b\r\n\r\nm=video 1\r\n--b--\r\n"
         headers = {"Content-Type": "multipart/mixed;boundary=b"}
     invite = kit.request("INVITE", BOB, headers=headers, body=frame.format(OFFER))[-1]
     assert invite.body.decode() == frame.format(forwarded)
@@ -246,11 +236,7 @@ def test_reply_handler_sees_the_source_and_changes_status_and_sdp(tmp_path, mode
     assert kit.world.script.uses_topology_hiding == bool(mode)
     invite = kit.request("INVITE", BOB)[-1]
     (ringing,) = kit.answer(invite, 183, headers=SDP_TYPE, body=OFFER)
-    assert (ringing.line, ringing.body, ringing.header("Content-Type")) == (
-        "180 Ringing",
-        b"",
-        None,
-    )
+    assert (ringing.line, ringing.body, ringing.header("Content-Type")) == ("180 Ringing", b"", None)
     (answer,) = kit.answer(invite, 200, headers=SDP_TYPE, body=OFFER)
     assert b"RTP/AVP 8 0 11\r\n" in answer.body
     declined = kit.answer(kit.request("INVITE", BOB)[-1], 603)[-1]
@@ -303,9 +289,7 @@ def test_start_timer_event_and_password_handlers_get_a_server(tmp_path):
     """
     calls = invite_handler("if await request.authorize():\n    request.reply(404)")
     kit = kit_for(tmp_path, handlers, calls)
-    kit.database.script(
-        "CREATE TABLE t (a, b, c, d, e); INSERT INTO t VALUES ('7', 7, .5, x'ff', NULL)"
-    )
+    kit.database.script("CREATE TABLE t (a, b, c, d, e); INSERT INTO t VALUES ('7', 7, .5, x'ff', NULL)")
     kit.advance(2)
     assert logged(kit) == [
         {"row": {"a": "7", "b": 7, "c": 0.5, "d": b"\xff", "e": None}},
@@ -334,10 +318,7 @@ def test_start_timer_event_and_password_handlers_get_a_server(tmp_path):
         ("(r.ban('198.51.100.1', 9), r.count('n'))", (True, None)),
         ("(r.create_dialog('B', timeout=9), r.dialog.call_id)", (True, "kit-2")),
         ("(r.join_profile('p', 'v'), r.profile_size('p'))", (True, 1)),
-        (
-            "(r.leave_profile('p', 'v'), r.fix_route(), r.peer_supports('INFO'))",
-            (False, False, True),
-        ),
+        ("(r.leave_profile('p', 'v'), r.fix_route(), r.peer_supports('INFO'))", (False, False, True)),
         ("(await r.sql_execute('INSERT INTO t VALUES (:a)', a='ä')).count", 1),
         ("(await r.http_post('http://192.0.2.80/', 'a')).status", 204),
         ("(await r.send_request('MESSAGE', 'sip:carol@example.com')).status", 480),

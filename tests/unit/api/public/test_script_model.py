@@ -140,10 +140,7 @@ def test_authorize_with_a_password_ignores_the_subscriber_table(tmp_path, expect
 
 
 TWO_GATEWAYS = {
-    "carriers": {
-        "order": "listed",
-        "members": {"a": {"uri": "sip:192.0.2.50"}, "b": {"uri": "sip:192.0.2.51:5070"}},
-    }
+    "carriers": {"order": "listed", "members": {"a": {"uri": "sip:192.0.2.50"}, "b": {"uri": "sip:192.0.2.51:5070"}}}
 }
 
 
@@ -185,10 +182,7 @@ def test_selected_gateways_leave_out_one_that_is_down(tmp_path):
     kit = kit_for(tmp_path, invite_handler(body), gateways=TWO_GATEWAYS)
     kit.gateway("a", up=False)
     kit.request("INVITE", BOB)
-    assert [fields["names"] for fields in logged(kit)] == [
-        ["b"],
-        ["b", "b", "None", "None", "None"],
-    ]
+    assert [fields["names"] for fields in logged(kit)] == [["b"], ["b", "b", "None", "None", "None"]]
 
 
 def test_undone_header_changes_move_to_one_target(tmp_path):
@@ -214,9 +208,7 @@ def test_removed_routes_are_not_followed_or_forwarded(tmp_path):
             request.remove_routes()
             request.relay(request.lookup())
     """
-    sent = kit_for(tmp_path, source).request(
-        "MESSAGE", BOB, headers={"Route": "<sip:192.0.2.9;lr>"}
-    )
+    sent = kit_for(tmp_path, source).request("MESSAGE", BOB, headers={"Route": "<sip:192.0.2.9;lr>"})
     assert sent[-1].destination == BOBS_PHONE
     assert not sent[-1].header("Route")
 
@@ -227,9 +219,7 @@ def test_timeout_counts_from_the_answer_or_from_now(tmp_path):
         async def top_up(request):
             request.dialog.set_timeout(100)
     """
-    body = (
-        "request.create_dialog()\nrequest.dialog.set_timeout(30)\nrequest.relay(request.lookup())"
-    )
+    body = "request.create_dialog()\nrequest.dialog.set_timeout(30)\nrequest.relay(request.lookup())"
     kit = kit_for(tmp_path, invite_handler(body), prepaid, profiles=["caller"])
     invite = kit.request("INVITE", BOB)[-1]
     kit.answer(invite, 180)
@@ -260,13 +250,9 @@ def test_timeout_tells_whether_the_next_hop_responded_at_all(tmp_path, is_trying
     assert logged(kit) == [{"status": 408, "alive": is_trying}]
 
 
-@pytest.mark.parametrize(
-    ("statement", "status"), [("pass", "404"), ("request.discard_failures()", "500")]
-)
+@pytest.mark.parametrize(("statement", "status"), [("pass", "404"), ("request.discard_failures()", "500")])
 def test_caller_gets_the_last_failure_once_earlier_ones_are_discarded(tmp_path, statement, status):
-    body = (
-        f'await request.relay("sip:192.0.2.7")\n{statement}\nawait request.relay("sip:192.0.2.8")'
-    )
+    body = f'await request.relay("sip:192.0.2.7")\n{statement}\nawait request.relay("sip:192.0.2.8")'
     kit = kit_for(tmp_path, invite_handler(body))
     second = kit.answer(kit.request("INVITE", BOB)[-1], 404)[-1]
     assert kit.answer(second, 500)[-1].line.startswith(status)

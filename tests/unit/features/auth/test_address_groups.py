@@ -52,20 +52,14 @@ def info(groups: AddressGroups, *options: object) -> str | None:
 )
 def test_ipv4_and_ipv6_entries_coexist(ip, group):
     groups, rest = AddressGroups(), [b"0", b"any", None, None]
-    groups.replace_entries(
-        [[b"1", b"192.0.2.0", b"24", *rest], [b"2", b"2001:db8::", b"64", *rest]]
-    )
+    groups.replace_entries([[b"1", b"192.0.2.0", b"24", *rest], [b"2", b"2001:db8::", b"64", *rest]])
     assert groups.group_id_for_address(parse_address(ip.encode(), 5060)) == group
 
 
 def test_port_selects_group_among_rows_of_one_address():
     address_groups = AddressGroups()
-    address_groups.replace_entries(
-        [b"%d" % n, b"192.0.2.7", None, b"506%d" % n, None, None, None] for n in range(4)
-    )
-    assert [
-        address_groups.group_id_for_address(parse_address(b"192.0.2.7", 5060 + n)) for n in range(5)
-    ] == [
+    address_groups.replace_entries([b"%d" % n, b"192.0.2.7", None, b"506%d" % n, None, None, None] for n in range(4))
+    assert [address_groups.group_id_for_address(parse_address(b"192.0.2.7", 5060 + n)) for n in range(5)] == [
         0,
         1,
         2,
@@ -76,9 +70,7 @@ def test_port_selects_group_among_rows_of_one_address():
 
 def test_row_may_name_any_transport():
     names, address_groups = ["udp", "tcp", "tls", "sctp", "ws", "wss"], AddressGroups()
-    address_groups.replace_entries(
-        [b"1", b"::1", None, None, name.encode(), None, name.encode()] for name in names
-    )
+    address_groups.replace_entries([b"1", b"::1", None, None, name.encode(), None, name.encode()] for name in names)
     assert [info(address_groups, 1, "::1", 0, name) for name in names] == names
 
 
@@ -93,18 +85,8 @@ def test_only_first_20_bad_rows_are_reported():
 
 def test_empty_columns_get_defaults_and_first_duplicate_wins():
     address_groups, ip = AddressGroups(), b"2001:db8::7"
-    address_groups.replace_entries(
-        [[None, ip, None, None, None, b"A*", b"B\xf6b"], [b"2", ip, *[b""] * 5]]
-    )
-    assert address_groups.find_matching_entry(2, "2001:db8::7") == (
-        0,
-        "2001:db8::7",
-        128,
-        0,
-        "any",
-        "A*",
-        "B\\xf6b",
-    )
+    address_groups.replace_entries([[None, ip, None, None, None, b"A*", b"B\xf6b"], [b"2", ip, *[b""] * 5]])
+    assert address_groups.find_matching_entry(2, "2001:db8::7") == (0, "2001:db8::7", 128, 0, "any", "A*", "B\\xf6b")
 
 
 def test_check_address(groups):
@@ -177,11 +159,7 @@ def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
         groups.group_id_for_address(parse_address(b"192.0.2.7", 5060)),
         len(groups.entries),
         groups.bad_row_count,
-    ) == (
-        -1,
-        900,
-        0,
-    )
+    ) == (-1, 900, 0)
 
 
 def test_get_source_group(groups):
@@ -198,9 +176,7 @@ def test_source_group_and_check_source_address_in_policy(tmp_path):
     received = Request(node.worker, request(), CALLER, 0)
     assert received.source_group == -1
     assert received.check_source_address(0) is None
-    node.worker.features[AddressGroups].replace_entries(
-        [[b"8", CALLER.host, b"32", b"0", b"udp", None, b"trunk"]]
-    )
+    node.worker.features[AddressGroups].replace_entries([[b"8", CALLER.host, b"32", b"0", b"udp", None, b"trunk"]])
     assert received.source_group == 8
     entry = received.check_source_address(8)
     assert entry is not None

@@ -69,9 +69,7 @@ def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> 
     alice = Phone(AuthWorld(tmp_path, algorithms=(algorithm,), qop=qop), b"alice", b"wonderland")
     (challenge,) = alice.request_challenges()
     assert challenge.algorithm == ALGORITHM_NAME_BY_ID[algorithm]
-    wrong = Phone(alice.world, b"alice", b"wonderbread").authorization(
-        challenge, qop=qop, body=b"x"
-    )
+    wrong = Phone(alice.world, b"alice", b"wonderbread").authorization(challenge, qop=qop, body=b"x")
     assert alice.send(headers=wrong, body=b"x")[0].status == 401
     right = alice.authorization(challenge, qop=qop, body=b"x")
     if qop == b"auth-int":
@@ -98,9 +96,7 @@ def test_unknown_user_and_wrong_password_are_indistinguishable(world: AuthWorld)
     assert world.count("sipherd:auth_wrong") == 4
 
 
-def test_new_password_and_new_user_take_effect_within_seconds(
-    world: AuthWorld, alice: Phone
-) -> None:
+def test_new_password_and_new_user_take_effect_within_seconds(world: AuthWorld, alice: Phone) -> None:
     assert alice.register() == 200
     carol = Phone(world, b"carol", b"christmas")
     assert carol.register() == 401
@@ -127,16 +123,12 @@ def test_password_guessing_causes_limited_database_queries(world: AuthWorld, ali
 
 def test_failed_authentication_is_logged(world: AuthWorld) -> None:
     reported: list[str] = []
-    world.worker.features[PolicyServices].bans = SimpleNamespace(
-        count_wrong_password=reported.append
-    )
+    world.worker.features[PolicyServices].bans = SimpleNamespace(count_wrong_password=reported.append)
     for user in (b"alice", b"Nobody"):
         assert Phone(world, user, b"guess").register() == 401
     guesser = Phone(world, b"alice", b"guess")
     guesser.call_id = b"another"
-    elsewhere = guesser.authorization(
-        guesser.request_challenges()[0], username=b'"alice@else.example"'
-    )
+    elsewhere = guesser.authorization(guesser.request_challenges()[0], username=b'"alice@else.example"')
     assert guesser.send(headers=elsewhere)[0].status == 401
     logged = [fields for _, event, fields in world.log.events if event == "login refused"]
     context = {"source": PHONE.host, "realm": b"example.com"}
@@ -156,12 +148,7 @@ def test_forbidden_relay_attempt_is_logged(world: AuthWorld) -> None:
     assert world.log.events[-1] == (
         "warning",
         "request refused",
-        {
-            "source": PHONE.host,
-            "reason": b"Relay Forbidden",
-            "method": "MESSAGE",
-            "user": b"sip:mallory@evil.example",
-        },
+        {"source": PHONE.host, "reason": b"Relay Forbidden", "method": "MESSAGE", "user": b"sip:mallory@evil.example"},
     )
 
 
@@ -184,9 +171,7 @@ BOTH, OLD = (MD5, SHA_256), b"baresip v1.0.0 (x86_64/linux)"
         (BOTH, b"webaresip v1.0.0", [b"SHA-256", b"MD5"]),
     ],
 )
-def test_user_agents_that_fail_on_sha256_are_offered_md5_only(
-    tmp_path, configured, agent, algorithms
-):
+def test_user_agents_that_fail_on_sha256_are_offered_md5_only(tmp_path, configured, agent, algorithms):
     alice = Phone(AuthWorld(tmp_path, algorithms=configured), b"alice", b"wonderland")
     challenges = alice.request_challenges(headers=b"User-Agent: %b\r\n" % agent)
     assert [challenge.algorithm for challenge in challenges] == algorithms
@@ -253,9 +238,7 @@ def test_nonce_counted_by_another_node_is_stale(world: AuthWorld, alice: Phone) 
 
 def test_nonce_can_be_bound_to_source_ip(world: AuthWorld, alice: Phone) -> None:
     """The source port may differ, because a NAT can change it."""
-    world.nonces = DigestNonceIssuer(
-        SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True
-    )
+    world.nonces = DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
     world.start_worker()
     challenge = alice.request_challenges()[0]
     for nc, (source, status) in enumerate((("203.0.113.7:9", 200), ("203.0.113.8:5060", 401)), 1):
@@ -278,10 +261,7 @@ def test_forged_nonce_gets_new_challenge(world: AuthWorld, alice: Phone) -> None
     challenge = alice.request_challenges()[0]
     for forged in (b"f" + challenge.nonce[1:], challenge.nonce[:-1], b""):
         (response,) = alice.send(headers=alice.authorization(challenge._replace(nonce=forged)))
-        assert (response.status, [offer.stale for offer in challenges(response)]) == (
-            401,
-            [False] * 2,
-        )
+        assert (response.status, [offer.stale for offer in challenges(response)]) == (401, [False] * 2)
     assert world.database.queries == []  # no database query without a valid nonce
 
 
@@ -289,10 +269,7 @@ def test_failed_invite_authentication_gets_407_again(world: AuthWorld, alice: Ph
     sha, md5 = alice.request_challenges(INVITE, uri=BOB)
     right = alice.authorization(sha, INVITE, target=BOB)
     assert alice.send(INVITE, right, uri=BOB)[-1].status == 404
-    wrong = [
-        Phone(world, b"alice", b"x").authorization(challenge, INVITE, target=BOB)
-        for challenge in (sha, md5)
-    ]
+    wrong = [Phone(world, b"alice", b"x").authorization(challenge, INVITE, target=BOB) for challenge in (sha, md5)]
     forged = alice.authorization(sha._replace(nonce=b"1"), INVITE, target=BOB)
     for seconds, line in ((0, right), (0, wrong[0]), (0, wrong[1]), (0, forged), (301, right)):
         world.wait(seconds)
@@ -301,9 +278,7 @@ def test_failed_invite_authentication_gets_407_again(world: AuthWorld, alice: Ph
 
 def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
-    world.nonces = DigestNonceIssuer(
-        SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True
-    )
+    world.nonces = DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
     world.start_worker()
     world.auth.offer_only_algorithms_with_stored_ha1((True, True, False))
     world.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
@@ -314,9 +289,7 @@ def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None
 
 def test_nonce_is_valid_for_one_realm_only(world: AuthWorld, alice: Phone) -> None:
     sha, md5 = alice.request_challenges()
-    crossed = alice.authorization(
-        md5._replace(nonce=sha.nonce)
-    )  # a nonce is not bound to an algorithm
+    crossed = alice.authorization(md5._replace(nonce=sha.nonce))  # a nonce is not bound to an algorithm
     assert alice.send(headers=crossed)[0].status == 200
     elsewhere = alice.authorization(sha._replace(realm=b"example.org"))
     assert alice.send(headers=elsewhere)[0].status == 401
@@ -349,9 +322,7 @@ def test_register_for_another_users_aor_gets_403(world: AuthWorld, alice: Phone,
     assert world.count("sipherd:auth_not_owner") == 1
 
 
-def test_register_for_foreign_domain_gets_404_without_challenge(
-    world: AuthWorld, alice: Phone
-) -> None:
+def test_register_for_foreign_domain_gets_404_without_challenge(world: AuthWorld, alice: Phone) -> None:
     (response,) = alice.send(uri=b"sip:example.org", to=b"sip:alice@example.org")
     assert (response.status, response.reason) == (404, b"Not Found")
     assert world.count("sipherd:auth_challenges") == 0
@@ -396,9 +367,7 @@ def test_nonce_table_evictions_are_counted(world: AuthWorld) -> None:
     assert world.count("sipherd:nonces_evicted") == world.nonce_table.evicted_nonce_count > 0
 
 
-def test_invite_is_authenticated_and_own_credentials_are_removed(
-    world: AuthWorld, alice: Phone
-) -> None:
+def test_invite_is_authenticated_and_own_credentials_are_removed(world: AuthWorld, alice: Phone) -> None:
     bob = Phone(world, b"bob", b"builder")
     bob.source = ATTACKER
     assert bob.register(contact=b"sip:bob@198.51.100.66:5060") == 200
@@ -409,9 +378,7 @@ def test_invite_is_authenticated_and_own_credentials_are_removed(
     line = alice.authorization(challenges(message)[0], INVITE, target=BOB)
     alice.cseq += 1
     bearer = b"Authorization: Bearer 7\r\n"
-    first, _, rest = alice.build_request(INVITE, bearer + foreign, uri=BOB, to=BOB).partition(
-        b"\r\n"
-    )
+    first, _, rest = alice.build_request(INVITE, bearer + foreign, uri=BOB, to=BOB).partition(b"\r\n")
     sent = world.deliver(first + b"\r\n" + 2 * line + rest, PHONE)  # in any header position
     (forwarded,) = [datagram.message for datagram in sent if datagram.to == ATTACKER]
     assert forwarded.named(b"Proxy-Authorization") == [foreign[21:-2]]
@@ -472,9 +439,7 @@ def test_rfc2069_digest_is_accepted_only_if_allowed(tmp_path: Path, algorithm: i
         # without nc, a nonce is valid for one request only
         assert alice.send(headers=line)[0].status == 401
         assert world.count("sipherd:auth_replays") == is_taken
-        assert alice.send(headers=alice.authorization(challenge))[0].status == (
-            401 if is_taken else 200
-        )
+        assert alice.send(headers=alice.authorization(challenge))[0].status == (401 if is_taken else 200)
         assert alice.send(headers=alice.authorization(challenge, nc=2))[0].status == 200
 
 
@@ -487,21 +452,14 @@ def test_either_offered_qop_is_accepted(tmp_path: Path) -> None:
     alice = Phone(AuthWorld(tmp_path, qop=b"auth,auth-int"), b"alice", b"wonderland")
     assert b'qop="auth,auth-int"' in alice.send()[0].data
     for qop in (b"auth", b"auth-int"):
-        assert (
-            alice.send(headers=alice.authorization(alice.request_challenges()[0], qop=qop))[
-                0
-            ].status
-            == 200
-        )
+        assert alice.send(headers=alice.authorization(alice.request_challenges()[0], qop=qop))[0].status == 200
 
 
 HOSTILE = (b"'", b'"', b"\\", b"%00", b"\x00", b"--", b";", "😀".encode(), b"\xff\xfe", b"\xbf\x27")
 
 
 @pytest.mark.parametrize("piece", HOSTILE)
-def test_sql_injection_in_username_is_bound_as_value_or_rejected(
-    world: AuthWorld, alice: Phone, piece: bytes
-) -> None:
+def test_sql_injection_in_username_is_bound_as_value_or_rejected(world: AuthWorld, alice: Phone, piece: bytes) -> None:
     challenge = alice.request_challenges()[0]
     for name in (piece, b"alice" + piece, piece + b" OR 1=1", b"' UNION SELECT " + piece):
         mallory = Phone(world, b"alice", b"x")
@@ -520,16 +478,10 @@ def test_sql_injection_in_username_is_bound_as_value_or_rejected(
 def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path, calculate_ha1=False)
     md5, sha, _ = compute_all_ha1s(b"alice", b"example.com", b"wonderland")
-    world.database.columns[b"alice"] = [
-        md5.upper() + b" ",
-        sha,
-        md5,
-    ]  # the last value is invalid for its column
+    world.database.columns[b"alice"] = [md5.upper() + b" ", sha, md5]  # the last value is invalid for its column
     alice = Phone(world, b"alice", b"wonderland")
     for challenge in alice.request_challenges():
-        assert alice.send(
-            headers=alice.authorization(challenge, nc=int(challenge.algorithm == b"MD5") + 1)
-        )
+        assert alice.send(headers=alice.authorization(challenge, nc=int(challenge.algorithm == b"MD5") + 1))
     assert world.count("sipherd:auth_accepted") == 2
     own = compute_all_ha1s(b"bob", b"example.com", b"builder")[0]
     world.database.columns[b"bob"] = [own, b"not a hash", None]
@@ -547,15 +499,11 @@ def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
     assert [offer._replace(nonce=weaker.nonce) for offer in challenges(response)] == [weaker]
     (response,) = carol.send(headers=carol.authorization(challenges(response)[0]))
     assert [offer.stale for offer in challenges(response)] == [False, False]
-    assert world.count("sipherd:auth_no_hash") == 1, (
-        "an unknown user does not count as a missing hash"
-    )
+    assert world.count("sipherd:auth_no_hash") == 1, "an unknown user does not count as a missing hash"
     world.wait(4)
     query_count = len(world.database.queries)
     assert bob.register() == 401
-    assert len(world.database.queries) == query_count, (
-        "the cache knows that the user has only the other hash"
-    )
+    assert len(world.database.queries) == query_count, "the cache knows that the user has only the other hash"
 
 
 def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> None:
@@ -577,9 +525,7 @@ def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> Non
     [((SHA_256, MD5), 1, True), ((SHA_256,), 0, True), ((SHA_256, MD5), 0, False)],
     ids=["stronger", "not configured", "not offered"],
 )
-def test_missing_hash_is_logged_as_failure_if_no_fallback_is_offered(
-    tmp_path, offered, kind, has_md5
-):
+def test_missing_hash_is_logged_as_failure_if_no_fallback_is_offered(tmp_path, offered, kind, has_md5):
     world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=offered)
     world.auth.offer_only_algorithms_with_stored_ha1((has_md5, True, False))
     ha1s = compute_all_ha1s(b"bob", b"example.com", b"builder")
@@ -601,9 +547,7 @@ def test_user_with_empty_password_cannot_authenticate(world: AuthWorld) -> None:
 
 
 @pytest.mark.parametrize("seconds", [500, 10_000])  # within the cache TTL, and after it
-def test_cached_users_authenticate_while_database_is_down(
-    world: AuthWorld, alice: Phone, seconds: int
-) -> None:
+def test_cached_users_authenticate_while_database_is_down(world: AuthWorld, alice: Phone, seconds: int) -> None:
     assert alice.register() == 200
     world.database.is_down = True
     world.wait(seconds)
@@ -625,9 +569,7 @@ def test_cached_users_authenticate_while_database_is_down(
     assert bob.send(headers=bob.authorization(challenge, nc=3))[0].status == 200
 
 
-def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
-    world: AuthWorld, alice: Phone
-) -> None:
+def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(world: AuthWorld, alice: Phone) -> None:
     world.database.is_unresponsive = True
     assert alice.send(headers=alice.authorization(alice.request_challenges()[0])) == []
     late = world.wait(2.5)
@@ -695,19 +637,14 @@ def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
     assert len(alice.request_challenges()) == 2, "with no users yet, all algorithms are offered"
     world.worker.features[
         PolicyServices
-    ].find_password = (
-        world.auth.offer_only_algorithms_with_stored_ha1
-    )  # a password callback supports all algorithms
+    ].find_password = world.auth.offer_only_algorithms_with_stored_ha1  # a password callback supports all algorithms
     world.auth.offer_only_algorithms_with_stored_ha1((True, False, False))
     assert len(alice.request_challenges()) == 2
 
 
 @pytest.mark.parametrize(
     ("hashes", "again"),
-    [
-        ((True, True, True), [(b"MD5", True)]),
-        ((False, True, True), [(b"SHA-512-256", False), (b"SHA-256", False)]),
-    ],
+    [((True, True, True), [(b"MD5", True)]), ((False, True, True), [(b"SHA-512-256", False), (b"SHA-256", False)])],
 )
 def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, again):
     world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
@@ -720,27 +657,17 @@ def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, a
 def test_sess_variant_is_not_a_separate_hash(tmp_path: Path) -> None:
     """It is not offered after a failure, and it does not hide a weaker hash that a user has."""
     world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_256_SESS))
-    world.database.columns[b"bob"] = [
-        compute_all_ha1s(b"bob", b"example.com", b"builder")[0],
-        None,
-        None,
-    ]
+    world.database.columns[b"bob"] = [compute_all_ha1s(b"bob", b"example.com", b"builder")[0], None, None]
     bob = Phone(world, b"bob", b"builder")
     (again,) = challenges(bob.send(headers=bob.authorization(bob.request_challenges()[1]))[0])
     assert (again.algorithm, world.log.events) == (b"MD5", [])
 
 
-def test_request_handed_to_another_worker_is_not_a_failed_attempt(
-    world: AuthWorld, alice: Phone
-) -> None:
+def test_request_handed_to_another_worker_is_not_a_failed_attempt(world: AuthWorld, alice: Phone) -> None:
     line = alice.authorization(alice.request_challenges()[0])
     world.worker.hand_over_to_call_id_owner = lambda listener, source, data: True
     assert alice.send(headers=line) == []
-    assert (world.count("sipherd:auth_wrong"), world.log.events, world.database.queries) == (
-        0,
-        [],
-        [],
-    )
+    assert (world.count("sipherd:auth_wrong"), world.log.events, world.database.queries) == (0, [], [])
 
 
 def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
@@ -749,9 +676,7 @@ def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
 
 
 @pytest.mark.parametrize("failing_user", [b"sales", b"alice"])
-def test_failed_identity_lookup_gets_503(
-    world: AuthWorld, alice: Phone, failing_user: bytes
-) -> None:
+def test_failed_identity_lookup_gets_503(world: AuthWorld, alice: Phone, failing_user: bytes) -> None:
     """Either the alias query or the query for the user's other URIs fails."""
     assert alice.register() == 200
     world.database.failing_users = {failing_user}
@@ -787,9 +712,7 @@ def test_no_capacity_to_wait_for_alias_query_gets_503(tmp_path: Path) -> None:
     line = alice.authorization(alice.request_challenges(to=sales)[0])
     assert bob.send(headers=bob.authorization(bob.request_challenges()[0])) == []
     assert [message.status for message in alice.send(headers=line, to=sales)] == [503]
-    assert len(world.database.pending_queries) == 1, (
-        "no query is sent for a request that cannot wait"
-    )
+    assert len(world.database.pending_queries) == 1, "no query is sent for a request that cannot wait"
 
 
 def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
@@ -803,10 +726,7 @@ def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
 
     world = AuthWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
     alice, to = Phone(world, b"alice", b"wonderland"), b"sip:alice@example.org"
-    challenges = [
-        alice.request_challenges(method, to=to)[0]
-        for method in (b"REGISTER", b"INVITE", b"MESSAGE")
-    ]
+    challenges = [alice.request_challenges(method, to=to)[0] for method in (b"REGISTER", b"INVITE", b"MESSAGE")]
     assert [(challenge.header, challenge.realm, challenge.stale) for challenge in challenges] == [
         (b"Authorization", b"example.org", False),
         (b"Proxy-Authorization", b"example.com", False),
@@ -825,15 +745,11 @@ def test_password_does_not_authorize_identity_in_foreign_domain(tmp_path: Path) 
     withheld = b"sip:anonymous@anonymous.invalid"  # belongs to no user
     names = {b"sip:alice@example.com": 200, b"sip:alice@bank.example": 403, withheld: 200}
     for sender, status in names.items():
-        line = alice.authorization(
-            alice.request_challenges(b"MESSAGE", sender=sender)[0], b"MESSAGE"
-        )
+        line = alice.authorization(alice.request_challenges(b"MESSAGE", sender=sender)[0], b"MESSAGE")
         assert alice.send(b"MESSAGE", line, sender=sender)[-1].status == status
 
 
-def test_p_preferred_identity_does_not_authorize_another_users_from(
-    world: AuthWorld, alice: Phone
-) -> None:
+def test_p_preferred_identity_does_not_authorize_another_users_from(world: AuthWorld, alice: Phone) -> None:
     """The callee sees From, so another header identifies the caller only if From is anonymous."""
     header = b"P-Preferred-Identity: <sip:alice@example.com>\r\n"
     call = {"uri": b"sip:x@example.org", "sender": BOB}
@@ -907,9 +823,7 @@ def test_busy_nonce_table_lock_gets_503(world: AuthWorld) -> None:
         (False, b"shop.example.org", b"example.com"),
     ],
 )
-def test_each_domain_is_a_realm(
-    tmp_path: Path, use_domain: bool, host: bytes, realm: bytes
-) -> None:
+def test_each_domain_is_a_realm(tmp_path: Path, use_domain: bool, host: bytes, realm: bytes) -> None:
     world = AuthWorld(tmp_path, use_domain=use_domain)
     for domains in (world.worker.server_identity.domains, world.worker.registrar.rules.domains):
         domains.load_rows([[b"example.org", None, b"1"]])
@@ -946,18 +860,14 @@ def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path)
     challenge = alice.request_challenges(INVITE, **call)[0]
     alice.cseq += 1
     text = alice.build_request(INVITE, alice.authorization(challenge, INVITE, target=BOB), **call)
-    (forwarded,) = [
-        datagram.message for datagram in alice.world.deliver(text, PHONE) if datagram.to == ATTACKER
-    ]
+    (forwarded,) = [datagram.message for datagram in alice.world.deliver(text, PHONE) if datagram.to == ATTACKER]
     assert forwarded.named(b"Authorization") == []
 
 
 def test_anonymous_caller_is_challenged_with_realm_of_own_domain(tmp_path: Path) -> None:
     zoe = Phone(AuthWorld(tmp_path, domains=(b"example.com", b"example.org")), b"zoe", b"")
     header = b"P-Preferred-Identity: <sip:zoe@example.org>\r\n"
-    challenges = zoe.request_challenges(
-        INVITE, headers=header, uri=BOB, sender=b"sip:anonymous@anonymous.invalid"
-    )
+    challenges = zoe.request_challenges(INVITE, headers=header, uri=BOB, sender=b"sip:anonymous@anonymous.invalid")
     assert {challenge.realm for challenge in challenges} == {b"example.org"}
 
 
@@ -969,7 +879,4 @@ def test_realm_set_by_policy_applies_to_all_domains(tmp_path: Path) -> None:
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     challenges = alice.request_challenges(to=b"sip:alice@example.net")
     assert {challenge.realm for challenge in challenges} == {b"office"}
-    assert (
-        alice.send(headers=alice.authorization(challenges[0]), to=b"sip:alice@office")[0].status
-        == 200
-    )
+    assert alice.send(headers=alice.authorization(challenges[0]), to=b"sip:alice@office")[0].status == 200

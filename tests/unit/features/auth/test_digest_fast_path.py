@@ -96,15 +96,8 @@ def test_fast_path_computes_correct_digest(path_pair, offer):
     verifier = path_pair.worlds[0].auth.digest_verifier
     for nc in range(1, 9):
         before = verifier.hashes_computed_over_secrets
-        assert (
-            path_pair.compare_paths(
-                path_pair.phone.authorization(path_pair.challenges[offer], nc=nc)
-            )
-            == 200
-        )
-        assert nc == 1 or verifier.hashes_computed_over_secrets == before, (
-            "the password is cached by then"
-        )
+        assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[offer], nc=nc)) == 200
+        assert nc == 1 or verifier.hashes_computed_over_secrets == before, "the password is cached by then"
 
 
 @settings(max_examples=200)
@@ -145,10 +138,7 @@ def test_other_aor_falls_back_to_general_path(path_pair):
     ],
 )
 def test_port_and_transport_in_aor_do_not_change_user(path_pair, to, status):
-    assert (
-        path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[1]), to=to)
-        == status
-    )
+    assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[1]), to=to) == status
 
 
 def test_username_with_colon_does_not_match_its_prefix(path_pair):
@@ -250,13 +240,9 @@ def test_call_is_verified_in_place_and_loses_its_credentials(tmp_path, offer):
         assert sent.is_request
         assert sent.named(b"Proxy-Authorization") == []
         assert sent.named(b"X-Account") == [b"alice@example.com"]
-    assert path_pair.worlds[0].auth.digest_verifier.hashes_computed_over_secrets == before, (
-        "the fast path decided"
-    )
+    assert path_pair.worlds[0].auth.digest_verifier.hashes_computed_over_secrets == before, "the fast path decided"
     assert path_pair.invite(path_pair.authorization(offer, nc=3)).status == 407, "a replay"
-    assert path_pair.invite(path_pair.authorization(offer, b"MESSAGE", 4)).status == 407, (
-        "another method's digest"
-    )
+    assert path_pair.invite(path_pair.authorization(offer, b"MESSAGE", 4)).status == 407, "another method's digest"
 
 
 def test_call_with_unusual_identity_is_decided_like_the_general_path(tmp_path):
@@ -264,9 +250,7 @@ def test_call_with_unusual_identity_is_decided_like_the_general_path(tmp_path):
     assert path_pair.invite(path_pair.authorization(), sender=b"sip:bob@example.com").status == 403
     as_registrar = path_pair.authorization(nc=2).removeprefix(b"Proxy-")
     assert path_pair.invite(as_registrar).status == 407
-    assert (
-        path_pair.invite(as_registrar + path_pair.authorization(nc=2)).named(b"Authorization") == []
-    )
+    assert path_pair.invite(as_registrar + path_pair.authorization(nc=2)).named(b"Authorization") == []
     for world in path_pair.worlds:
         world.database.users[b"anonymous"] = b"mine"
     path_pair.phone.user, path_pair.phone.password = b"anonymous", b"mine"

@@ -64,9 +64,7 @@ def test_any_modified_character_invalidates_nonce():
     for at in range(len(nonce)):
         for digit in b"0fAg\x00\xff":
             changed = nonce[:at] + bytes((digit,)) + nonce[at + 1 :]
-            assert issuer.verified_issue_time_ms(changed, REALM, 3, b"") == (
-                NOW if changed == nonce else 0
-            )
+            assert issuer.verified_issue_time_ms(changed, REALM, 3, b"") == (NOW if changed == nonce else 0)
     for other in (b"", nonce[:-1], nonce + b"0", b"x" * 44, nonce.upper()):
         assert issuer.verified_issue_time_ms(other, REALM, 3, b"") == (NOW if other == nonce else 0)
 
@@ -89,9 +87,7 @@ def test_retransmission_hash_cannot_be_forged_without_secret():
     """A replay with the same hash as the original would count as a retransmission."""
     source, other_source = b"192.0.2.1:5060", b"192.0.2.2:5060"
     twin = nonces(1).hash_datagram_and_source(b"REGISTER", source)
-    assert nonces(2).hash_datagram_and_source(b"REGISTER", source) == twin, (
-        "every worker must compute the same hash"
-    )
+    assert nonces(2).hash_datagram_and_source(b"REGISTER", source) == twin, "every worker must compute the same hash"
     others = {
         nonces(1, SECRET + b"!").hash_datagram_and_source(b"REGISTER", source),
         nonces(1).hash_datagram_and_source(b"REGISTER", other_source),
@@ -110,9 +106,7 @@ def test_retransmission_hash_covers_every_byte():
         issuer.hash_datagram_and_source(data, b"192.0.2.1:5")
     }
     assert len(marks) == len(data) + 2
-    assert issuer.hash_datagram_and_source(
-        bytes(data), source
-    ) == nonces().hash_datagram_and_source(data, source)
+    assert issuer.hash_datagram_and_source(bytes(data), source) == nonces().hash_datagram_and_source(data, source)
 
 
 @pytest.mark.parametrize("node", [0, 7])

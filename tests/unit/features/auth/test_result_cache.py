@@ -6,12 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.features.auth.result_cache import (
-    RESULT_FOUND,
-    RESULT_NOT_FOUND,
-    RESULT_PENDING,
-    UserCache,
-)
+from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, RESULT_PENDING, UserCache
 from proxy.shm.query_cache_table import QueryCacheTable
 
 CAPACITY = 400
@@ -40,9 +35,7 @@ def cache(tmp_path: Path) -> UserCache:
 
 def fill_with_unknown_users(cache: UserCache, now: int = NOW) -> int:
     """Cache negative results for many unknown user names; return how many were stored."""
-    return sum(
-        cache.store_result(b"nobody %d" % n, RESULT_NOT_FOUND, b"", now) for n in range(CAPACITY)
-    )
+    return sum(cache.store_result(b"nobody %d" % n, RESULT_NOT_FOUND, b"", now) for n in range(CAPACITY))
 
 
 def test_negative_entries_leave_capacity_for_real_users(cache):
@@ -80,40 +73,24 @@ def test_concurrently_written_entry_is_still_replaced(cache):
         assert cache.store_result(b"bob", RESULT_FOUND, b"his hashes", NOW) == is_done
         cache.table.times = times
         assert cache.invalidate(b"bob") == is_done
-        assert cache.get_result(b"bob").lookup_status == (
-            RESULT_PENDING if is_done else RESULT_FOUND
-        )
+        assert cache.get_result(b"bob").lookup_status == (RESULT_PENDING if is_done else RESULT_FOUND)
 
 
 def test_only_one_process_queries_at_a_time(cache):
     seen = cache.get_result(b"bob")  # seen by several processes at once
-    assert [cache.try_lock_key_for_database_query(b"bob", seen, NOW) for _ in "abc"] == [
-        True,
-        False,
-        False,
-    ]
+    assert [cache.try_lock_key_for_database_query(b"bob", seen, NOW) for _ in "abc"] == [True, False, False]
     for since, may in ((2, False), (3, True)):
-        assert (
-            cache.try_lock_key_for_database_query(b"bob", cache.get_result(b"bob"), NOW + since)
-            == may
-        )
+        assert cache.try_lock_key_for_database_query(b"bob", cache.get_result(b"bob"), NOW + since) == may
     fill_with_unknown_users(cache)
     for _ in range(2):  # the pending query cannot be recorded, so each process queries
         assert cache.try_lock_key_for_database_query(b"eve", cache.get_result(b"eve"), NOW)
     cache.store_result(b"alice", RESULT_FOUND, b"her hashes", NOW)
-    assert [
-        cache.try_lock_key_for_database_query(b"alice", cache.get_result(b"alice"), NOW + 450)
-        for _ in "ab"
-    ] == [
+    assert [cache.try_lock_key_for_database_query(b"alice", cache.get_result(b"alice"), NOW + 450) for _ in "ab"] == [
         True,
         False,
     ]
     alice = cache.get_result(b"alice")
-    assert (alice.lookup_status, alice.encoded_rows, alice.result_received_at) == (
-        RESULT_FOUND,
-        b"her hashes",
-        NOW,
-    )
+    assert (alice.lookup_status, alice.encoded_rows, alice.result_received_at) == (RESULT_FOUND, b"her hashes", NOW)
     assert [cache.needs_refresh(alice, NOW + 450 + later) for later in (2, 3)] == [False, True]
 
 
@@ -123,9 +100,7 @@ def test_entry_with_one_second_ttl_is_queried_again_after_expiry(cache, state):
     short_ttl_cache = UserCache(cache.table, ttl=1, negative_ttl=1, max_age_while_db_down_s=60)
     short_ttl_cache.store_result(b"bob", state, b"", NOW)
     reservations = [
-        short_ttl_cache.try_lock_key_for_database_query(
-            b"bob", short_ttl_cache.get_result(b"bob"), NOW + since
-        )
+        short_ttl_cache.try_lock_key_for_database_query(b"bob", short_ttl_cache.get_result(b"bob"), NOW + since)
         for since in (0, 1, 1, 2)
     ]
     assert reservations == [False, True, False, False]
@@ -139,9 +114,7 @@ def test_usable_entry_does_not_expire_from_table(cache):
         assert cache.table.expires_at(b"eve") == NOW + seconds
     assert cache.try_lock_key_for_database_query(b"carol", cache.get_result(b"carol"), NOW)
     assert [cache.table.expires_at(name) - NOW for name in (b"bob", b"carol")] == [86_400, 3]
-    assert cache.table.total_item_count == 2, (
-        "a pending query counts too, because its name may be made up"
-    )
+    assert cache.table.total_item_count == 2, "a pending query counts too, because its name may be made up"
 
 
 def test_corrupt_entry_is_treated_as_missing(cache):
@@ -167,8 +140,7 @@ def test_entry_freshness_by_age(cache, state, seconds, is_fresh, is_ageing, is_t
     cache.store_result(b"bob", state, b"x", NOW)
     entry = cache.get_result(b"bob")
     checks = [
-        check(entry, NOW + seconds)
-        for check in (cache.is_fresh, cache.needs_refresh, cache.is_usable_while_db_down)
+        check(entry, NOW + seconds) for check in (cache.is_fresh, cache.needs_refresh, cache.is_usable_while_db_down)
     ]
     assert checks == [is_fresh, is_ageing, is_tolerable]
 
@@ -187,12 +159,6 @@ def test_busy_lock_causes_extra_query_but_no_error(cache):
     hashed = table.hash_key(b"bob")
     table.lock_stripe(hashed & table.lock_stripe_mask)
     assert cache.try_lock_key_for_database_query(b"bob", cache.get_result(b"bob"), NOW + 450)
-    assert (
-        cache.store_result(b"bob", RESULT_FOUND, b"new", NOW + 450),
-        cache.invalidate(b"bob"),
-    ) == (
-        False,
-        False,
-    )
+    assert (cache.store_result(b"bob", RESULT_FOUND, b"new", NOW + 450), cache.invalidate(b"bob")) == (False, False)
     table.arena.unlock(table.stripe_lock_offset(hashed))
     assert cache.get_result(b"bob").encoded_rows == b"old"

@@ -22,11 +22,7 @@ def workers(tmp_path: Path) -> tuple[AuthWorld, AuthWorld]:
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
     first, second = AuthWorld(tmp_path / "a"), AuthWorld(tmp_path / "b")
-    second.table, second.nonce_table, second.database = (
-        first.table,
-        first.nonce_table,
-        first.database,
-    )
+    second.table, second.nonce_table, second.database = (first.table, first.nonce_table, first.database)
     second.nonces = DigestNonceIssuer(SIGNING_SECRET, 2, lifetime_ms=LIFETIME_MS)
     second.start_worker()
     return first, second
@@ -89,9 +85,7 @@ def test_expiring_entry_is_refreshed_by_one_worker(workers):
             users = world.auth.user_lookup
             users.mark_db_down() if seconds == 200 else users.mark_db_up()
             world.wait(seconds)
-            assert users.get_cached(
-                world.auth.build_subscriber_query(b"alice", b"example.com", b"example.com")
-            )
+            assert users.get_cached(world.auth.build_subscriber_query(b"alice", b"example.com", b"example.com"))
     assert len(workers[0].database.queries) == 3
 
 
@@ -183,9 +177,7 @@ def test_waiting_requests_per_user_are_limited(workers):
 def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path)
     for _ in range(MAX_PENDING_POLICY_LOOKUPS):
-        world.worker.pending_policy_operations.try_add_with_timeout(
-            AsyncOperation(), 9.0, world.worker.now
-        )
+        world.worker.pending_policy_operations.try_add_with_timeout(AsyncOperation(), 9.0, world.worker.now)
     assert Phone(world, b"alice", b"wonderland").register() == 503
     assert (world.database.queries, world.auth.user_lookup.is_db_down) == ([], False)
 
@@ -223,9 +215,7 @@ def test_only_first_cached_user_waits_for_hanging_database(workers):
     for nc in range(2, 60):
         first.wait(1)
         for phone in (alice, bob):
-            assert (
-                phone.send(headers=phone.authorization(challenges[phone], nc=nc))[0].status == 200
-            )
+            assert phone.send(headers=phone.authorization(challenges[phone], nc=nc))[0].status == 200
     assert {fields[0] for _, fields in first.database.queries[query_count:]} == {b"alice"}, (
         "only one user's query is sent"
     )
@@ -278,9 +268,7 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
 
 def test_database_counts_as_slow_not_down_while_it_responds(workers):
     users = workers[0].auth.user_lookup
-    query = users.worker.features[Authentication].build_subscriber_query(
-        b"alice", b"example.com", b"example.com"
-    )
+    query = users.worker.features[Authentication].build_subscriber_query(b"alice", b"example.com", b"example.com")
     users.mark_db_up()
     for seconds, is_down in ((1.9, False), (0.1, True)):
         workers[0].wait(seconds)
@@ -318,9 +306,7 @@ def test_timed_out_query_uses_result_cached_by_another_worker(tmp_path: Path) ->
     world = AuthWorld(tmp_path)
     world.database.is_unresponsive = True
     waiting_phone(world, b"one")
-    world.auth.user_lookup.user_cache.store_result(
-        b"sexample.com\0alice", RESULT_NOT_FOUND, b"", world.worker.wall
-    )
+    world.auth.user_lookup.user_cache.store_result(b"sexample.com\0alice", RESULT_NOT_FOUND, b"", world.worker.wall)
     assert [datagram.message.status for datagram in world.wait(2.1)] == [401]
 
 

@@ -8,12 +8,7 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.features.auth.user_queries import (
-    ALLOWED_URIS_QUERY_KIND,
-    AliasQuery,
-    AllowedUrisQuery,
-    SubscriberQuery,
-)
+from proxy.features.auth.user_queries import ALLOWED_URIS_QUERY_KIND, AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.sip.digest import compute_all_ha1s
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, MD5
 from tests.support.features.digest_auth import AuthWorld, Phone, challenges
@@ -67,10 +62,7 @@ def test_accepted_digest_uri_variants(node, alice, method, uri, signed, right):
 @pytest.mark.parametrize("calculate", [True, False])
 def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
     node = AuthWorld(tmp_path, calculate_ha1=calculate, algorithms=(MD5,))
-    hashes = [
-        compute_all_ha1s(name, b"example.com", b"pw")[0]
-        for name in (b"alice", b"alice@example.com")
-    ]
+    hashes = [compute_all_ha1s(name, b"example.com", b"pw")[0] for name in (b"alice", b"alice@example.com")]
     row = [b"pw", hashes[0], None, None, hashes[1]]
     node.database.rows_of[b"alice", b"example.com"] = row
     node.database.users = {}
@@ -81,9 +73,7 @@ def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
     assert phone.send(headers=line)[0].status == 200
     line = phone.authorization(challenge, nc=2, ha1=ha1, username=b'"alice@example.com"')
     assert phone.send(headers=line, to=BOB)[-1].status == 403
-    other_domain_line = phone.authorization(
-        challenge, nc=3, ha1=ha1, username=b'"alice@example.org"'
-    )
+    other_domain_line = phone.authorization(challenge, nc=3, ha1=ha1, username=b'"alice@example.org"')
     assert phone.send(headers=other_domain_line)[0].status == 401
 
 
@@ -104,10 +94,7 @@ def test_email_style_username_may_have_realm_appended(tmp_path):
     node = AuthWorld(tmp_path, realm=b"example.com", domains=domains, algorithms=(MD5,))
     node.database.users = {}
     node.database.rows_of[b"a@mail.example", b"example.com"] = [b"pw", None, None, None]
-    phone, to = (
-        Phone(node, b"a@mail.example@example.com", b"pw"),
-        b"sip:a%40mail.example@example.org",
-    )
+    phone, to = (Phone(node, b"a@mail.example@example.com", b"pw"), b"sip:a%40mail.example@example.org")
     (challenge,) = phone.request_challenges(to=to)
     assert phone.send(headers=phone.authorization(challenge), to=to)[-1].status == 200
 
@@ -130,9 +117,7 @@ def test_one_realm_for_two_domains(tmp_path):
             phone.call_id = password + domain
             to = b"sip:%b@%b" % (name.partition(b"@")[0], domain)
             (challenge,) = phone.request_challenges(to=to)
-            statuses[password, domain] = phone.send(headers=phone.authorization(challenge), to=to)[
-                -1
-            ].status
+            statuses[password, domain] = phone.send(headers=phone.authorization(challenge), to=to)[-1].status
     assert statuses == {
         (b"one", b"example.com"): 200,
         (b"one", b"a.example.org"): 401,  # a different carol
@@ -151,12 +136,7 @@ def test_one_realm_for_two_domains(tmp_path):
     database.rows_of[b"carol", b"a.example.org"] = [b"new", None, None, None]
     phone, to = Phone(node, b"carol", b"new"), b"sip:carol@a.example.org"
     phone.call_id = b"new"
-    assert (
-        phone.send(headers=phone.authorization(phone.request_challenges(to=to)[0]), to=to)[
-            -1
-        ].status
-        == 200
-    )
+    assert phone.send(headers=phone.authorization(phone.request_challenges(to=to)[0]), to=to)[-1].status == 200
 
 
 @pytest.mark.parametrize(
@@ -168,21 +148,15 @@ def test_one_realm_for_two_domains(tmp_path):
         (b"d@example.org", b"example.com", b"d@example.org"),
     ],
 )
-def test_missing_hash_is_not_logged_as_wrong_password_in_any_domain(
-    tmp_path, name, domain, written
-):
+def test_missing_hash_is_not_logged_as_wrong_password_in_any_domain(tmp_path, name, domain, written):
     """The user is found in the realm's domain, or by a user name that includes a domain."""
     domains = (b"example.com", b"example.org")
     node = AuthWorld(tmp_path, realm=b"example.com", domains=domains, calculate_ha1=False)
     md5 = compute_all_ha1s(name, b"example.com", b"pw")[0]
     node.database.rows_of[name, domain] = [None, md5, None, None]
     phone, to = Phone(node, written, b"guess"), b"sip:dave@example.org"
-    for challenge, reasons in zip(
-        phone.request_challenges(to=to, sender=to), ([], ["wrong password"]), strict=True
-    ):
-        assert (
-            phone.send(headers=phone.authorization(challenge), to=to, sender=to)[-1].status == 401
-        )
+    for challenge, reasons in zip(phone.request_challenges(to=to, sender=to), ([], ["wrong password"]), strict=True):
+        assert phone.send(headers=phone.authorization(challenge), to=to, sender=to)[-1].status == 401
         logged = [(fields["realm"], fields["reason"]) for _, _, fields in node.log.events]
         assert logged == [(b"example.com", reason) for reason in reasons]
 
@@ -234,25 +208,17 @@ def test_hashes_made_for_ip_address_realm_still_work(tmp_path):
 
 
 def test_ip_address_is_no_fallback_realm_if_realm_is_configured(tmp_path):
-    node = AuthWorld(
-        tmp_path, realm=b"office", domains=(b"192.0.2.100", b"example.com"), algorithms=(MD5,)
-    )
+    node = AuthWorld(tmp_path, realm=b"office", domains=(b"192.0.2.100", b"example.com"), algorithms=(MD5,))
     phone, to = Phone(node, b"alice", b"guess"), b"sip:alice@192.0.2.100"
     challenge = phone.request_challenges(to=to)[0]
     for realm in (b"office", b"192.0.2.100"):
-        (response,) = phone.send(
-            headers=phone.authorization(challenge._replace(realm=realm)), to=to
-        )
-        assert [(offer.realm, offer.stale) for offer in challenges(response)] == [
-            (b"office", False)
-        ]
+        (response,) = phone.send(headers=phone.authorization(challenge._replace(realm=realm)), to=to)
+        assert [(offer.realm, offer.stale) for offer in challenges(response)] == [(b"office", False)]
 
 
 def test_alias_resolves_to_user_of_right_domain(tmp_path):
     """Both domains share one realm; only one of them has a user dave."""
-    node = AuthWorld(
-        tmp_path, realm=b"example.com", domains=(b"example.com", b"example.org"), algorithms=(MD5,)
-    )
+    node = AuthWorld(tmp_path, realm=b"example.com", domains=(b"example.com", b"example.org"), algorithms=(MD5,))
     database = node.database
     database.users = {}
     for name, domain in (
@@ -329,9 +295,7 @@ def test_every_spelling_of_local_from_is_challenged(node, alice, sender):
     (challenged,) = alice.send(INVITE, uri=BOB, sender=sender)
     assert challenged.status == 407
     challenge = next(offer for offer in challenges(challenged) if offer.realm == b"example.com")
-    responses = alice.send(
-        INVITE, alice.authorization(challenge, INVITE, target=BOB), uri=BOB, sender=sender
-    )
+    responses = alice.send(INVITE, alice.authorization(challenge, INVITE, target=BOB), uri=BOB, sender=sender)
     assert responses[-1].status == 403
     assert node.count("sipherd:refusals_other_user") == 1
 
@@ -384,8 +348,7 @@ def test_uri_table_names_apply_only_to_own_domain(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("realm", "host"),
-    [(b"example.com", b"example.net"), (b"example.com", b"bank.example"), (None, b"bank.example")],
+    ("realm", "host"), [(b"example.com", b"example.net"), (b"example.com", b"bank.example"), (None, b"bank.example")]
 )
 def test_phone_cannot_choose_its_realm(tmp_path, realm, host):
     """It could otherwise claim any domain, because a plaintext password matches every realm."""
@@ -420,12 +383,7 @@ def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
     alice = Phone(node, b"alice", b"wonderland")
     alice.call_id = b"another"
     to = b"sip:alice@s1.example.com"
-    assert (
-        alice.send(headers=alice.authorization(alice.request_challenges(to=to)[0]), to=to)[
-            -1
-        ].status
-        == 200
-    )
+    assert alice.send(headers=alice.authorization(alice.request_challenges(to=to)[0]), to=to)[-1].status == 200
 
 
 def test_proxy_authorization_does_not_satisfy_401(node, alice):

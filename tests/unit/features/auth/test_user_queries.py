@@ -49,10 +49,7 @@ def test_domain_is_normalised():
 def test_username_with_domain_uses_only_ha1b_column(more, ha1b):
     query = SubscriberQuery(b"a", b"b", use_domain=True, calculate_ha1=False, full_name=b"a@b")
     record = query.encode_result_rows([[b"a", b"b", None, b"0" * 32, b"1" * 64, b"2" * 64, *more]])
-    assert [subscriber.get_ha1(record, kind) for kind in range(3)] == [
-        ha1b or DUMMY_HA1S[0],
-        *DUMMY_HA1S[1:],
-    ]
+    assert [subscriber.get_ha1(record, kind) for kind in range(3)] == [ha1b or DUMMY_HA1S[0], *DUMMY_HA1S[1:]]
 
 
 def test_hash_in_wrong_column_does_not_affect_other_hashes():
@@ -63,33 +60,18 @@ def test_hash_in_wrong_column_does_not_affect_other_hashes():
 def test_subscriber_record_stores_hashes_not_password():
     ha1s = compute_all_ha1s(b"alice", b"example.com", b" secret ")
     query = SubscriberQuery(b"alice", b"example.com", use_domain=True, calculate_ha1=True)
-    assert (
-        query.encode_result_rows([[b"Alice", b"example.com", b"secret", None, None, None]]) is None
-    )
+    assert query.encode_result_rows([[b"Alice", b"example.com", b"secret", None, None, None]]) is None
     record = query.encode_result_rows([[b"alice", b"example.com", b" secret ", None, None, None]])
     assert record is not None
     assert b"secret" not in record
     assert [subscriber.get_ha1(record, kind) for kind in range(3)] == list(ha1s)
     columns = SubscriberQuery(b"alice", b"example.com", use_domain=False, calculate_ha1=False)
-    record = columns.encode_result_rows(
-        [[b"alice", b"", b"secret", ha1s[0].upper(), b"", b"zz" * 32]]
-    )
+    record = columns.encode_result_rows([[b"alice", b"", b"secret", ha1s[0].upper(), b"", b"zz" * 32]])
     empty = query.encode_result_rows([[b"alice", b"", b"", *ha1s]])
-    for stored, expected in (
-        (record, ha1s[0]),
-        (empty, DUMMY_HA1S[0]),
-        (b"nonsense", DUMMY_HA1S[0]),
-    ):
+    for stored, expected in ((record, ha1s[0]), (empty, DUMMY_HA1S[0]), (b"nonsense", DUMMY_HA1S[0])):
         assert stored is not None
-        assert [subscriber.has_ha1(stored, kind) for kind in range(3)] == [
-            stored is record,
-            False,
-            False,
-        ]
-        assert [subscriber.get_ha1(stored, kind) for kind in range(3)] == [
-            expected,
-            *DUMMY_HA1S[1:],
-        ]
+        assert [subscriber.has_ha1(stored, kind) for kind in range(3)] == [stored is record, False, False]
+        assert [subscriber.get_ha1(stored, kind) for kind in range(3)] == [expected, *DUMMY_HA1S[1:]]
 
 
 AMBIGUOUS_NAMES = ((b"a", b"bc"), (b"ca", b"b"), (b"a", b"c"))
@@ -99,25 +81,17 @@ def test_query_kinds_have_distinct_cache_keys():
     keys = {
         AliasQuery(b"a", b"b").cache_key,
         AliasQuery(b"b", b"a").cache_key,
-        *(
-            kind(*two).cache_key
-            for kind in (AllowedUrisQuery, AliasQuery)
-            for two in AMBIGUOUS_NAMES
-        ),
+        *(kind(*two).cache_key for kind in (AllowedUrisQuery, AliasQuery) for two in AMBIGUOUS_NAMES),
         AllowedUrisQuery(b"a", b"b").cache_key,
         SubscriberQuery(b"a", b"b", b"b", use_domain=True, calculate_ha1=True).cache_key,
         SubscriberQuery(b"a", b"b", b"c", use_domain=True, calculate_ha1=True).cache_key,
         SubscriberQuery(b"a", b"d", b"c", use_domain=True, calculate_ha1=True).cache_key,
-        SubscriberQuery(
-            b"a", b"b", use_domain=True, calculate_ha1=True, full_name=b"a@b"
-        ).cache_key,
+        SubscriberQuery(b"a", b"b", use_domain=True, calculate_ha1=True, full_name=b"a@b").cache_key,
     }
     assert len(keys) == 13
 
 
-@pytest.mark.parametrize(
-    ("names", "expected"), [([None, b"sales", b"", b"X "], b"sales\0X "), ([], None)]
-)
+@pytest.mark.parametrize(("names", "expected"), [([None, b"sales", b"", b"X "], b"sales\0X "), ([], None)])
 def test_empty_uri_names_are_skipped(names, expected):
     rows = [[b"alice", name] for name in names]
     assert AllowedUrisQuery(b"alice", b"example.com").encode_result_rows(rows) == expected

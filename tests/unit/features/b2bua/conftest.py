@@ -62,9 +62,7 @@ def recording_of(harness: Harness) -> list[str]:
         record = decode_dialog_record(key, printable)
         for part in (record, *record.callees):
             lines.append(f"{'dialog' if part is record else 'leg'} {record.did}")
-            lines += field_lines(
-                UNRECORDED_FIELDS_PATTERN.sub("", " " + format_fields(part, START_UNIX_TIME_MS))
-            )
+            lines += field_lines(UNRECORDED_FIELDS_PATTERN.sub("", " " + format_fields(part, START_UNIX_TIME_MS)))
     return lines
 
 
@@ -89,9 +87,7 @@ def assert_as_recorded(request: pytest.FixtureRequest, title: str, lines: list[s
 def assert_branches_differ(received: list[Message]) -> None:
     """Assert that each branch identifies exactly one request (RFC 3261 §8.1.1.7)."""
     requests = {
-        (message.branch, message.method, message.cseq, message.to_tag)
-        for message in received
-        if message.is_request
+        (message.branch, message.method, message.cseq, message.to_tag) for message in received if message.is_request
     }
     assert len(requests) == len({request[:2] for request in requests})
 

@@ -49,9 +49,7 @@ def media_port_and_direction(message) -> tuple[int, str]:
     return stream.port, stream.direction
 
 
-def transfer_with_headers(
-    headers: str, kind: type[BlindTransfer] = BlindTransfer
-) -> type[BlindTransfer]:
+def transfer_with_headers(headers: str, kind: type[BlindTransfer] = BlindTransfer) -> type[BlindTransfer]:
     """Return a scenario whose carrier is trusted and adds `headers` to its INVITE."""
 
     class Scenario(kind):
@@ -59,9 +57,7 @@ def transfer_with_headers(
             row = [b"1", b"198.51.100.7", b"32", b"0", b"any", None, b""]
             self.world.worker.features[AddressGroups].replace_entries([row])
             carrier, lines = self.carrier, f"{SDP}|{headers}"
-            self.send(
-                carrier, carrier.request("INVITE", self.transferor.aor, headers=lines, body=sdp)
-            )
+            self.send(carrier, carrier.request("INVITE", self.transferor.aor, headers=lines, body=sdp))
             self.answer(self.transferor, build_sdp(5000))
             self.send(carrier, carrier.ack(carrier.final_response()))
 
@@ -94,16 +90,13 @@ def test_target_gets_privacy_and_forwarding_history(tmp_path):
     ]
     harness.target.received.clear()
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-        transferred_call_key(harness)
-    )
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
     harness.advance(0.1)
     assert harness.target.last("INVITE").data == invite.data
 
 
 @pytest.mark.parametrize(
-    ("target", "asserted"),
-    [("sip:0170@example.com", ["<sip:4940@carrier.example>"]), ("sip:x@203.0.113.9", [])],
+    ("target", "asserted"), [("sip:0170@example.com", ["<sip:4940@carrier.example>"]), ("sip:x@203.0.113.9", [])]
 )
 def test_restricted_identity_goes_only_where_policy_routes_it(tmp_path, target, asserted):
     seen = []
@@ -118,9 +111,7 @@ def test_restricted_identity_goes_only_where_policy_routes_it(tmp_path, target, 
 
     class Scenario(transfer_with_headers(RESTRICTED)):
         def refer(self) -> None:
-            self.send(
-                self.transferor, self.transferor.in_dialog("REFER", headers=f"Refer-To: <{target}>")
-            )
+            self.send(self.transferor, self.transferor.in_dialog("REFER", headers=f"Refer-To: <{target}>"))
 
     Scenario(tmp_path, policy=policy)
     assert header(seen[0], "P-Asserted-Identity") == asserted
@@ -151,9 +142,7 @@ def test_forwarded_sdp_continues_session_after_transfer(tmp_path):
 
 def test_reason_of_bye_reaches_other_leg(tmp_path):
     harness = bridged(tmp_path)
-    harness.send(
-        harness.carrier, harness.carrier.in_dialog("BYE", headers="Reason: Q.850;cause=31")
-    )
+    harness.send(harness.carrier, harness.carrier.in_dialog("BYE", headers="Reason: Q.850;cause=31"))
     assert header(harness.target.last("BYE"), "Reason") == ["Q.850;cause=31"]
 
 
@@ -198,10 +187,7 @@ def test_transferee_without_usable_offer_gets_one(tmp_path, status, sdp):
 
 @pytest.mark.parametrize(
     ("headers", "identity"),
-    [
-        ("Subject: none", "<sip:49301234567@example.com>"),
-        (RESTRICTED, '"Anonymous" <sip:anonymous@anonymous.invalid>'),
-    ],
+    [("Subject: none", "<sip:49301234567@example.com>"), (RESTRICTED, '"Anonymous" <sip:anonymous@anonymous.invalid>')],
 )
 def test_only_phones_get_connected_line_after_attended_transfer(tmp_path, headers, identity):
     harness = transfer_with_headers(headers, AttendedTransfer)(tmp_path)
@@ -226,9 +212,7 @@ def test_refer_between_phones_is_carried_out_with_an_offer(tmp_path):
     assert harness.target.last("INVITE").body.decode() == CARRIER_SDP
     harness.answer(harness.target, TARGET_SDP)
     assert harness.new_methods(harness.carrier) == ["INVITE"]
-    assert header(harness.carrier.last("INVITE"), "P-Asserted-Identity") == [
-        "<sip:103@example.com>"
-    ]
+    assert header(harness.carrier.last("INVITE"), "P-Asserted-Identity") == ["<sip:103@example.com>"]
 
 
 @pytest.mark.parametrize("crashes", [False, True])

@@ -86,14 +86,9 @@ def test_music_ends_with_call_while_target_is_still_ringing(tmp_path):
     harness.answer(harness.media, MUSIC)
     harness.answer(harness.target, status=180)
     harness.advance(6)
-    assert harness.new_methods(harness.media) == ["INVITE", "ACK"], (
-        "the timeout applies only to a pending offer"
-    )
+    assert harness.new_methods(harness.media) == ["INVITE", "ACK"], "the timeout applies only to a pending offer"
     harness.send(harness.carrier, harness.carrier.in_dialog("BYE"))
-    assert [harness.new_methods(phone)[-1] for phone in (harness.media, harness.target)] == [
-        "BYE",
-        "CANCEL",
-    ]
+    assert [harness.new_methods(phone)[-1] for phone in (harness.media, harness.target)] == ["BYE", "CANCEL"]
 
 
 def test_new_offer_while_previous_is_unanswered_gets_491(tmp_path):
@@ -111,13 +106,8 @@ def test_transferee_is_put_on_hold_if_media_server_fails(tmp_path, status):
     if status:
         harness.answer(media, status=status)
     harness.advance(5 if status < 300 else 0)
-    assert media_of(carrier.last("ACK").body) == media_of(
-        copy_sdp_with_streams_inactive(CARRIER_SDP.encode())
-    )
-    assert (
-        harness.new_methods(media)
-        == ["INVITE", "CANCEL" if status == 180 else "ACK"][: 1 + (status > 0)]
-    )
+    assert media_of(carrier.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(CARRIER_SDP.encode()))
+    assert harness.new_methods(media) == ["INVITE", "CANCEL" if status == 180 else "ACK"][: 1 + (status > 0)]
     harness.answer(harness.target, status=486)
     assert_reconnected(harness)
 
@@ -142,10 +132,7 @@ def test_target_may_answer_before_media_server(tmp_path):
     harness.answer(carrier, CARRIER_SDP)
     harness.answer(media, status=180)
     harness.answer(third, TARGET_SDP)
-    assert (harness.new_methods(carrier), media_of(carrier.last("ACK").body)) == (
-        ["ACK"],
-        media_of(TARGET_SDP),
-    )
+    assert (harness.new_methods(carrier), media_of(carrier.last("ACK").body)) == (["ACK"], media_of(TARGET_SDP))
     assert harness.new_methods(third) == ["INVITE", "ACK"]
     assert harness.new_methods(media) == ["INVITE", "CANCEL"]
     harness.send(carrier, carrier.in_dialog("INFO"))
@@ -174,9 +161,7 @@ def test_media_server_2xx_without_sdp_gets_bye(tmp_path):
     assert harness.new_methods(harness.media) == ["INVITE", "ACK", "BYE"]
     harness.send(harness.media, harness.media.last_sent("200")), harness.advance()
     assert harness.new_methods(harness.media) == ["ACK"], "the first ACK was lost"
-    assert media_of(harness.carrier.last("ACK").body) == media_of(
-        copy_sdp_with_streams_inactive(CARRIER_SDP.encode())
-    )
+    assert media_of(harness.carrier.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(CARRIER_SDP.encode()))
 
 
 def test_late_2xx_from_media_server_does_not_delay_transfer(tmp_path):
@@ -202,15 +187,12 @@ def test_second_media_server_fork_gets_ack_and_bye(tmp_path, offer, first):
     harness.answer(harness.carrier, offer, 200 if offer else 488)
     harness.send(media, media.reply(180, "INVITE"))
     answers = [
-        media.reply(200, "INVITE", headers=SDP, body=sdp, tag=tag)
-        for sdp, tag in ((first, "moh"), (MUSIC, "late"))
+        media.reply(200, "INVITE", headers=SDP, body=sdp, tag=tag) for sdp, tag in ((first, "moh"), (MUSIC, "late"))
     ]
     for answer in (*answers, answers[1]):
         harness.send(media, answer)
         harness.advance()
-    late = [
-        (message.method, message.body) for message in media.received if message.to_tag == b"late"
-    ]
+    late = [(message.method, message.body) for message in media.received if message.to_tag == b"late"]
     ack = ("ACK", b"" if offer else copy_sdp_with_streams_inactive(MUSIC.encode()))
     assert late == [ack, ("BYE", b""), ack]
 
@@ -231,11 +213,7 @@ def test_ack_goes_once_to_new_contact_of_transferee(tmp_path):
     harness.advance(2)
     harness.send(carrier, carrier.reply(200, "INVITE", SDP, contact=new_contact, body=CARRIER_SDP))
     harness.answer(harness.media, MUSIC)
-    acks = [
-        (message.request_uri, media_of(message.body))
-        for message in carrier.received
-        if message.method == "ACK"
-    ]
+    acks = [(message.request_uri, media_of(message.body)) for message in carrier.received if message.method == "ACK"]
     assert acks[1:] == [(new_contact.encode(), media_of(MUSIC))]
 
 
@@ -249,9 +227,7 @@ def test_transferee_hangup_ends_all_legs(tmp_path):
     harness.answer(carrier, build_sdp(4002))
     assert harness.new_methods(harness.target)[-1] == "INVITE"
     harness.send(carrier, carrier.in_dialog("BYE"))
-    assert [harness.new_methods(phone)[-1] for phone in (harness.media, harness.target)] == [
-        "BYE"
-    ] * 2
+    assert [harness.new_methods(phone)[-1] for phone in (harness.media, harness.target)] == ["BYE"] * 2
 
 
 def test_media_server_gets_sdp_answer_when_transferee_rejects_offer(tmp_path):
@@ -260,9 +236,7 @@ def test_media_server_gets_sdp_answer_when_transferee_rejects_offer(tmp_path):
     harness.answer(harness.media, MUSIC)
     harness.answer(harness.carrier, status=488)
     assert harness.new_methods(harness.media) == ["INVITE", "ACK", "BYE"]
-    assert media_of(harness.media.last("ACK").body) == media_of(
-        copy_sdp_with_streams_inactive(MUSIC.encode())
-    )
+    assert media_of(harness.media.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(MUSIC.encode()))
 
 
 @pytest.mark.parametrize("is_taken", [False, True])
@@ -300,10 +274,7 @@ def test_transferor_that_rejects_offerless_reinvite_gets_offer(tmp_path):
     harness.answer(harness.transferor, build_sdp(5000))
     assert media_of(harness.carrier.last("INVITE").body) == media_of(build_sdp(5000))
     harness.answer(harness.carrier, CARRIER_SDP)
-    assert (harness.new_methods(harness.carrier)[-1], harness.new_methods(harness.media)[-1]) == (
-        "ACK",
-        "BYE",
-    )
+    assert (harness.new_methods(harness.carrier)[-1], harness.new_methods(harness.media)[-1]) == ("ACK", "BYE")
 
 
 def test_call_ends_if_transferor_rejects_reconnect(tmp_path):
@@ -328,9 +299,7 @@ def test_target_may_reject_before_media_server_answers(tmp_path, is_late):
     harness.answer(harness.target, status=486)
     if not is_late:
         harness.answer(carrier, CARRIER_SDP)
-    assert media_of(carrier.last("ACK").body) == media_of(
-        copy_sdp_with_streams_inactive(CARRIER_SDP.encode())
-    )
+    assert media_of(carrier.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(CARRIER_SDP.encode()))
     assert_reconnected(harness)
 
 
@@ -351,9 +320,7 @@ def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
     if step == "heard":
         harness.new_methods(carrier)
         harness.world.start_worker()
-        harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-            transferred_call_key(harness)
-        )
+        harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
         harness.advance(1)
         assert harness.new_methods(carrier) == ["ACK"]
     assert media_of(carrier.last("ACK").body) == media_of(MUSIC)
@@ -371,14 +338,9 @@ class ClickToDial(Harness):
     def __init__(self, directory, own: str = CARRIER_SDP, renegotiates: bool = True) -> None:
         super().__init__(directory, "101", "102")
         self.first, self.second = self.phones.values()
-        both = [
-            ClickToDialParty(b"sip:%b@example.com" % name, b"For " + name)
-            for name in (b"101", b"102")
-        ]
+        both = [ClickToDialParty(b"sip:%b@example.com" % name, b"For " + name) for name in (b"101", b"102")]
         tracker = self.world.bridged_calls.dialog_tracker
-        dialog = create_click_to_dial_dialog(
-            tracker, *both, {}, (b"one", b"two"), renegotiate=renegotiates
-        )
+        dialog = create_click_to_dial_dialog(tracker, *both, {}, (b"one", b"two"), renegotiate=renegotiates)
         self.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
         self.advance()
         self.answer(self.first, own)
@@ -415,9 +377,7 @@ def test_first_party_is_put_on_hold_if_second_is_slow(tmp_path, own):
     harness = ClickToDial(tmp_path, own)
     first, second = harness.first, harness.second
     harness.advance(5 if own == CARRIER_SDP else 0)
-    assert media_of(first.last("ACK").body) == media_of(
-        copy_sdp_with_streams_inactive(own.encode())
-    )
+    assert media_of(first.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(own.encode()))
     harness.answer(second, TARGET_SDP)
     assert media_of(first.last("INVITE").body) == media_of(TARGET_SDP)
     harness.answer(first, CARRIER_SDP)
@@ -458,9 +418,7 @@ def test_replacement_worker_accepts_answer_of_second_party(tmp_path):
     harness = ClickToDial(tmp_path)
     first, second = harness.first, harness.second
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-        transferred_call_key(harness)
-    )
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
     harness.advance()
     harness.answer(second, TARGET_SDP)
     assert (harness.received_methods(first), media_of(first.last("ACK").body)) == (
@@ -476,10 +434,7 @@ def test_bye_from_second_fork_of_first_party_does_not_end_call(tmp_path):
     harness.advance()
     assert harness.send(first, first.in_dialog("BYE"))[-1].status == 200
     harness.answer(second, TARGET_SDP)
-    assert (first.last("ACK").to_tag, media_of(first.last("ACK").body)) == (
-        b"101",
-        media_of(TARGET_SDP),
-    )
+    assert (first.last("ACK").to_tag, media_of(first.last("ACK").body)) == (b"101", media_of(TARGET_SDP))
 
 
 def test_media_server_call_inherits_topology_hiding(tmp_path):
@@ -498,7 +453,5 @@ def test_media_server_call_inherits_topology_hiding(tmp_path):
 def test_first_party_with_oversized_offer_is_put_on_hold_immediately(tmp_path):
     own = build_sdp(4000, more="a=" + "x" * MAX_DIALOG_SDP_BYTES)
     harness = ClickToDial(tmp_path, own)
-    assert media_of(harness.first.last("ACK").body) == media_of(
-        copy_sdp_with_streams_inactive(own.encode())
-    )
+    assert media_of(harness.first.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(own.encode()))
     assert harness.second.last("INVITE").body == b""

@@ -3,10 +3,7 @@
 import pytest
 
 from proxy.features.b2bua.attended_transfer import copy_sdp_with_streams_inactive
-from proxy.features.b2bua.offer_answer import (
-    has_media_address_changed,
-    is_new_sdp_usable_without_reinvite,
-)
+from proxy.features.b2bua.offer_answer import has_media_address_changed, is_new_sdp_usable_without_reinvite
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.blind_transfer import (
     CARRIER_SDP,
@@ -237,10 +234,7 @@ def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
     ],
 )
 def test_sdp_matches_what_target_was_offered(sdp, same):
-    assert (
-        is_new_sdp_usable_without_reinvite(sdp.encode(), CARRIER_SDP.encode(), TARGET_SDP.encode())
-        == same
-    )
+    assert is_new_sdp_usable_without_reinvite(sdp.encode(), CARRIER_SDP.encode(), TARGET_SDP.encode()) == same
 
 
 @pytest.mark.parametrize(("chosen", "same"), [(0, True), (6002, False)])
@@ -299,10 +293,7 @@ def test_hold_sdp_keeps_line_order():
     audio, video = b"m=audio 1 RTP/AVP 0\r\nc=IN IP4 1.1.1.1\r\n", b"m=video 0 RTP/AVP 34"
     hold_sdp = copy_sdp_with_streams_inactive(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
     assert hold_sdp == audio + b"a=inactive\r\na=ptime:20\r\n" + video + b"\r\na=inactive"
-    assert (
-        copy_sdp_with_streams_inactive((audio + b"a=sendonly\r\n") * 2)
-        == (audio + b"a=inactive\r\n") * 2
-    )
+    assert copy_sdp_with_streams_inactive((audio + b"a=sendonly\r\n") * 2) == (audio + b"a=inactive\r\n") * 2
 
 
 def test_only_changed_address_or_port_counts_as_moved():
@@ -322,9 +313,7 @@ def test_target_2xx_without_sdp_gets_bye(tmp_path, sdp):
 
 
 @pytest.mark.parametrize("policy", [None, RENEGOTIATING_POLICY])
-@pytest.mark.parametrize(
-    ("status", "sdp"), [(200, ""), (488, ""), (488, CARRIER_SDP), (300, CARRIER_SDP)]
-)
+@pytest.mark.parametrize(("status", "sdp"), [(200, ""), (488, ""), (488, CARRIER_SDP), (300, CARRIER_SDP)])
 def test_transfer_fails_if_transferee_gives_no_offer_or_answer(tmp_path, policy, status, sdp):
     """The transfer target has already answered, and the transferor keeps the original call."""
     harness = BlindTransfer(tmp_path, policy=policy)
@@ -383,9 +372,7 @@ def test_second_fork_of_target_gets_bye_at_any_step(tmp_path, status):
     if status:
         harness.answer(harness.carrier, CARRIER_SDP, status)
     harness.send(third, late), harness.advance()
-    received = [
-        (message.method, message.body) for message in third.received if message.to_tag == b"late"
-    ]
+    received = [(message.method, message.body) for message in third.received if message.to_tag == b"late"]
     assert received == [("ACK", b""), ("BYE", b"")]
 
 

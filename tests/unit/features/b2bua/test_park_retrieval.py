@@ -36,10 +36,7 @@ def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
     assert media_of(desk.final_response().body) == media_of(CARRIER_SDP)
     assert media_of(carrier.last("INVITE").body) == media_of(DESK_SDP)
     harness.answer(carrier, CARRIER_SDP)
-    assert (harness.received_methods(desk), harness.received_methods(carrier)) == (
-        [],
-        ["INVITE", "ACK"],
-    )
+    assert (harness.received_methods(desk), harness.received_methods(carrier)) == ([], ["INVITE", "ACK"])
     assert_bridged(harness)
 
 
@@ -58,9 +55,7 @@ def test_incompatible_sdp_is_renegotiated(tmp_path, sdp, own):
     desk, carrier = harness.desk, harness.carrier
     answer = desk.final_response().body
     assert parse_sdp(answer).streams[0].port == 9
-    assert (b"a=inactive" in answer) == ("sendonly" in own), (
-        "otherwise the retriever would take it for hold"
-    )
+    assert (b"a=inactive" in answer) == ("sendonly" in own), "otherwise the retriever would take it for hold"
     assert (harness.received_methods(desk), harness.received_methods(carrier)) == (["INVITE"], [])
     harness.answer(desk, DESK_SDP)
     harness.answer(carrier, CARRIER_SDP)
@@ -159,9 +154,7 @@ class ConcurrentRetrieval(ParkRetrieval):
             return
         self.late = self.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
         for retriever in (phone, self.late):
-            self.send(
-                retriever, retriever.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp)
-            )
+            self.send(retriever, retriever.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp))
         for retriever in (phone, self.late):
             self.send(retriever, retriever.ack(retriever.final_response()))
         self.advance(1)
@@ -177,9 +170,7 @@ def test_second_of_two_concurrent_retrievers_gets_bye(tmp_path):
 def test_call_cannot_be_retrieved_before_media_server_answers(tmp_path):
     harness = Harness(tmp_path, "101", "102", policy=with_registrar(park_with_music))
     for phone in harness.phones.values():
-        harness.send(
-            phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP)
-        )
+        harness.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
     assert [desk_phone.received[-1].status for desk_phone in harness.phones.values()] == [100, 486]
 
 
@@ -231,11 +222,7 @@ def assert_retrieved(harness: BlindTransfer, desk: DeskPhone) -> None:
         NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
         harness.advance(1)
         for phone, text in sdp_by_phone.items():
-            messages = [
-                message
-                for message in phone.received
-                if message.is_request and message.method == "INVITE"
-            ]
+            messages = [message for message in phone.received if message.is_request and message.method == "INVITE"]
             if messages and messages[-1].branch not in done:
                 done.add(messages[-1].branch)
                 harness.answer(phone, text)
@@ -295,9 +282,7 @@ class MediaServerPark(AttendedTransfer):
     def consult(self, **options: str) -> Message:
         line = self.line
         media = self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
-        invite = line.request(
-            "INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP, **options
-        )
+        invite = line.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP, **options)
         self.send(line, invite)
         self.send(media, media.reply(200, "INVITE", headers=SDP, body=build_sdp(7000)))
         self.send(line, line.ack(line.final_response()))
@@ -318,10 +303,7 @@ BOB = b"sip:bob@example.com"
 @pytest.mark.parametrize(
     ("record", "recall_target"),
     [
-        (
-            DialogRecord(b"", from_uri=BOB, transferred_by=b"carol@example.com"),
-            b"sip:carol@example.com",
-        ),
+        (DialogRecord(b"", from_uri=BOB, transferred_by=b"carol@example.com"), b"sip:carol@example.com"),
         (DialogRecord(b"", from_uri=BOB, transferred_by=b"b2b_bridge"), b""),
         (DialogRecord(b"", from_uri=BOB), b""),  # the caller dialled the slot directly
         (DialogRecord(b"", from_uri=BOB, bridge_state=Bridge(has_caller_left=1).encode()), BOB),
@@ -334,10 +316,7 @@ def test_recall_target_of_parked_call(record, recall_target):
 
 def test_parked_caller_gets_address_of_listener_it_called(tmp_path):
     world = World(
-        tmp_path,
-        POLICY,
-        listeners=("192.0.2.100:5060", "198.51.100.1:5060"),
-        dialogs=DialogSettings(enabled=True),
+        tmp_path, POLICY, listeners=("192.0.2.100:5060", "198.51.100.1:5060"), dialogs=DialogSettings(enabled=True)
     )
     phone = DeskPhone("49301234567", "198.51.100.7:5060")
     invite = phone.request("INVITE", "sip:701@example.com", headers=SDP, body=CARRIER_SDP)
@@ -363,9 +342,7 @@ def test_call_is_parked_only_with_media_server_that_answered(tmp_path):
     media = harness.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
     harness.send(first, first.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
     harness.send(media, media.reply(180, "INVITE", tag="rings"))
-    harness.send(
-        second, second.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP)
-    )
+    harness.send(second, second.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
     assert second.final_response().status == 486
 
 
@@ -387,9 +364,7 @@ def test_park_requires_new_call_and_transfer_an_established_one(tmp_path):
     for method, seconds in (("REFER", 1), ("MESSAGE", 1), ("INVITE", 86_401), ("INVITE", 86_400)):
         harness.send(phone, phone.request(method, f"sip:{seconds}@example.com"))
     assert (refused, phone.final_response().status) == (["REFER", "MESSAGE", "INVITE"], 200)
-    harness.send(
-        phone, phone.request("INVITE", "sip:1@example.com", to="<sip:1@example.com>;tag=1")
-    )
+    harness.send(phone, phone.request("INVITE", "sip:1@example.com", to="<sip:1@example.com>;tag=1"))
     assert refused[3:] == ["INVITE"]
 
 
@@ -418,10 +393,7 @@ def test_parked_call_times_out_after_given_seconds(tmp_path):
     harness = Harness(tmp_path, "101", policy=with_registrar(policy))
     phone = call_parking_slot(harness)
     for seconds, methods in ((4, []), (1, ["BYE"])):
-        (
-            harness.world.wait(seconds),
-            NotifyingSweep(harness.world.bridged_calls).process_due_dialogs(),
-        )
+        (harness.world.wait(seconds), NotifyingSweep(harness.world.bridged_calls).process_due_dialogs())
         harness.advance()
         assert [message.method for message in phone.received if message.is_request] == methods
 

@@ -13,11 +13,7 @@ import pytest
 from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.states import DialogEvent, EndReason
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
-from tests.support.b2bua.random_transfer import (
-    SDP_BY_PARTY,
-    RandomAttendedTransfer,
-    RandomTransfer,
-)
+from tests.support.b2bua.random_transfer import SDP_BY_PARTY, RandomAttendedTransfer, RandomTransfer
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls import policies
@@ -30,11 +26,7 @@ POLICIES = [
         policies.transfer_music,
         policies.transfer_cancel_on_leave,
     ),
-    *(
-        policies.transfer_music_renegotiate,
-        policies.transfer_music_notify_never,
-        policies.transfer_notify_never,
-    ),
+    *(policies.transfer_music_renegotiate, policies.transfer_music_notify_never, policies.transfer_notify_never),
 ]
 SEEDS = [165, 107, 182, 264, 13, 232, 58, 61, 96, 163, 155, 218, 259, 196, 184, 109, 28, 190, 120]
 # chosen from 300 seeds for full coverage
@@ -77,9 +69,7 @@ def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaving_part
     if late:
         harness.answer(harness.phones[late[0]], SDP_BY_PARTY[late[0]], late[1])
     harness.advance(3)
-    assert "INVITE" not in harness.new_methods(harness.carrier) + harness.new_methods(
-        harness.transferor
-    )
+    assert "INVITE" not in harness.new_methods(harness.carrier) + harness.new_methods(harness.transferor)
     if late != ("103", 487):
         assert harness.phones[late[0] if late else "103"].last("BYE")
 
@@ -92,18 +82,12 @@ def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaving_part
         (EndReason.FAILED, 300, b"300 Multiple Choices"),
     ],
 )
-def test_transferor_is_notified_of_failure_missed_by_its_worker(
-    tmp_path, reason, code, status_line
-):
+def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason, code, status_line):
     """The call to the transfer target ends while the worker crashes."""
     harness = RandomTransfer(tmp_path, policies.transfer_renegotiate)
     bridged_calls = harness.world.bridged_calls
-    transfer_state = read_transfer_state(
-        bridged_calls.load_dialog(transferred_call_key(harness)).encoded_record
-    )
-    assert bridged_calls.load_dialog(transfer_state.target_call_key).end(
-        DialogEvent.ENDED_BY_SERVER, reason, code
-    )
+    transfer_state = read_transfer_state(bridged_calls.load_dialog(transferred_call_key(harness)).encoded_record)
+    assert bridged_calls.load_dialog(transfer_state.target_call_key).end(DialogEvent.ENDED_BY_SERVER, reason, code)
     harness.world.start_worker()
     harness.sweep_three_times()
     assert harness.transferor.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % status_line
@@ -138,16 +122,12 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
     peers = {name: harness.info_receiver(name) for name in left if name not in harness.hung_up}
     assert all(peers.values())
-    assert not harness.world.bridged_calls.reinvites_for_target_sdp_offer, (
-        "no offer request is left over"
-    )
+    assert not harness.world.bridged_calls.reinvites_for_target_sdp_offer, "no offer request is left over"
     assert all(peers.get(other, name) == name for name, other in peers.items())
     steps = [type(harness).__name__, policy.__name__, *filter(None, happened)]
     relay = harness.relays and harness.relays.relay
     commands = zip(relay.command_log, relay.commands, strict=True) if relay else ()
-    commands = [
-        summary + " exactly" * (b"endpoint-learning" in command) for summary, command in commands
-    ]
+    commands = [summary + " exactly" * (b"endpoint-learning" in command) for summary, command in commands]
     lines = [f"event: {step}" for step in steps] + recording_of(harness)
     lines += [f"relay: {command}" for command in commands]
     assert_as_recorded(request, f"seed {seed:03}", lines)

@@ -24,21 +24,12 @@ def refer(*targets: str, to: bytes = b"<sip:bob@example.com>") -> Message:
     ("targets", "expected"),
     [
         (["<sip:carol@else.example>"], ReferTarget(b"sip:carol@else.example")),
-        (
-            ["<sip:carol@else.example;user=phone;Method=invite>"],
-            ReferTarget(b"sip:carol@else.example;user=phone"),
-        ),
+        (["<sip:carol@else.example;user=phone;Method=invite>"], ReferTarget(b"sip:carol@else.example;user=phone")),
         (["<sip:123@192.0.2.1:5062>"], ReferTarget(b"sip:123@example.com")),
         (["tel:123"], ReferTarget(b"sip:123@example.com")),
         (["<tel:1-2.3;phone-context=example.com>"], ReferTarget(b"sip:123@example.com")),
-        (
-            [f"<sip:123@192.0.2.1{CALL}>"],
-            ReferTarget(b"sip:123@example.com", b"y;to-tag=1;from-tag=2"),
-        ),
-        (
-            [f"<sip:carol@else.example{CALL}>"],
-            ReferTarget(b"sip:carol@else.example", b"y;to-tag=1;from-tag=2"),
-        ),
+        ([f"<sip:123@192.0.2.1{CALL}>"], ReferTarget(b"sip:123@example.com", b"y;to-tag=1;from-tag=2")),
+        ([f"<sip:carol@else.example{CALL}>"], ReferTarget(b"sip:carol@else.example", b"y;to-tag=1;from-tag=2")),
         (
             ["<sip:carol@else.example?X=1&Replaces=%3c1%25%3e%40%5B%3A%3A1%5D%3B%20to-tag%3D1&Y>"],
             ReferTarget(b"sip:carol@else.example", b"<1%>@[::1]; to-tag=1"),
@@ -57,9 +48,7 @@ def test_transfer_target_is_parsed_from_refer_to(targets, expected):
         other = parse_refer_to(refer(*targets), Domains([b"other.example"]))
         assert other == ReferTarget(b"sip:123@other.example")
     elif b"192.0.2.1" in uri:
-        assert parse_refer_to(refer(*targets), Domains([b"other.example"])) == expected._replace(
-            uri=uri
-        )
+        assert parse_refer_to(refer(*targets), Domains([b"other.example"])) == expected._replace(uri=uri)
 
 
 @pytest.mark.parametrize(
@@ -75,12 +64,7 @@ def test_identity_of_transferee_shown_to_target(is_caller, to, name):
     record = DialogRecord(b"x\0a", from_uri=b"sip:alice@example.com", to_uri=b"sip:bob@example.com")
     record.mangled_from_uri = b"sip:anonymous@example.com"
     record.callees = [Leg(b"b")]
-    assert (
-        transferee_name_addr(
-            refer(to=to), record, CallPartyReference(record.key, b"", b"b", is_caller)
-        )
-        == name
-    )
+    assert transferee_name_addr(refer(to=to), record, CallPartyReference(record.key, b"", b"b", is_caller)) == name
 
 
 PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.0.2"
@@ -101,11 +85,6 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
 def test_remote_target_is_updated_only_to_reachable_contact(side, contact, is_followed):
     record, before = DialogRecord(b"x\0a", callees=[side]), side.contact
     record.caller.contact = PRIVATE
-    assert not update_remote_target(
-        record, CallPartyReference(record.key, b"", b"unknown", True), OTHER
-    )
-    assert (
-        update_remote_target(record, CallPartyReference(record.key, b"", b"b", False), contact)
-        == is_followed
-    )
+    assert not update_remote_target(record, CallPartyReference(record.key, b"", b"unknown", True), OTHER)
+    assert update_remote_target(record, CallPartyReference(record.key, b"", b"b", False), contact) == is_followed
     assert side.contact == (contact if is_followed else before)

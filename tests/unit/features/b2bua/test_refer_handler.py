@@ -21,9 +21,7 @@ async def on_request(request):
 """
 
 
-@pytest.mark.parametrize(
-    "from_address", ["alice@example.com", "alice@192.0.2.100", "4930@example.com"]
-)
+@pytest.mark.parametrize("from_address", ["alice@example.com", "alice@192.0.2.100", "4930@example.com"])
 def test_transferor_authenticates_and_is_billed(tmp_path, from_address):
     """In a call from a carrier, the transferor's URI may use the server's address or a number."""
     (tmp_path / "sipherd.toml").write_text('[auth]\nrealm = "office"\n')
@@ -39,13 +37,9 @@ def test_transferor_authenticates_and_is_billed(tmp_path, from_address):
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (b"alice@example.com",) * 2
     call.kit.world.start_worker()
-    call.kit.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-        call.records()[0].key
-    )
+    call.kit.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(call.records()[0].key)
     assert str(call.kit.advance(0)[-1]) == str(invite)
-    assert call.records()[-1].forwarded_by == b"alice@example.com", (
-        "stored for a restarted worker too"
-    )
+    assert call.records()[-1].forwarded_by == b"alice@example.com", "stored for a restarted worker too"
 
 
 def test_digest_uri_of_proxy_is_rejected_without_topology_hiding():
@@ -82,9 +76,7 @@ def test_second_refer_during_transfer_gets_491():
         for number, user in enumerate(("carol", "bob"), 10)
     ]
     assert statuses == [202, 491]
-    assert call.refer("sip:bob@example.com", 12)[0].message.status == 407, (
-        "the transferor has to authenticate"
-    )
+    assert call.refer("sip:bob@example.com", 12)[0].message.status == 407, "the transferor has to authenticate"
 
 
 @pytest.mark.parametrize("to", ["mailto:carol@example.com", "sip:carol@example.com;method=BYE"])

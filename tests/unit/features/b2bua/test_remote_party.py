@@ -46,9 +46,7 @@ ALICE, BOB, FAR = "192.0.2.1:5060", "192.0.2.2:5060", "198.51.100.7:5060"
         (FAR, "", False),  # a carrier may advertise REFER without acting on it
     ],
 )
-def test_phone_supports_methods_from_allow_of_its_register(
-    tmp_path: Path, callee, methods, supports_refer
-) -> None:
+def test_phone_supports_methods_from_allow_of_its_register(tmp_path: Path, callee, methods, supports_refer) -> None:
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     kit.world.worker.features[CallTracker].stores_sdp = True
@@ -59,9 +57,7 @@ def test_phone_supports_methods_from_allow_of_its_register(
     uri = "sip:bob@example.com" if callee == BOB else "sip:+4930@example.com"
     for sent in kit.receive(alice.request("INVITE", uri), source=ALICE):
         bob.received += [sent.message] if sent.message.is_request else []
-    for sent in kit.receive(
-        bob.reply(200, "INVITE", contact=bob.contact + ";line=2"), source=callee
-    ):
+    for sent in kit.receive(bob.reply(200, "INVITE", contact=bob.contact + ";line=2"), source=callee):
         alice.received.append(sent.message)
     kit.receive(alice.ack(alice.final_response()), source=ALICE)
     responses = [kit.receive(alice.in_dialog("REFER"), source=ALICE)[-1].message.status]
@@ -72,10 +68,7 @@ def test_phone_supports_methods_from_allow_of_its_register(
 
 def withhold(record) -> None:
     """Make the caller anonymous, identified only by the authenticated account."""
-    record.from_uri, record.caller_account = (
-        b"sip:anonymous@anonymous.invalid",
-        b"alice@example.com",
-    )
+    record.from_uri, record.caller_account = (b"sip:anonymous@anonymous.invalid", b"alice@example.com")
 
 
 @pytest.mark.parametrize(
@@ -85,12 +78,7 @@ def withhold(record) -> None:
         (lambda record: setattr(record, "from_uri", b"sip:nobody@example.com"), False),
         (withhold, True),
         (lambda record: store_transfer_state(record, TransferState(STEP_CALLING_TARGET)), False),
-        (
-            lambda record: mark_party_as_having_left(
-                record, CallPartyReference(record.key, b"", b"", True)
-            ),
-            False,
-        ),
+        (lambda record: mark_party_as_having_left(record, CallPartyReference(record.key, b"", b"", True)), False),
     ],
 )
 def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, supports_refer) -> None:

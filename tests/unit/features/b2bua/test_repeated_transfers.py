@@ -41,9 +41,7 @@ def test_each_cdr_names_the_call_it_was_bridged_to(tmp_path):
     harness.advance(1)
     harness.answer(first, build_sdp(7000, host="192.0.2.1"))
     harness.answer(harness.carrier, CARRIER_SDP)
-    dialog_records = [
-        decode_dialog_record(*row) for row in harness.world.dialog_table.scan(0, 100)[0]
-    ]
+    dialog_records = [decode_dialog_record(*row) for row in harness.world.dialog_table.scan(0, 100)[0]]
     calls = {record.callees[0].tag: build_cdr(record) for record in dialog_records}
     joined = [calls[name]["joined"] for name in (b"102", b"103", b"101")]
     assert joined == [calls[name]["did"] for name in (b"101", b"102", b"102")]
@@ -77,9 +75,7 @@ def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, worker_sur
     for _ in range(4):
         harness.world.start_worker()
         for _ in range(1 + worker_survives):
-            harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-                transferred_call_key(harness)
-            )
+            harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
             harness.advance()
     assert (b"500" in harness.transferor.last("NOTIFY").body) != worker_survives
 
@@ -117,9 +113,7 @@ def test_ping_after_transfer_does_not_repeat_old_sdp(tmp_path):
     harness.world.wait(300)
     NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
     harness.advance()
-    assert (
-        harness.new_methods(harness.carrier) == harness.new_methods(harness.target) == ["OPTIONS"]
-    )
+    assert harness.new_methods(harness.carrier) == harness.new_methods(harness.target) == ["OPTIONS"]
 
 
 def test_bridged_request_uses_route_set_of_other_leg(tmp_path):
@@ -143,9 +137,7 @@ def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
     harness = BlindTransfer(tmp_path)
     bridged_calls, handed_over = harness.world.bridged_calls, []
     harness.answer(harness.target, TARGET_SDP)
-    harness.world.worker.hand_over_to_call_id_owner = lambda listener, source, data: (
-        not handed_over.append(data)
-    )
+    harness.world.worker.hand_over_to_call_id_owner = lambda listener, source, data: not handed_over.append(data)
     assert bridged_calls.send_to_owning_worker(
         transferred_call_key(harness), harness.carrier.reply(200, "INVITE", SDP, body=CARRIER_SDP)
     )
@@ -155,9 +147,7 @@ def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
     assert harness.new_methods(harness.carrier) == ["INVITE", "ACK"]
 
 
-@pytest.mark.parametrize(
-    "step", [STEP_CALLING_TARGET, STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED, b""]
-)
+@pytest.mark.parametrize("step", [STEP_CALLING_TARGET, STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED, b""])
 def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     """They are also no longer needed once the call that carried the REFER has ended."""
     harness, Harness.last = BlindTransfer(tmp_path), None
@@ -165,13 +155,8 @@ def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     assert bridged_calls.get_or_create_transfer(key).set_transfer_state_fields(
         step=step or STEP_CALLING_TARGET, target_call_key=b"new", moh_call_key=b"music"
     )
-    assert step or bridged_calls.load_dialog(key).end(
-        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0
-    )
-    expected = [
-        bridged_calls.is_transfer_active(call_key, key)
-        for call_key in (key, b"new", b"music", b"other")
-    ]
+    assert step or bridged_calls.load_dialog(key).end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
+    expected = [bridged_calls.is_transfer_active(call_key, key) for call_key in (key, b"new", b"music", b"other")]
     assert expected == [step == STEP_CALLING_TARGET] * 3 + [False]
 
 
@@ -241,10 +226,7 @@ def test_refer_retransmitted_after_crash_starts_no_second_transfer(tmp_path):
     harness.world.start_worker()
     counted = harness.world.worker.counters.get(CALL_TRANSFERS_STARTED)
     response, *_ = harness.send(harness.transferor, harness.transferor.last_sent("REFER"))
-    assert (response.status, harness.world.worker.counters.get(CALL_TRANSFERS_STARTED)) == (
-        202,
-        counted,
-    )
+    assert (response.status, harness.world.worker.counters.get(CALL_TRANSFERS_STARTED)) == (202, counted)
 
 
 def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
@@ -252,14 +234,9 @@ def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-        transferred_call_key(harness)
-    )
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
     harness.advance()
-    assert (
-        len({message.data for message in harness.transferor.received if message.method == "BYE"})
-        == 1
-    )
+    assert len({message.data for message in harness.transferor.received if message.method == "BYE"}) == 1
 
 
 @pytest.mark.parametrize("ends", [0, 1])
@@ -268,13 +245,9 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     harness = BlindTransfer(tmp_path)
     harness.answer(harness.target, TARGET_SDP)
     bridged_calls, key = harness.world.bridged_calls, transferred_call_key(harness)
-    assert bridged_calls.get_or_create_transfer(key).set_transfer_state_fields(
-        step=STEP_BRIDGING_CALLS
-    )
+    assert bridged_calls.get_or_create_transfer(key).set_transfer_state_fields(step=STEP_BRIDGING_CALLS)
     ended = bridged_calls.load_dialog(
-        (key, read_transfer_state(bridged_calls.load_dialog(key).encoded_record).target_call_key)[
-            ends
-        ]
+        (key, read_transfer_state(bridged_calls.load_dialog(key).encoded_record).target_call_key)[ends]
     )
     assert ended.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     harness.world.start_worker()

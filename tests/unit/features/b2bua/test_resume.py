@@ -14,10 +14,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import FLAG_CALLER_AUTHENTICATED
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua import resume
-from proxy.features.b2bua.attended_transfer import (
-    ask_transfer_target_for_sdp_offer,
-    find_consultation_call,
-)
+from proxy.features.b2bua.attended_transfer import ask_transfer_target_for_sdp_offer, find_consultation_call
 from proxy.features.b2bua.bridged_media import copy_message_with_header_values
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler
@@ -90,14 +87,9 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
     bridged_calls = flow.world.bridged_calls
     dialog = bridged_calls.load_dialog(b"x\0alice2")
     transfer_state = make_server_initiated_transfer(
-        CallPartyReference(dialog.key, dialog.did, b"bob", is_caller),
-        ABROAD,
-        b"chance",
-        b"b2b_bridge",
+        CallPartyReference(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge"
     )
-    assert dialog.modify_record(
-        lambda record: not setattr(record, "forwarded_by", b"a@b@example.com")
-    )
+    assert dialog.modify_record(lambda record: not setattr(record, "forwarded_by", b"a@b@example.com"))
     assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
     bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
@@ -119,8 +111,7 @@ def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
     flow.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     assert (
-        flow.world.bridged_calls.load_dialog(transfer_state.target_call_key).record().forwarded_by
-        == b"bob@example.com"
+        flow.world.bridged_calls.load_dialog(transfer_state.target_call_key).record().forwarded_by == b"bob@example.com"
     )
 
 
@@ -168,9 +159,7 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     assert ask_transfer_target_for_sdp_offer(bridged_calls, b"a call", transfer_state, b"", b""), (
         "the same transfer may claim it again after a worker crash"
     )
-    assert not ask_transfer_target_for_sdp_offer(
-        bridged_calls, b"another call", transfer_state, b"", b""
-    )
+    assert not ask_transfer_target_for_sdp_offer(bridged_calls, b"another call", transfer_state, b"", b"")
     assert bridged_calls.load_dialog(before.key).modify_record(
         lambda record: mark_party_as_having_left(record, caller, caller) is None
     )
@@ -197,17 +186,10 @@ def test_transferee_is_not_moved_into_ended_call():
         (lambda record, leg: setattr(leg, "state", DialogState.DELETED), False),
         (lambda record, leg: setattr(leg, "state", DialogState.EARLY), True),
         (
-            lambda record, leg: setattr(
-                record, "transfer_state", TransferState(STEP_AWAITING_TARGET_OFFER).encode()
-            ),
+            lambda record, leg: setattr(record, "transfer_state", TransferState(STEP_AWAITING_TARGET_OFFER).encode()),
             False,
         ),
-        (
-            lambda record, leg: mark_party_as_having_left(
-                record, CallPartyReference(b"", b"", leg.tag, True)
-            ),
-            False,
-        ),
+        (lambda record, leg: mark_party_as_having_left(record, CallPartyReference(b"", b"", leg.tag, True)), False),
         (lambda record, leg: setattr(record.caller, "contact", b"sip:else@192.0.2.9"), False),
     ],
 )
@@ -216,9 +198,7 @@ def test_consultation_call_must_be_live_and_include_transferor(change, expected)
     call = Call()
     (before,) = call.records()
     bridged_calls, (leg,) = call.kit.world.bridged_calls, before.callees
-    assert bridged_calls.load_dialog(before.key).modify_record(
-        lambda record: not change(record, record.callees[0])
-    )
+    assert bridged_calls.load_dialog(before.key).modify_record(lambda record: not change(record, record.callees[0]))
     name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
     consultation = find_consultation_call(
         bridged_calls, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
@@ -232,9 +212,7 @@ def test_first_party_may_ring_for_a_minute():
     kit = Call().kit
     bridged_calls = kit.world.bridged_calls
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_click_to_dial_dialog(
-        bridged_calls.dialog_tracker, *both, {b"ticket": b"17"}, (b"one", b"two")
-    )
+    dialog = create_click_to_dial_dialog(bridged_calls.dialog_tracker, *both, {b"ticket": b"17"}, (b"one", b"two"))
     bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     (invite,) = kit.world.collect_sent_messages()
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
@@ -247,9 +225,7 @@ def test_first_party_may_ring_for_a_minute():
     assert record.variables == {b"ticket": b"17"}
     for _ in range(2):  # its worker reports progress every second
         assert not kit.advance(1)
-        assert (
-            bridged_calls.load_dialog(dialog.key).record().next_check_at > kit.world.worker.wall + 1
-        )
+        assert bridged_calls.load_dialog(dialog.key).record().next_check_at > kit.world.worker.wall + 1
     kit.world.start_worker()  # the replacement worker resumes the call
     assert not kit.advance(3)
     NotifyingSweep(kit.world.bridged_calls).process_due_dialogs()
@@ -268,9 +244,7 @@ def test_local_party_of_the_two_is_billed(first):
     assert bridged_calls.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
 
 
-@pytest.mark.parametrize(
-    ("status", "methods"), [(300, ["ACK"]), (486, ["ACK"]), (200, ["ACK", "BYE"])]
-)
+@pytest.mark.parametrize(("status", "methods"), [(300, ["ACK"]), (486, ["ACK"]), (200, ["ACK", "BYE"])])
 def test_second_party_is_not_called_if_first_does_not_answer(status, methods):
     """A 2xx without SDP also counts as a failure, because no media could be set up."""
     kit = Call().kit
@@ -309,9 +283,7 @@ def test_worker_that_owns_call_is_notified_to_continue():
     assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
     worker.hand_over_to_call_id_owner = None
     bridged_calls.on_worker_message(data[1:])
-    assert [datagram.line for datagram in kit.world.collect_sent_messages()] == [
-        "INVITE sip:carol@192.0.2.3:5060"
-    ]
+    assert [datagram.line for datagram in kit.world.collect_sent_messages()] == ["INVITE sip:carol@192.0.2.3:5060"]
     # the call has ended in the meantime
     bridged_calls.on_worker_message(data[1:].replace(dialog.key, b"gone\0tag\0"))
     assert kit.world.collect_sent_messages() == []
@@ -323,18 +295,12 @@ def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
     kit = Call().kit
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     key, invites = (
-        create_click_to_dial_dialog(
-            kit.world.bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")
-        ).key,
+        create_click_to_dial_dialog(kit.world.bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")).key,
         [],
     )
     for _ in range(5):
         kit.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(key)
-        invites.append(
-            any(
-                datagram.line.startswith("INVITE") for datagram in kit.world.collect_sent_messages()
-            )
-        )
+        invites.append(any(datagram.line.startswith("INVITE") for datagram in kit.world.collect_sent_messages()))
         kit.advance(rings_s)
         kit.world.start_worker()
     assert invites == [True] * 3 + [rings_s > 0] * 2
@@ -353,9 +319,7 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
     flow, listeners = Flow(tmp_path), ("192.0.2.100:5060", "192.0.2.100:5070")
     settings = DialogSettings(enabled=True, capacity=99)
     flow._world = World(tmp_path, with_registrar(policy), listeners=listeners, dialogs=settings)
-    flow.run(
-        ["registered alice 192.0.2.1:5060", f"registered bob 192.0.2.2:5060 to={listeners[1]}"]
-    )
+    flow.run(["registered alice 192.0.2.1:5060", f"registered bob 192.0.2.2:5060 to={listeners[1]}"])
     flow.run([f"registered carol 192.0.2.3:5060 to={listeners[1]}"])
     flow.run(['invite alice bob to="<sip:b%6fb@192.0.2.100>"', "reply bob 200", "ack alice"])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@192.0.2.2>"', "wait 0"])
@@ -371,13 +335,9 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
 def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
     parties = [
-        (dialog_record, CallPartyReference(dialog_record.key, b"", b"x", True))
-        for dialog_record in (first, second)
+        (dialog_record, CallPartyReference(dialog_record.key, b"", b"x", True)) for dialog_record in (first, second)
     ]
-    assert (
-        resume.find_user_to_bill_for_transfer(PolicyKit().world.worker, parties).aor
-        == b"bob@example.com"
-    )
+    assert resume.find_user_to_bill_for_transfer(PolicyKit().world.worker, parties).aor == b"bob@example.com"
 
 
 def test_first_2xx_to_ping_updates_remote_target():
@@ -390,9 +350,7 @@ def test_first_2xx_to_ping_updates_remote_target():
     )
     for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
         data = call.answer.message.data.replace(b" 200 ", status, 1)
-        ping.on_response(
-            copy_message_with_header_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name})
-        )
+        ping.on_response(copy_message_with_header_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name}))
         targets.append(call.records()[0].callees[0].contact)
     assert targets == [leg.contact] + [b"sip:b@198.51.100.7"] * 2
 
@@ -400,9 +358,7 @@ def test_first_2xx_to_ping_updates_remote_target():
 def test_media_server_may_be_a_user_and_uses_listener_of_refer(tmp_path):
     async def policy(request) -> None:
         is_refer = request.method == "REFER"
-        await record_all(
-            await request.transfer(music="sip:moh@example.com") if is_refer else request
-        )
+        await record_all(await request.transfer(music="sip:moh@example.com") if is_refer else request)
 
     flow, listeners = Flow(tmp_path), ("192.0.2.100:5060", "192.0.2.100:5070")
     settings = DialogSettings(enabled=True, capacity=99)

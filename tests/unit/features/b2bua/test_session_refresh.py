@@ -121,26 +121,17 @@ def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
     harness = SessionTimerTransfer(tmp_path, policies.transfer_cancel_on_leave)
     dialog = harness.world.bridged_calls.load_dialog(transferred_call_key(harness))
     record, transfer_state = dialog.record(), read_transfer_state(dialog.encoded_record)
-    (
-        transfer_state.moh_reinvite_cseq,
-        transfer_state.moh_offer_sdp,
-        transfer_state.interim_answer_sdp,
-    ) = (
+    (transfer_state.moh_reinvite_cseq, transfer_state.moh_offer_sdp, transfer_state.interim_answer_sdp) = (
         1,
         b"an offer",
         b"a later answer",
     )
     due = active_session_timers(record)[True].refresh_or_bye_due_at
-    assert [
-        sdp_for_session_refresh_if_due(record, transfer_state, now) for now in (due - 1, due)
-    ] == [
+    assert [sdp_for_session_refresh_if_due(record, transfer_state, now) for now in (due - 1, due)] == [
         b"",
         transfer_state.interim_answer_sdp,
     ]
-    assert (
-        sdp_for_session_refresh_if_due(record, replace(transfer_state, is_call_ending=1), due)
-        == b""
-    )
+    assert sdp_for_session_refresh_if_due(record, replace(transfer_state, is_call_ending=1), due) == b""
     record.session_timer_state = record.session_timer_state.replace(b"INVITE", b"UPDATE")
     assert sdp_for_session_refresh_if_due(record, transfer_state, due) == b"", (
         "the party is refreshed by UPDATE, which needs no SDP"
@@ -161,15 +152,11 @@ def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
     harness = SessionTimerTransfer(tmp_path, policies.transfer_cancel_on_leave)
     carrier, invite = harness.carrier, harness.target.last("INVITE")
     lines = f"{SDP}|{TIMER}"
-    harness.send(
-        carrier, carrier.in_dialog("INVITE", headers=lines, body=sdp_with_new_port("carrier"))
-    )
+    harness.send(carrier, carrier.in_dialog("INVITE", headers=lines, body=sdp_with_new_port("carrier")))
     harness.respond("102")
     harness.world.start_worker()
     harness.sweep_three_times()
-    assert {message.body for message in harness.target.received if message.is_request} == {
-        invite.body
-    }
+    assert {message.body for message in harness.target.received if message.is_request} == {invite.body}
 
 
 def assert_refreshed(harness: SessionTimerTransfer, *names: str) -> None:
@@ -182,9 +169,7 @@ def assert_refreshed(harness: SessionTimerTransfer, *names: str) -> None:
         harness.accept(name, SDP_BY_PARTY[name])
 
 
-def complete_transfer(
-    directory, renegotiate: bool = False, has_relay: bool = False
-) -> SessionTimerTransfer:
+def complete_transfer(directory, renegotiate: bool = False, has_relay: bool = False) -> SessionTimerTransfer:
     """Bridge the carrier to 103, which does not support UPDATE either."""
 
     async def policy(request) -> None:
@@ -197,9 +182,7 @@ def complete_transfer(
 
     harness = SessionTimerTransfer(directory, policy, has_relay)
     harness.accept("103", SDP_BY_PARTY["103"])
-    while pending := [
-        name for name in harness.phones if name != "moh" and harness.pending_methods(name)
-    ]:
+    while pending := [name for name in harness.phones if name != "moh" and harness.pending_methods(name)]:
         harness.respond(pending[0]), harness.advance()
     return harness
 
@@ -209,9 +192,7 @@ def complete_transfer(
 def test_refresh_of_bridged_leg_without_update_repeats_last_sdp(tmp_path, renegotiate, has_relay):
     harness = complete_transfer(tmp_path, renegotiate, has_relay)
     assert_refreshed(harness, "carrier", "103")
-    offer = harness.carrier.in_dialog(
-        "INVITE", headers=f"{SDP}|{TIMER}", body=sdp_with_new_port("carrier")
-    )
+    offer = harness.carrier.in_dialog("INVITE", headers=f"{SDP}|{TIMER}", body=sdp_with_new_port("carrier"))
     harness.send(harness.carrier, offer)
     harness.accept("103", sdp_with_new_port("103"))
     harness.send(harness.carrier, harness.carrier.ack(harness.carrier.final_response()))
@@ -221,9 +202,7 @@ def test_refresh_of_bridged_leg_without_update_repeats_last_sdp(tmp_path, renego
 def test_refresh_does_not_undo_next_transfer(tmp_path):
     harness = complete_transfer(tmp_path)
     assert harness.methods_after(42) == []
-    harness.send(
-        harness.target, harness.target.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>")
-    )
+    harness.send(harness.target, harness.target.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     harness.advance(), harness.respond("101")
     offer = harness.carrier.last("INVITE")
     harness.methods_after(3)
@@ -239,10 +218,7 @@ def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
     harness = Harness(tmp_path, "101", policy=policies.with_registrar(policy))
     Harness.last, phone = None, harness.phones["101"]
     lines = f"{SDP}|{TIMER}"
-    harness.send(
-        phone,
-        phone.request("INVITE", "sip:701@example.com", headers=lines, body=SDP_BY_PARTY["101"]),
-    )
+    harness.send(phone, phone.request("INVITE", "sip:701@example.com", headers=lines, body=SDP_BY_PARTY["101"]))
     answer = phone.final_response()
     harness.send(phone, phone.ack(answer))
     harness.world.wait(45), NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()

@@ -35,9 +35,7 @@ def test_transfer_can_fail_at_every_step_until_the_legs_are_bridged():
 def test_only_a_recall_follows_a_finished_transfer():
     assert reachable_from(STEP_CALLS_BRIDGED) == set()
     leaving = {
-        event
-        for event, step in TRANSFER_TRANSITIONS[STEP_TRANSFER_FAILED].items()
-        if step != STEP_TRANSFER_FAILED
+        event for event, step in TRANSFER_TRANSITIONS[STEP_TRANSFER_FAILED].items() if step != STEP_TRANSFER_FAILED
     }
     assert leaving == {TransferEvent.RECALL_TRANSFEROR}
 

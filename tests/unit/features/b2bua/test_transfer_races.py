@@ -4,32 +4,21 @@ import pytest
 
 from proxy.sip.message import Message, parse
 from tests.support.b2bua.attended_transfer import AttendedTransfer, AutoAnswerTransfer
-from tests.support.b2bua.blind_transfer import (
-    CARRIER_SDP,
-    RENEGOTIATING_POLICY,
-    TARGET_SDP,
-    build_sdp,
-    media_of,
-)
+from tests.support.b2bua.blind_transfer import CARRIER_SDP, RENEGOTIATING_POLICY, TARGET_SDP, build_sdp, media_of
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.calls.flow import Flow
 
 
 @pytest.mark.parametrize("steps", range(4))
-@pytest.mark.parametrize(
-    ("party", "live"), [("transferor", "2222"), ("carrier", "0000"), ("target", "1110")]
-)
+@pytest.mark.parametrize(("party", "live"), [("transferor", "2222"), ("carrier", "0000"), ("target", "1110")])
 def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, party, live, steps):
     """The outcome is two bridged legs, no call, or the original call."""
     harness = AutoAnswerTransfer(tmp_path)
     harness.respond_to_pending(steps)
     leaving_party = getattr(harness, party)
     is_busy = leaving_party is harness.target and not steps
-    harness.send(
-        leaving_party,
-        leaving_party.reply(486, "INVITE") if is_busy else leaving_party.in_dialog("BYE"),
-    )
+    harness.send(leaving_party, leaving_party.reply(486, "INVITE") if is_busy else leaving_party.in_dialog("BYE"))
     for _ in range(2):
         harness.respond_to_pending(9, leaving_party)
         harness.advance(40)
@@ -41,9 +30,7 @@ class InboundAttendedTransfer(AttendedTransfer):
 
     def consult(self, **options: str) -> Message:
         third, line, contact = self.target, self.line, options.pop("contact")
-        self.send(
-            third, third.request("INVITE", line.contact, headers=SDP, body=TARGET_SDP, cseq="50")
-        )
+        self.send(third, third.request("INVITE", line.contact, headers=SDP, body=TARGET_SDP, cseq="50"))
         self.send(line, line.reply(200, "INVITE", SDP, contact=contact, body=build_sdp(5002)))
         self.send(third, third.ack(third.final_response()))
         return third.final_response()
@@ -99,14 +86,8 @@ def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, requester
     INVITE.
     """
     flow, with_sdp = Flow(tmp_path), f'headers="{SDP}" body=media'
-    listeners = {
-        "alice": "192.0.2.100:5060",
-        "bob": "192.0.2.100:5070",
-        "carol": "192.0.2.100:5080",
-    }
-    flow.run(
-        [f"world policy=transfers_for_bob dialogs=99 listeners={','.join(listeners.values())}"]
-    )
+    listeners = {"alice": "192.0.2.100:5060", "bob": "192.0.2.100:5070", "carol": "192.0.2.100:5080"}
+    flow.run([f"world policy=transfers_for_bob dialogs=99 listeners={','.join(listeners.values())}"])
     for number, name in enumerate(listeners, 1):
         flow.run([f"registered {name} 192.0.2.{number}:5060 to={listeners[name]}"])
     flow.run(["invite alice bob cseq=4", "reply bob 200", "ack alice"])
@@ -118,11 +99,7 @@ def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, requester
         message = parse(phone.history[-1])
         flow.run(["crash", f"reply {other} 200 INFO"])
         response = phone.received[-1]
-        assert (response.status, response.cseq, response.to_tag) == (
-            200,
-            message.cseq,
-            message.to_tag,
-        )
+        assert (response.status, response.cseq, response.to_tag) == (200, message.cseq, message.to_tag)
 
 
 def test_offerless_reinvite_is_retried_after_491(tmp_path):

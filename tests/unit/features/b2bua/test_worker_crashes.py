@@ -44,14 +44,10 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
         with pytest.raises(Killed):
             harness.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-        transferred_call_key(harness)
-    )
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
     harness.deliver(harness.world.collect_sent_messages())
     harness.advance(3)
-    method_by_datagram = {
-        message.data: message.method for message in third.received if message.is_request
-    }
+    method_by_datagram = {message.data: message.method for message in third.received if message.is_request}
     assert list(method_by_datagram.values()) == ["INVITE", "ACK"]
     assert third.received[-1].body == b"answer"
     assert [message.method for message in second.received if message.is_request][-1] == "BYE"
@@ -71,12 +67,8 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
         patch.setattr("proxy.features.b2bua.refer_handler.reusable_sdp_offer", die)
         if is_command:
             both = [ClickToDialParty(uri.encode(), b"") for uri in (first.contact, third.aor)]
-            create_click_to_dial_dialog(
-                harness.world.bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")
-            )
-            harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-                transferred_call_key(harness)
-            )
+            create_click_to_dial_dialog(harness.world.bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
+            harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
             harness.advance()
             harness.send(first, first.reply(200, "INVITE", headers=SDP, body=OFFER_SDP))
         else:
@@ -86,8 +78,6 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
             harness.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
         harness.advance()
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
-        transferred_call_key(harness)
-    )
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
     harness.advance(1)
     assert media_of(third.last("INVITE").body) == media_of(OFFER_SDP)

@@ -12,11 +12,7 @@ from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
-from proxy.subscriptions.notifier import (
-    MAX_CALL_LIVENESS_CHECKS_PER_TICK,
-    MAX_USERS_CHECKED_PER_TICK,
-    Notifier,
-)
+from proxy.subscriptions.notifier import MAX_CALL_LIVENESS_CHECKS_PER_TICK, MAX_USERS_CHECKED_PER_TICK, Notifier
 from proxy.subscriptions.subscriptions import WATCHER_AOR_FIELD
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
@@ -72,9 +68,7 @@ def test_blf_follows_call_from_ringing_to_end(harness):
     )
     hang_up(harness, "101", "102")
     assert active_blf_states(harness) == {}
-    assert not harness.notifier.calls_by_user._call_keys_by_party, (
-        "no state is kept for ended calls"
-    )
+    assert not harness.notifier.calls_by_user._call_keys_by_party, "no state is kept for ended calls"
 
 
 @pytest.mark.parametrize("contact", ["", "sip:line1@192.0.2.77"])
@@ -133,9 +127,7 @@ def test_blf_does_not_reveal_caller_anonymised_by_policy(tmp_path):
         if not await request.watch():
             await record_all(request)
 
-    harness = Harness(
-        tmp_path, "101", "102", "103", shows_callers=True, policy=with_registrar(policy)
-    )
+    harness = Harness(tmp_path, "101", "102", "103", shows_callers=True, policy=with_registrar(policy))
     harness.subscribe("103", "102")
     ring(harness, "101", "102")
     body = harness.phones["103"].notified[-1].body
@@ -217,15 +209,8 @@ def test_rate_limit_interval_starts_at_last_notify(harness):
 def test_notifier_iteration_limits_pings_and_users(harness):
     """The process must also serve its heartbeat and control commands."""
     worker, pinged = harness.world.worker, []
-    callbacks = (
-        bool,
-        bool,
-        lambda key: not pinged.append(key),
-        lambda wall: expiry_cutoffs_without_cluster(1, wall),
-    )
-    notifier = Notifier(
-        worker.dialog_tracker.subscriptions, harness.notifier.calls_by_user, *callbacks
-    )
+    callbacks = (bool, bool, lambda key: not pinged.append(key), lambda wall: expiry_cutoffs_without_cluster(1, wall))
+    notifier = Notifier(worker.dialog_tracker.subscriptions, harness.notifier.calls_by_user, *callbacks)
     call = DialogRecord(b"k", from_uri=b"sip:101@example.com", to_uri=b"sip:102@example.com")
     for number in range(MAX_CALL_LIVENESS_CHECKS_PER_TICK + 1):
         notifier.calls_by_user.update_call(b"%d" % number, encode_dialog_record(call))
@@ -249,9 +234,7 @@ def test_corrupt_or_nameless_call_belongs_to_no_user(harness):
     assert calls.find_calls_of_user(b"101@example.com", {}) == []
     assert b"101@example.com" in calls.update_call(key, payload[:-9])
     assert not [*calls.live_calls()]
-    assert not any(
-        b"@" in party for party in calls.update_call(key, encode_dialog_record(DialogRecord(key)))
-    )
+    assert not any(b"@" in party for party in calls.update_call(key, encode_dialog_record(DialogRecord(key))))
 
 
 def test_group_call_shows_ringing_on_blf_of_each_member(tmp_path):
@@ -260,9 +243,7 @@ def test_group_call_shows_ringing_on_blf_of_each_member(tmp_path):
     for phone in members:
         harness.subscribe("101", phone.name)
         member = DeskPhone("group", phone.at.hostport.decode())
-        harness.send(
-            member, member.register(contact=f"<sip:{phone.name}@{phone.at.host.decode()}>")
-        )
+        harness.send(member, member.register(contact=f"<sip:{phone.name}@{phone.at.host.decode()}>"))
     harness.send(caller, caller.request("INVITE", "sip:group@example.com"))
     for phone in members:
         harness.send(phone, phone.reply(180, "INVITE"))
@@ -288,9 +269,7 @@ def test_refresh_triggers_full_state_notify(harness):
 def test_final_notify_is_sent_once(harness, ended_by):
     watcher = harness.phones["103"]
     if ended_by == "another node":  # that node's subscriptions are kept for a while
-        harness.notifier._get_subscription_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(
-            2, wall, 60, 0
-        )
+        harness.notifier._get_subscription_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     if ended_by == "watcher":
         assert harness.subscribe("103", "102", expires=0).status == 200
         harness.advance(1)
@@ -306,9 +285,7 @@ def test_final_notify_is_sent_once(harness, ended_by):
     assert harness.subscribe("103", "102").status == 481, "the 481 makes the phone subscribe again"
 
 
-@pytest.mark.parametrize(
-    ("status", "goes_on"), [(0, False), (481, False), (500, True), (503, True)]
-)
+@pytest.mark.parametrize(("status", "goes_on"), [(0, False), (481, False), (500, True), (503, True)])
 def test_notify_timeout_or_481_ends_subscription(harness, status, goes_on):
     """A 5xx is treated as temporary, so the subscription continues."""
     watcher = harness.phones["103"]
@@ -322,11 +299,7 @@ def test_notify_timeout_or_481_ends_subscription(harness, status, goes_on):
     harness.advance(1)
     assert (len(watcher.received) > before) == goes_on
     assert harness.subscribe("103", "102").status == (200 if goes_on else 481)
-    logged = [
-        fields
-        for _, event, fields in harness.world.log.events
-        if event == "NOTIFY to subscriber timed out"
-    ]
+    logged = [fields for _, event, fields in harness.world.log.events if event == "NOTIFY to subscriber timed out"]
     silent = {"watched": b"102@example.com", "contact": watcher.contact.encode()}
     assert logged.count(silent) == (status == 0)
 
@@ -354,11 +327,7 @@ def test_notify_waits_for_response_to_previous_one(harness, status):
     ring(harness, "101", "102")
     answer(harness, "101", "102")
     hang_up(harness, "101", "102")
-    notified = {
-        (message.from_uri, message.cseq)
-        for message in watcher.received
-        if message.method == "NOTIFY"
-    }
+    notified = {(message.from_uri, message.cseq) for message in watcher.received if message.method == "NOTIFY"}
     assert len(notified) == 4, "two initial NOTIFYs, and the first change for each subscription"
     harness.advance(9)  # a watcher that has responded before gets a longer timeout
     watcher.status = status
@@ -378,9 +347,7 @@ def test_in_dialog_subscribe_with_wrong_tag_gets_481(harness):
     }
     lines = "Event: dialog|Expires: 0"
     uri = "sip:102@example.com"
-    assert (
-        harness.send(eve, eve.request("SUBSCRIBE", uri, headers=lines, **forged))[-1].status == 481
-    )
+    assert harness.send(eve, eve.request("SUBSCRIBE", uri, headers=lines, **forged))[-1].status == 481
     harness.advance(1)
     assert harness.phones["103"].blf_states["102"] == "terminated"
 
@@ -402,13 +369,8 @@ def test_restarted_phone_replaces_its_old_subscription(tmp_path):
     ring(harness, "102", "101")
     notified = [notify.call_id for notify in harness.phones["101"].notified]
     assert notified == [b"w2", b"w2"]
-    watchers = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(
-        b"102@example.com"
-    )
-    assert [watcher.call_id for watcher in watchers if not watcher.is_unresponsive] == [
-        b"another",
-        b"w2",
-    ]
+    watchers = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"102@example.com")
+    assert [watcher.call_id for watcher in watchers if not watcher.is_unresponsive] == [b"another", b"w2"]
 
 
 def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
@@ -420,9 +382,7 @@ def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
         assert harness.subscribe("101", "102", event=event, **names).status == 200
         del harness.phones["101"].subscriptions["102"]
     harness.advance(1)
-    notified = {
-        message.call_id for message in harness.phones["101"].received if message.method == "NOTIFY"
-    }
+    notified = {message.call_id for message in harness.phones["101"].received if message.method == "NOTIFY"}
     assert notified == {b"w0", b"w1", b"w2"}
 
 
@@ -440,11 +400,7 @@ def test_watchers_per_user_are_limited(tmp_path):
     assert (refused.status, refused.named(b"Retry-After")) == (503, [b"60"])
     assert harness.world.count("sipherd:subscriptions_refused") == 1
     level, event, fields = harness.world.log.events[-1]
-    assert (level, event, fields["watched"]) == (
-        "warning",
-        "subscription rejected",
-        b"102@example.com",
-    )
+    assert (level, event, fields["watched"]) == ("warning", "subscription rejected", b"102@example.com")
     assert str(fields["reason"]) == "the user has reached the limit of 1000 watchers"
 
 
@@ -462,9 +418,7 @@ def office_with_database(tmp_path):
 def test_unknown_user_or_other_domain_cannot_be_watched(office_with_database):
     users = "102", "103", "104", "partner", "guest"
     guest = DeskPhone("guest", "192.0.2.9:5060")  # a registered user counts as existing
-    office_with_database.world.worker.registrar.save(
-        parse(guest.register()), guest.at, b"", 1_700_000_000_000
-    )
+    office_with_database.world.worker.registrar.save(parse(guest.register()), guest.at, b"", 1_700_000_000_000)
     statuses = [subscribe_with_password(office_with_database, user) for user in users]
     assert statuses == [200, 200, 404, 403, 200]
 
@@ -474,13 +428,8 @@ def test_blf_for_alias_follows_its_user(office_with_database):
     office_with_database.world.worker.features[Authentication] = None
     ring(office_with_database, "101", "102")
     assert office_with_database.phones["101"].blf_states == {"reception": "early"}
-    assert (
-        b'entity="sip:reception@example.com"'
-        in office_with_database.phones["101"].notified[-1].body
-    )
-    assert office_with_database.subscribe("101", "reception").status == 200, (
-        "a refresh resolves the alias too"
-    )
+    assert b'entity="sip:reception@example.com"' in office_with_database.phones["101"].notified[-1].body
+    assert office_with_database.subscribe("101", "reception").status == 200, "a refresh resolves the alias too"
 
 
 def test_anonymous_caller_is_shown_as_busy(office_with_database):
@@ -489,14 +438,10 @@ def test_anonymous_caller_is_shown_as_busy(office_with_database):
     caller, uri = office_with_database.phones["101"], "sip:103@example.com"
     nobody = {"from": "<sip:anonymous@anonymous.invalid>;tag=1", "contact": "sip:x7@192.0.2.1"}
     identity = "P-Preferred-Identity: <sip:101@example.com>|Privacy: id"
-    challenge = office_with_database.send(
-        caller, caller.request("INVITE", uri, headers=identity, **nobody)
-    )[-1]
+    challenge = office_with_database.send(caller, caller.request("INVITE", uri, headers=identity, **nobody))[-1]
     line = credentials(challenge, "INVITE", uri, "101", "secret")
     office_with_database.phones["103"] = callee = DeskPhone("103", "192.0.2.3:5060")
-    office_with_database.world.worker.registrar.save(
-        parse(callee.register()), callee.at, b"", 1_700_000_000_000
-    )
+    office_with_database.world.worker.registrar.save(parse(callee.register()), callee.at, b"", 1_700_000_000_000)
     lines = f"{identity}|{line}"
     office_with_database.send(caller, caller.request("INVITE", uri, headers=lines, **nobody))
     office_with_database.advance(1)
@@ -612,9 +557,7 @@ def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(harness, m
     monkeypatch.setattr(subscriptions, "MAX_BLF_WATCHERS_PER_USER", 2)
     assert harness.subscribe("103", "102").status == 200
     # the record is kept
-    harness.notifier._get_subscription_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(
-        2, wall, 60, 0
-    )
+    harness.notifier._get_subscription_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     assert harness.subscribe("103", "102", expires=0).status == 200
     harness.advance(1)
     statuses = []
@@ -675,23 +618,14 @@ def test_expired_subscription_gets_final_notify_as_another_starts(harness):
 def test_accounts_at_subscription_limit_are_listed(harness, monkeypatch):
     """Ended subscriptions and those without an account do not count."""
     monkeypatch.setattr(bounds, "MAX_WATCHED_USERS", 2)
-    assert sorted(harness.notifier.watchers_at_subscription_limit()) == [
-        b"%d@example.com" % n for n in (101, 102, 103)
-    ]
+    assert sorted(harness.notifier.watchers_at_subscription_limit()) == [b"%d@example.com" % n for n in (101, 102, 103)]
     subscriptions = harness.world.worker.dialog_tracker.subscriptions
-    harness.notifier._get_subscription_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(
-        2, wall, 60, 0
-    )
+    harness.notifier._get_subscription_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     harness.subscribe("103", "102", expires=0), harness.advance(1)
-    assert sorted(harness.notifier.watchers_at_subscription_limit()) == [
-        b"101@example.com",
-        b"102@example.com",
-    ]
+    assert sorted(harness.notifier.watchers_at_subscription_limit()) == [b"101@example.com", b"102@example.com"]
     for watcher in subscriptions.list_subscriptions(b"103@example.com"):
         del watcher.optional_fields[WATCHER_AOR_FIELD]
-        assert subscriptions.save_subscription(
-            b"103@example.com", watcher, harness.world.worker.wall_ms
-        )
+        assert subscriptions.save_subscription(b"103@example.com", watcher, harness.world.worker.wall_ms)
     harness.advance(1)
     assert harness.notifier.watchers_at_subscription_limit() == []
 
@@ -724,17 +658,12 @@ def test_node_sends_pending_notifies_after_failover(harness):
     for resends_all, seconds, expected in ((False, 61, 0), (True, 1, 0), (True, 61, 2)):
         harness.notifier.resend_possibly_lost_notifies(harness.world.now, resends_all)
         harness.advance(seconds)
-        again = {
-            name: len(phone.notified) - notify_counts[name]
-            for name, phone in harness.phones.items()
-        }
+        again = {name: len(phone.notified) - notify_counts[name] for name, phone in harness.phones.items()}
         assert again == dict.fromkeys(harness.phones, expected)
     harness.start_notifier()
     notify_counts = {name: len(phone.notified) for name, phone in harness.phones.items()}
     harness.advance(10)
-    again = {
-        name: len(phone.notified) - notify_counts[name] for name, phone in harness.phones.items()
-    }
+    again = {name: len(phone.notified) - notify_counts[name] for name, phone in harness.phones.items()}
     assert again == {"101": 0, "102": 0, "103": 0}, "a restarted process delays its NOTIFYs"
 
 
@@ -745,10 +674,7 @@ def test_no_state_remains_for_unwatched_user(tmp_path, is_active):
     harness.is_active = is_active
     harness.subscribe("101", "102", expires=1)
     harness.advance(70)
-    assert (len(harness.phones["101"].notified), harness.world.subscription_table.count) == (
-        2 * is_active,
-        0,
-    )
+    assert (len(harness.phones["101"].notified), harness.world.subscription_table.count) == (2 * is_active, 0)
     notifier = harness.notifier
     assert not any(
         (
@@ -761,16 +687,12 @@ def test_no_state_remains_for_unwatched_user(tmp_path, is_active):
 
 
 @pytest.mark.parametrize(("caller_status", "still_busy"), [(481, {}), (200, {"101", "102"})])
-def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(
-    harness, caller_status, still_busy
-):
+def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(harness, caller_status, still_busy):
     """Both parties must reply 481, because a 481 from a gateway alone may be wrong."""
     ring(harness, "101", "102")
     answer(harness, "101", "102")
     ring(harness, "103", "101")
-    assert active_blf_states(harness)["101"] == "early", (
-        "a ringing call is shown, because it can be picked up"
-    )
+    assert active_blf_states(harness)["101"] == "early", "a ringing call is shown, because it can be picked up"
     harness.notifier.schedule_liveness_check_of_calls()
     harness.is_worker_running = False
     harness.advance(0.1)
@@ -1022,9 +944,7 @@ def test_call_answered_by_voicemail_leaves_blf_idle(tmp_path):
 
 
 def test_keys_for_a_user_and_its_alias_coexist_on_one_phone(office_with_database):
-    assert [
-        subscribe_with_password(office_with_database, user) for user in ("102", "reception")
-    ] == [200, 200]
+    assert [subscribe_with_password(office_with_database, user) for user in ("102", "reception")] == [200, 200]
     office_with_database.world.worker.features[Authentication] = None
     ring(office_with_database, "101", "102")
     assert office_with_database.phones["101"].blf_states == {"102": "early", "reception": "early"}

@@ -7,12 +7,7 @@ import pytest
 from proxy.features.blf.notify import MAX_CSEQ_WITH_SHORT_TIMEOUT, NotifySender
 from proxy.registrar.binding import Binding
 from proxy.subscriptions.notification import Notification
-from proxy.subscriptions.subscriptions import (
-    EVENT_FIELD,
-    LOCAL_TAG_FIELD,
-    WATCHED_URI_FIELD,
-    WATCHER_URI_FIELD,
-)
+from proxy.subscriptions.subscriptions import EVENT_FIELD, LOCAL_TAG_FIELD, WATCHED_URI_FIELD, WATCHER_URI_FIELD
 from tests.support.calls.flow import Flow
 
 
@@ -48,16 +43,10 @@ def test_each_notify_is_a_new_transaction(flow):
 
 @pytest.mark.parametrize(
     ("number", "left"),
-    [
-        (MAX_CSEQ_WITH_SHORT_TIMEOUT, 60),
-        (MAX_CSEQ_WITH_SHORT_TIMEOUT + 1, 60),
-        (MAX_CSEQ_WITH_SHORT_TIMEOUT + 1, 0),
-    ],
+    [(MAX_CSEQ_WITH_SHORT_TIMEOUT, 60), (MAX_CSEQ_WITH_SHORT_TIMEOUT + 1, 60), (MAX_CSEQ_WITH_SHORT_TIMEOUT + 1, 0)],
 )
 def test_first_notify_times_out_early_and_final_timeout_is_not_logged(flow, number, left):
     send_notify(flow, number, left)
     flow.run(["wait 10.1"])
     assert bool(flow.run(["wait 30"])) == (number > MAX_CSEQ_WITH_SHORT_TIMEOUT)
-    assert [event for _, event, _ in flow.world.log.events] == [
-        "NOTIFY to subscriber timed out"
-    ] * bool(left)
+    assert [event for _, event, _ in flow.world.log.events] == ["NOTIFY to subscriber timed out"] * bool(left)

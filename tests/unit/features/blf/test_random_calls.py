@@ -28,17 +28,13 @@ class Line(ScriptedPhone):
         return [message for message in reversed(self.received) if message.call_id == self.call]
 
     def last(self, method: str) -> Message:
-        return next(
-            message for message in self.of_call() if message.is_request and message.method == method
-        )
+        return next(message for message in self.of_call() if message.is_request and message.method == method)
 
     def final_response(self, tag: str = "") -> Message:
         return next(
             message
             for message in self.of_call()
-            if message.status >= 200
-            and message.cseq_method == "INVITE"
-            and tag in message.to_tag.decode()
+            if message.status >= 200 and message.cseq_method == "INVITE" and tag in message.to_tag.decode()
         )
 
 

@@ -72,9 +72,7 @@ def test_notify_is_sent_from_listener_of_subscribe(tmp_path):
     assert harness.world.count("sipherd:notifies") == 1
 
 
-@pytest.mark.parametrize(
-    "watcher", ["eve@x.example", "anonymous@anonymous.invalid", "101@192.0.2.100:9"]
-)
+@pytest.mark.parametrize("watcher", ["eve@x.example", "anonymous@anonymous.invalid", "101@192.0.2.100:9"])
 def test_watcher_from_other_domain_gets_403(harness, watcher):
     """A From with the server's address but another port also fails: it is never challenged."""
     assert harness.subscribe("101", "102", **{"from": f"<sip:{watcher}>;tag=1"}).status == 403
@@ -105,9 +103,7 @@ def test_restarted_phone_with_new_nat_port_replaces_its_subscription(harness):
     for port in (4_000, 4_001):
         harness.phones["home"] = DeskPhone("101", f"198.51.100.9:{port}")
         harness.subscribe("home", "102", contact="sip:101@192.168.1.2", call_id=f"w{port}")
-    watchers = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(
-        b"102@example.com"
-    )
+    watchers = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"102@example.com")
     assert [watcher.call_id for watcher in watchers if not watcher.is_unresponsive] == [b"w4001"]
 
 
@@ -117,33 +113,19 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
     assert [harness.subscribe("101", "102").status for _ in range(2)] == [200, 200]
     options = {"to": "<sip:103@elsewhere.example>", "headers": "Event: dialog"}
     harness.send(phone, phone.request("SUBSCRIBE", "sip:103@example.com", **options))
-    assert (
-        len(
-            harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"103@example.com")
-        )
-        == 1
-    )
+    assert len(harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"103@example.com")) == 1
     # the server's address stands for the first domain
     options["from"] = "<sip:101@one.example>;tag=1"
     harness.send(phone, phone.request("SUBSCRIBE", "sip:103@192.0.2.100", **options))
-    assert (
-        len(
-            harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"103@one.example")
-        )
-        == 1
-    )
+    assert len(harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"103@one.example")) == 1
 
 
 def test_watcher_over_subscription_limit_gets_503(harness):
     assert harness.subscribe("101", "102").status == 200
-    harness.notify_sender.set_watchers_at_subscription_limit(
-        encode_pairs([(b"", b"101@example.com")])
-    )
+    harness.notify_sender.set_watchers_at_subscription_limit(encode_pairs([(b"", b"101@example.com")]))
     response = harness.subscribe("101", "103")
     assert (response.status, response.named(b"Retry-After")) == (503, [b"60"])
-    assert harness.subscribe("101", "102").status == 200, (
-        "existing subscriptions can still be refreshed"
-    )
+    assert harness.subscribe("101", "102").status == 200, "existing subscriptions can still be refreshed"
     assert harness.subscribe("103", "102").status == 200
     assert harness.world.count("sipherd:subscriptions_refused") == 1
     (logged,) = [each for _, event, each in harness.world.log.events if "rejected" in event]
@@ -173,9 +155,7 @@ def test_notify_uses_current_connection_of_phone(tmp_path):
     flow.run(["connect 101", "register 101"])
     harness.advance(1)
     assert phone.blf_states == {"102": "terminated"}
-    (watcher,) = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(
-        b"102@example.com"
-    )
+    (watcher,) = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"102@example.com")
     assert watcher.socket == b"192.0.2.100:5060;transport=tcp"
 
 
@@ -218,9 +198,7 @@ def test_refresh_keeps_to_tag_and_route_set(harness):
         phone.subscriptions.clear()
         first = harness.subscribe("101", "102", headers=f"Record-Route: {route}", **names)
         again = [harness.subscribe("101", "102") for _ in range(2)]
-        assert [(response.status, response.to_tag) for response in again] == [
-            (200, first.to_tag)
-        ] * 2
+        assert [(response.status, response.to_tag) for response in again] == [(200, first.to_tag)] * 2
         (watcher,) = subscriptions.list_subscriptions(b"102@example.com")
         assert (watcher.path, watcher.is_unresponsive) == (route.encode(), False)
 
@@ -231,10 +209,7 @@ def test_notify_uses_event_id_and_to_uri_of_subscribe(harness):
     assert response.named(b"Contact") == [b"<sip:102@192.0.2.100:5060>"]
     harness.advance(1)
     notify = harness.phones["101"].last("NOTIFY")
-    assert (notify.named(b"Event"), notify.from_uri) == (
-        [b"presence;id=7"],
-        b"sip:boss@example.com",
-    )
+    assert (notify.named(b"Event"), notify.from_uri) == ([b"presence;id=7"], b"sip:boss@example.com")
 
 
 def test_registered_user_unknown_to_database_can_be_watched(harness, tmp_path):
@@ -254,6 +229,4 @@ def test_registered_user_unknown_to_database_can_be_watched(harness, tmp_path):
     line = credentials(harness.subscribe("101", "104"), "SUBSCRIBE", uri, "101", "secret")
     harness.send(phone, phone.request("SUBSCRIBE", uri, headers=f"Event: dialog|{line}"))
     harness.deliver(harness.world.wait(20))
-    assert [message.status for message in phone.received if message.to_uri == uri.encode()][
-        -1
-    ] == 200
+    assert [message.status for message in phone.received if message.to_uri == uri.encode()][-1] == 200

@@ -35,9 +35,7 @@ def start_call(directory: Path, *more: str, **options: float) -> Flow:
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "phone mailbox 192.0.2.9:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob", *more])
     flow.world.core.policy = policy
-    flow.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(
-        node_id=1, is_anycast_cluster=True
-    )
+    flow.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(node_id=1, is_anycast_cluster=True)
     flow.run(["invite alice bob call_id=x", "show Reason"])
     return flow
 
@@ -45,14 +43,8 @@ def start_call(directory: Path, *more: str, **options: float) -> Flow:
 def replicate_remote_response(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> None:
     """Simulate a replicated record in which another node has received `status` from bob."""
     tracker = flow.world.worker.dialog_tracker
-    own_rules, tracker.store.rules = (
-        tracker.store.rules,
-        DialogTrackingSettings(node_id=3, is_anycast_cluster=True),
-    )
-    call, response = (
-        tracker.get_dialog(b"x\0alice1"),
-        parse(flow.phones["bob"].reply(status, "INVITE")),
-    )
+    own_rules, tracker.store.rules = (tracker.store.rules, DialogTrackingSettings(node_id=3, is_anycast_cluster=True))
+    call, response = (tracker.get_dialog(b"x\0alice1"), parse(flow.phones["bob"].reply(status, "INVITE")))
     record_response = call.on_provisional if status < 200 else call.on_answer
     call.on_failure(status) if status >= 300 else record_response(response, b"192.0.2.100:5060", at)
     tracker.store.rules = own_rules
@@ -72,9 +64,7 @@ def replicate_remote_response(flow: Flow, status: int, at: bytes = b"192.0.2.2:5
         ({}, BOTH_RING, 200, 181.1, "bob desk"),
     ],
 )
-def test_node_that_missed_the_response_withdraws_silently(
-    tmp_path, options, before, status, seconds, cancelled
-):
+def test_node_that_missed_the_response_withdraws_silently(tmp_path, options, before, status, seconds, cancelled):
     flow = start_call(tmp_path, **options)
     flow.run(before)
     replicate_remote_response(flow, status)
@@ -85,9 +75,7 @@ def test_node_that_missed_the_response_withdraws_silently(
     flow.run([f"reply {name} 487" for name in cancelled.split()])
     assert all("CANCEL" in line for line in flow.wait("200"))
     assert (flow.run(["records"]), flow.world.transaction_and_timer_counts()) == (record, (0, 0, 0))
-    assert [event for _, event, _ in flow.world.log.events] == ["over"], (
-        "the waiting policy is resumed"
-    )
+    assert [event for _, event, _ in flow.world.log.events] == ["over"], "the waiting policy is resumed"
 
 
 def test_node_with_only_failures_withdraws_while_phone_rings_elsewhere(tmp_path):
@@ -129,9 +117,7 @@ def test_which_node_keeps_the_call(tmp_path, case, leaves):
     flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
     # the node with the latest update
     node = 2 if "nobody" in case else 3 if "failed" in case else 1
-    worker.dialog_tracker.store.rules = DialogTrackingSettings(
-        node_id=node, is_anycast_cluster="shared" not in case
-    )
+    worker.dialog_tracker.store.rules = DialogTrackingSettings(node_id=node, is_anycast_cluster="shared" not in case)
     assert any("bob <- INVITE" in line for line in flow.wait("0.6")) != leaves
 
 
@@ -143,9 +129,7 @@ def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is
     flow.run(["reply third 180"])
     worker, rings = flow.world.worker, flow.phones[phone]
     call = worker.dialog_tracker.get_dialog(b"x\0alice1")
-    call.on_provisional(
-        parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.hostport_with_uri_params
-    )
+    call.on_provisional(parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.hostport_with_uri_params)
     if is_dead:
         worker.features[CallTracker].take_over_orphaned_invite(flow.phones["alice"].invite)
     flow.run(["reply third 486"])
@@ -167,6 +151,4 @@ def test_peers_get_cancel_reason_if_a_branch_has_not_responded(tmp_path, ringing
     flow.run([f"reply {name} 180" for name in ringing])
     alice = flow.phones["alice"]
     flow.deliver(alice, alice.cancel().replace(b"CSeq", COMPLETED_ELSEWHERE.encode() + b"\r\nCSeq"))
-    assert [COMPLETED_ELSEWHERE.encode() in notice for notice in notices] == [True] * (
-        len(ringing) == 1
-    )
+    assert [COMPLETED_ELSEWHERE.encode() in notice for notice in notices] == [True] * (len(ringing) == 1)

@@ -34,18 +34,14 @@ from workers.settings.storage import DialogSettings
         ("pass", "INVITE", 0),  # without Record-Route the BYE bypasses the proxy
     ],
 )
-def test_which_requests_create_a_dialog(
-    tmp_path: Path, work: str, method: str, tracked: int
-) -> None:
+def test_which_requests_create_a_dialog(tmp_path: Path, work: str, method: str, tracked: int) -> None:
     kit = with_policy(tmp_path, f"{work}\nrequest.relay()", profiles=[])
     kit.request(method, "sip:bob@192.0.2.2")
     assert len(records(kit.world.dialog_table)) == tracked
 
 
 @pytest.mark.parametrize(("method", "tag"), [("MESSAGE", ""), ("INVITE", "west")])
-def test_invalid_create_dialog_yields_500_and_no_record(
-    tmp_path: Path, method: str, tag: str
-) -> None:
+def test_invalid_create_dialog_yields_500_and_no_record(tmp_path: Path, method: str, tag: str) -> None:
     """A MESSAGE creates no dialog, and a sharing tag must be configured."""
 
     async def policy(request: Request) -> None:
@@ -65,12 +61,7 @@ def test_invalid_create_dialog_yields_500_and_no_record(
     [
         ["create_dialog('Pp', 60, 'east')", "create_dialog()"],
         ["join_profile('caller', 'alice')", "create_dialog('Pp', 60, 'east')"],
-        [
-            "create_dialog('P', 90)",
-            "create_dialog(timeout=60)",
-            "create_dialog(tag='east')",
-            "create_dialog('p')",
-        ],
+        ["create_dialog('P', 90)", "create_dialog(timeout=60)", "create_dialog(tag='east')", "create_dialog('p')"],
     ],
 )
 def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
@@ -84,9 +75,7 @@ def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
     (record,) = records(kit.world.dialog_table)
     assert (record.timeout_at, record.sharing_tag) == (kit.world.worker.wall + 60, b"east")
     assert record.flags & OPTIONS_PING_FLAGS == OPTIONS_PING_FLAGS
-    assert not record.callees[0].flags & LEG_FLAG_CALLEE_IS_EXTERNAL, (
-        "the call went to its original Request-URI"
-    )
+    assert not record.callees[0].flags & LEG_FLAG_CALLEE_IS_EXTERNAL, "the call went to its original Request-URI"
 
 
 def test_dialog_may_be_created_on_second_relay(tmp_path: Path) -> None:
@@ -123,16 +112,13 @@ def test_spiralled_call_has_one_dialog(tmp_path: Path, has_ended: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("late", "method", "passes"),
-    [("refuse", "INFO", False), ("refuse", "NOTIFY", True), ("relay", "INFO", True)],
+    ("late", "method", "passes"), [("refuse", "INFO", False), ("refuse", "NOTIFY", True), ("relay", "INFO", True)]
 )
 def test_late_requests_setting_controls_requests_after_bye(
     tmp_path: Path, late: str, method: str, passes: bool
 ) -> None:
     """A NOTIFY for a REFER subscription always passes (RFC 5057 §4)."""
-    settings = DialogSettings.model_validate(
-        {"enabled": True, "capacity": 16, "late_requests": late}
-    )
+    settings = DialogSettings.model_validate({"enabled": True, "capacity": 16, "late_requests": late})
     world = World(tmp_path, dialogs=settings)
     flow = Flow(tmp_path)
     flow._world = world
@@ -143,9 +129,7 @@ def test_late_requests_setting_controls_requests_after_bye(
 
 
 @pytest.mark.parametrize(("end", "code"), [("reply(300)", 300), ("reply(486)", 486), ("drop()", 0)])
-def test_dialog_rejected_or_dropped_by_policy_ends_as_failed(
-    tmp_path: Path, end: str, code: int
-) -> None:
+def test_dialog_rejected_or_dropped_by_policy_ends_as_failed(tmp_path: Path, end: str, code: int) -> None:
     kit = with_policy(tmp_path, f"request.create_dialog()\nrequest.{end}", profiles=[])
     kit.request("INVITE", "sip:bob@example.com")
     (record,) = records(kit.world.dialog_table)
@@ -230,10 +214,7 @@ def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, o
     flow.run([*before, f"reply {side} 200 UPDATE contact=sip:new@198.51.100.9"])
     (record,) = records(flow.world.dialog_table)
     moved = record.caller if side == "alice" else record.callees[0]
-    assert (ringing.source, ringing.callees[0].nat_address) == (
-        b"192.0.2.1:5060",
-        b"192.0.2.2:5060",
-    )
+    assert (ringing.source, ringing.callees[0].nat_address) == (b"192.0.2.1:5060", b"192.0.2.2:5060")
     assert (moved.contact, moved.nat_address) == (
         b"sip:new@198.51.100.9",
         flow.phones[side].at.hostport_with_uri_params,
@@ -305,9 +286,7 @@ def test_fix_route_restores_full_route_set(tmp_path: Path) -> None:
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run([f'request alice INVITE sip:bob@192.0.2.2 headers="{proxies}"', "reply bob 200"])
     del flow.phones["bob"].routes[1:]
-    assert flow.run(["dialog bob INFO uri=sip:alice@192.0.2.99"]) == [
-        "bob <- 400 True VALID (INFO)"
-    ]
+    assert flow.run(["dialog bob INFO uri=sip:alice@192.0.2.99"]) == ["bob <- 400 True VALID (INFO)"]
 
 
 def test_authenticated_call_keeps_ping_flags_of_policy(tmp_path: Path) -> None:
@@ -349,9 +328,7 @@ def test_each_party_gets_bye_from_its_own_listener(tmp_path: Path, order: int) -
 
 
 @pytest.mark.parametrize(("lines", "expected"), [(b"X: 1\r\n", [b"1"]), (b"X: 1\r\n\r\nBYE", [])])
-def test_bye_includes_operator_headers_only_if_well_formed(
-    flow: Flow, lines: bytes, expected: list[bytes]
-) -> None:
+def test_bye_includes_operator_headers_only_if_well_formed(flow: Flow, lines: bytes, expected: list[bytes]) -> None:
     """The value may come from another node, so it is validated."""
     ((key, _),) = flow.world.dialog_table.scan(0, 9)[0]
     dialog = flow.world.worker.dialog_tracker.get_dialog(key)
@@ -415,10 +392,7 @@ def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
     )
     flow.describe(flow.world.collect_sent_messages())
     flow.run(["reply bob 200"])
-    received = [
-        (message.method, message.named(b"X"), message.body)
-        for message in flow.phones["bob"].received[-2:]
-    ]
+    received = [(message.method, message.named(b"X"), message.body) for message in flow.phones["bob"].received[-2:]]
     assert received == [("INVITE", [b"1"], offer.body), ("ACK", [], b"")]
 
 
@@ -437,9 +411,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_r
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice"])
     if is_requested:
-        flow.world.bridged_calls.in_dialog_sender.probe_dialog(
-            records(flow.world.dialog_table)[0].key, to_caller=True
-        )
+        flow.world.bridged_calls.in_dialog_sender.probe_dialog(records(flow.world.dialog_table)[0].key, to_caller=True)
         flow.describe(flow.world.collect_sent_messages())
     else:
         flow.run(["wait 30", "sweep"])
@@ -482,15 +454,11 @@ def test_options_sent_instead_of_reinvite_ping_has_same_end_reason(flow: Flow) -
 
 
 def test_local_bye_to_calling_gateway_is_authenticated_with_next_cseq(tmp_path):
-    trunk = {
-        "t": {"members": {"north": {"uri": "sip:192.0.2.50", "username": "us", "password": "x"}}}
-    }
+    trunk = {"t": {"members": {"north": {"uri": "sip:192.0.2.50", "username": "us", "password": "x"}}}}
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", gateways=trunk)
     invite = kit.request("INVITE", "sip:bob@192.0.2.2", source="192.0.2.50:5060")[-1]
     kit.follow_up(kit.answer(invite, 200)[0], "ACK")
-    kit.world.bridged_calls.end_call(
-        records(kit.world.dialog_table)[0].key, EndReason.MI_TERMINATION
-    )
+    kit.world.bridged_calls.end_call(records(kit.world.dialog_table)[0].key, EndReason.MI_TERMINATION)
     _, bye = kit.world.collect_sent_messages()
     (again,) = kit.answer(bye, 407, headers={"Proxy-Authenticate": 'Digest realm="r", nonce="n"'})
     assert (again.to, again.message.cseq) == (address("192.0.2.50:5060"), bye.message.cseq + 1)
@@ -519,9 +487,7 @@ def test_liveness_check_pings_the_callee_that_answered(tmp_path: Path) -> None:
     for steps, pinged in (([], []), (["reply desk 200", "reply bob 487"], ["desk <- OPTIONS"])):
         flow.run(steps)
         flow.world.bridged_calls.in_dialog_sender.probe_dialog(key)
-        assert [
-            line.partition(" sip")[0] for line in flow.describe(flow.world.collect_sent_messages())
-        ] == pinged
+        assert [line.partition(" sip")[0] for line in flow.describe(flow.world.collect_sent_messages())] == pinged
     assert flow.run(["reply desk 408 OPTIONS"]) == []
     flow.run(["wait 30", "sweep", "wait 30", "sweep"])
     assert flow.run(["calls"])[0].startswith("alice-2 DELETED (Setup Timeout")
@@ -540,20 +506,15 @@ def test_party_without_stored_contact_gets_no_bye(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("anycast", "has_response", "rings_on"),
-    [(False, False, False), (True, True, False), (True, False, True)],
+    ("anycast", "has_response", "rings_on"), [(False, False, False), (True, True, False), (True, False, True)]
 )
-def test_branch_without_local_response_may_ring_for_another_node(
-    tmp_path, anycast, has_response, rings_on
-):
+def test_branch_without_local_response_may_ring_for_another_node(tmp_path, anycast, has_response, rings_on):
     """This applies to anycast nodes. Bob's other phone keeps ringing in every case."""
     flow = Flow(tmp_path)
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["registered other 192.0.2.3:5060 user=bob"])
     tracker = flow.world.worker.dialog_tracker
-    tracker.store.rules = DialogTrackingSettings(
-        node_id=tracker.store.rules.node_id, is_anycast_cluster=anycast
-    )
+    tracker.store.rules = DialogTrackingSettings(node_id=tracker.store.rules.node_id, is_anycast_cluster=anycast)
     flow.run(["invite alice bob call_id=x", *["reply bob 100"] * has_response])
     ringing = parse(flow.phones["bob"].reply(180, "INVITE"))
     tracker.get_dialog(b"x\0alice1").on_provisional(ringing, b"192.0.2.100:5060", b"192.0.2.2:5060")

@@ -136,8 +136,7 @@ def test_local_bye_uses_from_and_to_known_to_each_party(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "contact",
-    [b"sip:token-17@192.0.2.100:5060", b"sip:alice@example.com", b"sip:%b@h" % (b"x" * 600)],
+    "contact", [b"sip:token-17@192.0.2.100:5060", b"sip:alice@example.com", b"sip:%b@h" % (b"x" * 600)]
 )
 def test_rewritten_contact_that_is_local_or_too_long_is_not_stored(tmp_path, contact):
     record = Call(tmp_path, contact).set_up().record()

@@ -168,22 +168,13 @@ def callees(flow: Flow) -> list[tuple[bytes | int, ...]]:
     calls = [decode_dialog_record(*row) for row in flow.world.dialog_table.scan(0, 100)[0]]
     legs = [leg for call in sorted(calls, key=lambda call: call.key) for leg in call.callees]
     return [
-        (
-            leg.tag,
-            leg.contact,
-            *split_commas(leg.route_set),
-            leg.nat_address,
-            leg.socket,
-            leg.caller_cseq,
-        )
+        (leg.tag, leg.contact, *split_commas(leg.route_set), leg.nat_address, leg.socket, leg.caller_cseq)
         for leg in legs
     ]
 
 
 NAMED = 'invite alice bob call_id=x from="<sip:alice@example.com>;tag=a"'
-BEHIND = (
-    'swap="Record-Route: -> Record-Route: <sip:192.0.2.7;lr>, <sip:192.0.2.8;lr>|Record-Route:"'
-)
+BEHIND = 'swap="Record-Route: -> Record-Route: <sip:192.0.2.7;lr>, <sip:192.0.2.8;lr>|Record-Route:"'
 
 
 @pytest.mark.parametrize(
@@ -203,9 +194,7 @@ def test_ack_recreates_callee_leg_as_2xx_would(tmp_path, steps, answer):
 
 
 def test_second_call_with_same_key_is_matched_among_routes_after_crash(tmp_path):
-    flow = answer_before_replication(
-        tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "crash", answer=BEHIND
-    )
+    flow = answer_before_replication(tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "crash", answer=BEHIND)
     assert [leg[0] for leg in callees(flow)] == [b"first", b"bob"]
     assert "x CONFIRMED_NA | bob CONFIRMED_NA" in flow.run(["calls"])
 

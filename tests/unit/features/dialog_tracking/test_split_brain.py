@@ -14,24 +14,11 @@ from proxy.dialog.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
-from proxy.features.dialog_tracking.setup_state import (
-    load_pending_invite_state,
-)
+from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.shm.shared_cluster_state import (
-    PEERS_IN_SYNC,
-    PEERS_RESYNC_PENDING,
-    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
-)
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
-from tests.support.features.takeover_node import (
-    BOB,
-    NORTH,
-    SOUTH,
-    VOICEMAIL,
-    Node,
-    summary,
-)
+from tests.support.features.takeover_node import BOB, NORTH, SOUTH, VOICEMAIL, Node, summary
 from workers.testing.fake_worker import Sent
 
 # -- Timeouts -------------------------------------------------------------------------------------
@@ -54,10 +41,10 @@ def new_invites(sent: list[Sent]) -> list[str]:
 def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node, state) -> None:
     invite, _ = time_out_without_peer(node, state)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
-    assert [
-        branch.failure_status
-        for branch in load_pending_invite_state(node.dialog.encoded_record).branches
-    ] == [408, 0]
+    assert [branch.failure_status for branch in load_pending_invite_state(node.dialog.encoded_record).branches] == [
+        408,
+        0,
+    ]
 
 
 @pytest.mark.parametrize("status", [200, 481])
@@ -78,8 +65,7 @@ def test_ring_timeout_needs_the_confirmation_of_every_ringing_phone(node: Node) 
 
 
 @pytest.mark.parametrize(
-    ("state", "expected"),
-    [(PEERS_RESYNC_PENDING, [f"INVITE {VOICEMAIL}"]), (PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC, [])],
+    ("state", "expected"), [(PEERS_RESYNC_PENDING, [f"INVITE {VOICEMAIL}"]), (PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC, [])]
 )
 def test_dead_phone_leads_to_voicemail_unless_the_node_is_cut_off(node: Node, state, expected):
     time_out_without_peer(node, state)
@@ -106,9 +92,7 @@ def test_invite_is_not_retransmitted_from_an_outdated_record(node: Node, outage_
     node.ring("bob")
     node.set_active(False), node.advance(10)
     store = node.takeover.dialog_store
-    DialogReplicationTimestamps(store.table).on_dialogs_synced_with_peers(
-        store.wall_ms - outage_ms, 0, 0
-    )
+    DialogReplicationTimestamps(store.table).on_dialogs_synced_with_peers(store.wall_ms - outage_ms, 0, 0)
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     assert summary(node.set_active(True)) == expected
 
@@ -161,9 +145,7 @@ def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Nod
     record, did = node.dialog.encoded_record, node.dialog.did
     store.remove_record(node.key, node.dialog.cas_token)
     parties = ringing.call_id, ringing.from_tag, ringing.to_tag, True, did
-    update_dialog_or_defer_message(
-        store, MessageAwaitingDialog(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0)
-    )
+    update_dialog_or_defer_message(store, MessageAwaitingDialog(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0))
     store.commit_record(node.key, 0, record)
     node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     assert new_invites(node.advance(2) + node.tick() + node.advance(9)) == []
@@ -204,9 +186,7 @@ def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, byte
 def test_route_gives_an_unreplicated_call_the_carriers_cseq(node: Node) -> None:
     invite, answer, _ = answer_through_peer(node)
     assert [datagram.message.cseq for datagram in node.answer(invite, 200)] == [answer.message.cseq]
-    assert [datagram.message.cseq for datagram in node.follow_up(answer, "ACK")] == [
-        invite.message.cseq
-    ]
+    assert [datagram.message.cseq for datagram in node.follow_up(answer, "ACK")] == [invite.message.cseq]
     (hold,) = requests(node.follow_up(answer, "INVITE"))
     assert responses(node.answer(hold, 200))[0].message.cseq == hold.message.cseq - 1
 
@@ -267,16 +247,12 @@ def test_carriers_failure_reaches_the_caller_without_the_record(node: Node, stat
     assert (failure.status, failure.cseq) == (status, first.message.cseq)
 
 
-@pytest.mark.parametrize(
-    ("state", "statuses"), [(PEERS_RESYNC_PENDING, [100]), (PEERS_IN_SYNC, [])]
-)
+@pytest.mark.parametrize(("state", "statuses"), [(PEERS_RESYNC_PENDING, [100]), (PEERS_IN_SYNC, [])])
 def test_invite_that_the_peer_may_not_learn_of_gets_100_at_once(node: Node, state, statuses):
     node.world.worker.trying_delay_s = 0.2
     node.cluster.set_peer_sync_state(state)
     sent = node.request("INVITE", "sip:bob@example.com")
-    assert [
-        datagram.message.status for datagram in sent if not datagram.message.is_request
-    ] == statuses
+    assert [datagram.message.status for datagram in sent if not datagram.message.is_request] == statuses
 
 
 def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: Node) -> None:
@@ -315,10 +291,7 @@ def test_cancel_of_an_unknown_call_reaches_its_carrier(node: Node) -> None:
     assert (right.message.branch, right.message.cseq) == (sent.branch, sent.cseq)
     assert [node.answer(cancel, 481) for cancel in cancels] == [[], [], []]
     replies = node.answer(right, 200) + node.answer(invite, 487)
-    assert [(x.message.status, x.message.cseq) for x in replies] == [
-        (200, sent.cseq - 1),
-        (487, sent.cseq - 1),
-    ]
+    assert [(x.message.status, x.message.cseq) for x in replies] == [(200, sent.cseq - 1), (487, sent.cseq - 1)]
 
 
 def test_cancel_from_an_unknown_host_reaches_no_carrier(node: Node) -> None:
@@ -333,17 +306,14 @@ def test_unknown_cancel_gets_481_if_no_peer_is_missing(node: Node) -> None:
 
 
 @pytest.mark.parametrize(
-    ("contact", "expected"),
-    [(f"+4989@{NORTH}", [f"INVITE {NORTH}"]), (f"+4900@{NORTH}", []), (f"+4989@{SOUTH}", [])],
+    ("contact", "expected"), [(f"+4989@{NORTH}", [f"INVITE {NORTH}"]), (f"+4900@{NORTH}", []), (f"+4989@{SOUTH}", [])]
 )
 def test_route_admits_a_hold_only_to_the_contact_that_answered(node: Node, contact, expected):
     invite = node.dial("+4930")
     forget_call(node)
     (answer,) = responses(node.answer(invite, 200, headers={"Contact": f"<sip:+4989@{NORTH}>"}))
     changed = answer.data.replace(f"+4989@{NORTH}".encode(), contact.encode())
-    assert (
-        summary(node.follow_up(Sent(0, changed, answer.to, answer.listener), "INVITE")) == expected
-    )
+    assert summary(node.follow_up(Sent(0, changed, answer.to, answer.listener), "INVITE")) == expected
 
 
 def test_bye_that_preceded_the_record_frees_the_channel_at_the_sync(node: Node) -> None:
@@ -364,9 +334,7 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
     node.takeover.dialog_store.commit_record(node.key, 0, record)
     node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     DialogSweep(node.takeover.call_tracker.dialog_tracker).process_due_dialogs()
-    InDialogSender(node.world.worker, node.takeover.call_tracker.dialog_tracker).probe_dialog(
-        node.key
-    )
+    InDialogSender(node.world.worker, node.takeover.call_tracker.dialog_tracker).probe_dialog(node.key)
     (ping,) = requests(node.advance(0), "OPTIONS")
     assert (ping.to, ping.message.cseq) == (invite.to, invite.message.cseq + 1)
     assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
@@ -466,25 +434,19 @@ def test_full_limit_is_checked_with_pings_in_a_split_brain(node: Node, status, e
 def test_full_limit_rejects_at_once_if_the_peer_is_only_unreachable(node: Node) -> None:
     fill_limit(node)
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
-    assert summary(node.request("INVITE", "sip:bob@example.com", headers={"X-Limit": "1"})) == [
-        "486"
-    ]
+    assert summary(node.request("INVITE", "sip:bob@example.com", headers={"X-Limit": "1"})) == ["486"]
 
 
 def test_call_that_has_ended_through_the_peer_stops_counting_after_a_ping(node: Node) -> None:
-    (answer,) = responses(
-        node.answer(node.dial("+4930"), 200, headers={"Contact": f"<sip:{NORTH}>"})
-    )
+    (answer,) = responses(node.answer(node.dial("+4930"), 200, headers={"Contact": f"<sip:{NORTH}>"}))
     node.follow_up(answer, "ACK")
     enter_split_brain(node)
-    InDialogSender(node.world.worker, node.takeover.call_tracker.dialog_tracker).probe_dialog(
-        node.key
-    )
+    InDialogSender(node.world.worker, node.takeover.call_tracker.dialog_tracker).probe_dialog(node.key)
     node.answer(node.answer(node.advance(0)[0], 481)[0], 481)
-    assert (
-        node.takeover.dialog_store.profiles.count_dialogs(b"gateway", b"north", 0),
-        node.dialog.is_live,
-    ) == (0, True)
+    assert (node.takeover.dialog_store.profiles.count_dialogs(b"gateway", b"north", 0), node.dialog.is_live) == (
+        0,
+        True,
+    )
 
 
 # -- Ended calls ----------------------------------------------------------------------------------

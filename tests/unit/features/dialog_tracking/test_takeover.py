@@ -13,14 +13,7 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.features.dialog_tracking.takeover import MAX_TAKEOVERS_PER_CALL
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
-from tests.support.features.takeover_node import (
-    BOB,
-    NORTH,
-    SOUTH,
-    VOICEMAIL,
-    Node,
-    summary,
-)
+from tests.support.features.takeover_node import BOB, NORTH, SOUTH, VOICEMAIL, Node, summary
 
 # -- Store before sending -------------------------------------------------------------------------
 
@@ -42,10 +35,7 @@ def test_ack_alone_gives_the_cdr_its_gateway_and_the_carrier_its_cseq(node: Node
     node.takeover.dialog_store.commit_record(node.key, node.dialog.cas_token, unanswered)
     (ack,) = node.follow_up(answer, "ACK")
     assert ack.message.cseq == invite.message.cseq
-    assert [node.dialog.get_optional_field(name) for name in (b"gateways", b"number")] == [
-        b"north",
-        b"+4930",
-    ]
+    assert [node.dialog.get_optional_field(name) for name in (b"gateways", b"number")] == [b"north", b"+4930"]
 
 
 def test_failure_that_a_crashed_worker_did_not_send_is_forwarded(node: Node) -> None:
@@ -89,15 +79,10 @@ def test_answer_of_authenticating_carrier_reaches_caller_and_cdr(node: Node, mod
     node.crash(mode == "at start")
     if mode == "stateless":  # an anycast peer has the fork
         take_call_setup_ownership(node.dialog, 2, 999)
-    node.takeover.dialog_store.rules = DialogTrackingSettings(
-        replicated=True, is_anycast_cluster=mode == "stateless"
-    )
+    node.takeover.dialog_store.rules = DialogTrackingSettings(replicated=True, is_anycast_cluster=mode == "stateless")
     answer = responses(node.answer(invite, 200) + node.advance(0))[-1]
     assert (answer.message.status, answer.message.cseq) == (200, first.message.cseq)
-    assert [node.dialog.get_optional_field(name) for name in (b"gateways", b"number")] == [
-        b"north",
-        b"+4930",
-    ]
+    assert [node.dialog.get_optional_field(name) for name in (b"gateways", b"number")] == [b"north", b"+4930"]
     (ack,) = node.follow_up(answer, "ACK")
     assert ack.message.cseq == invite.message.cseq
 
@@ -165,9 +150,7 @@ def test_call_cancelled_through_the_peer_does_not_go_to_voicemail(node: Node) ->
     assert node.record.end_reason == EndReason.CANCELLED
 
 
-@pytest.mark.parametrize(
-    ("user", "after_busy"), [("strict", "486"), ("lenient", f"INVITE {VOICEMAIL}")]
-)
+@pytest.mark.parametrize(("user", "after_busy"), [("strict", "486"), ("lenient", f"INVITE {VOICEMAIL}")])
 def test_call_survives_a_different_decision_of_the_policy(node: Node, user, after_busy) -> None:
     """The phone's registration expires while it rings."""
     node.register(f"sip:{user}@example.com", f"sip:phone@{BOB}")

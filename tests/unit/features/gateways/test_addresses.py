@@ -36,12 +36,7 @@ NORTH = address("192.0.2.50:5060")
 MOVED = address("192.0.2.51:5060")
 SETS = {
     "carriers": GatewaySetSettings.model_validate(
-        {
-            "members": {
-                "north": {"uri": "sip:north.example.net:5071;transport=udp"},
-                "south": {"uri": "sip:192.0.2.60"},
-            }
-        }
+        {"members": {"north": {"uri": "sip:north.example.net:5071;transport=udp"}, "south": {"uri": "sip:192.0.2.60"}}}
     )
 }
 
@@ -83,29 +78,18 @@ def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
     node.table = GatewayTable.create(None, 1)
     node.table.find_or_allocate_row(b"south", int(time.time()))
     node.reload()
-    assert [member.name for member in node.worker.features[Gateways].sets["carriers"].members] == [
-        "south"
-    ]
+    assert [member.name for member in node.worker.features[Gateways].sets["carriers"].members] == ["south"]
     carriers = {name: [name == "on", False, "", [["south", 1]]] for name in ("on", "off")}
     rule = {name: b'[[1, 0, -1, "N", [["#%b", 1]]]]' % name.encode() for name in carriers}
-    route_table = RouteTable.create_table_file(
-        None, {(0, b"1"): rule["on"], (0, b"2"): rule["off"]}, 0, b""
-    )
+    route_table = RouteTable.create_table_file(None, {(0, b"1"): rule["on"], (0, b"2"): rule["off"]}, 0, b"")
     members = node.worker.features[Gateways].sets["carriers"].members
-    router = build_router_from_dr_rules(
-        route_table, {"carriers": carriers, "users": {}}, members, node.table
-    )
-    assert [bool(router.select_gateways(number, 0, random.random)) for number in "12"] == [
-        True,
-        False,
-    ]
+    router = build_router_from_dr_rules(route_table, {"carriers": carriers, "users": {}}, members, node.table)
+    assert [bool(router.select_gateways(number, 0, random.random)) for number in "12"] == [True, False]
 
 
 def test_operator_command_overrides_carrier_state_in_table(tmp_path):
     node = Node(tmp_path)
-    route_table = RouteTable.create_table_file(
-        None, {(0, b"1"): b'[[1, 0, -1, "N", [["#c", 1]]]]'}, 0, b""
-    )
+    route_table = RouteTable.create_table_file(None, {(0, b"1"): b'[[1, 0, -1, "N", [["#c", 1]]]]'}, 0, b"")
     members = node.worker.features[Gateways].sets["carriers"].members
     for in_table in (True, False):
         read = {"carriers": {"c": [in_table, False, "", [["south", 1]]]}, "users": {}}
@@ -126,9 +110,7 @@ def test_address_removed_from_dns_is_no_longer_trusted(tmp_path):
     assert node.matched_gateways() == ["", "north"]
     node.dns_result = NextHopResult((), NO_SUCH_HOST)
     assert node.matched_gateways() == ["", ""]
-    south = node.worker.features[Gateways].index_by_source_address.find_gateway(
-        address("192.0.2.60:9"), b""
-    )
+    south = node.worker.features[Gateways].index_by_source_address.find_gateway(address("192.0.2.60:9"), b"")
     assert south is not None
     assert south.name == "south"
 
@@ -155,18 +137,14 @@ def test_names_are_resolved_in_batches_of_100(tmp_path):
         assert len(queries) == len({*queries}) == so_far
     node.reload()
     node.matched_gateways()
-    assert queries[130:] == [b"north.example.net"], (
-        "the names of removed gateways are no longer resolved"
-    )
+    assert queries[130:] == [b"north.example.net"], "the names of removed gateways are no longer resolved"
 
 
 def test_gateways_at_one_address_are_matched_by_listener_then_port():
     ports = {"usual": (5060, ""), "other": (5080, ""), "ours": (5080, "10.0.0.5:5060")}
     ports["second"] = (5090, "10.0.0.5:5060")
     sources = GatewaysBySourceAddress()
-    gateways = {
-        name: Gateway(GatewayEntry(name, "", socket=own), 0) for name, (_, own) in ports.items()
-    }
+    gateways = {name: Gateway(GatewayEntry(name, "", socket=own), 0) for name, (_, own) in ports.items()}
     for name, (port, _) in ports.items():
         sources.set_addresses(gateways[name], (address(f"192.0.2.50:{port}"),))
 
@@ -188,9 +166,7 @@ def test_moving_a_gateway_keeps_others_at_its_old_address():
     sources = GatewaysBySourceAddress()
     for gateway in (one, other, one):
         sources.set_addresses(gateway, (NORTH,))
-    assert sources.find_gateway(NORTH, b"") is one, (
-        "an unchanged DNS result keeps the first gateway"
-    )
+    assert sources.find_gateway(NORTH, b"") is one, "an unchanged DNS result keeps the first gateway"
     sources.set_addresses(one, (MOVED,))
     assert [sources.find_gateway(at, b"") for at in (NORTH, MOVED)] == [other, one]
 
@@ -202,9 +178,7 @@ def test_reload_with_unchanged_gateways_does_not_rebuild_them():
 
     def reload(order: list[str]) -> bool:
         section = {"members": {name: members[name] for name in order}}
-        return source.reload_if_changed(
-            {**SETS, "more": GatewaySetSettings.model_validate(section)}
-        )
+        return source.reload_if_changed({**SETS, "more": GatewaySetSettings.model_validate(section)})
 
     assert reload(["north", "south"])
     assert not reload(["north", "south"])
@@ -217,17 +191,13 @@ def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
     assert source.reload_if_changed(SETS)
     table.db_gateway_list_version = 1
     assert not source.reload_if_changed(SETS)
-    assert (source.reload_if_changed({}), source.gateway_sets) == (True, {}), (
-        "a reload does not wait for the snapshot"
-    )
+    assert (source.reload_if_changed({}), source.gateway_sets) == (True, {}), "a reload does not wait for the snapshot"
     RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 1)), {}, 0, b"{}")
     assert [source.reload_if_changed(SETS) for _ in range(2)] == [True, False]
     table.db_gateway_list_version = 2
     assert not source.reload_if_changed(SETS)
     RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 2)), {}, 0, b'{"users": {}}')
-    assert (source.reload_if_changed(SETS), source.data_from_database) == (True, {"users": {}}), (
-        "loading is retried"
-    )
+    assert (source.reload_if_changed(SETS), source.data_from_database) == (True, {"users": {}}), "loading is retried"
 
 
 def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
@@ -239,30 +209,16 @@ def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
         ("north", "sip:north.example.net"),
         ("south", "sip:192.0.2.60"),
     ]
-    first, keep_uri_set, again = (
-        gateway_set.members[0] for gateway_set in build_gateways(source, table).sets.values()
-    )
-    assert (first is again, first.keeps_request_uri, keep_uri_set.keeps_request_uri) == (
-        True,
-        False,
-        True,
-    )
+    first, keep_uri_set, again = (gateway_set.members[0] for gateway_set in build_gateways(source, table).sets.values())
+    assert (first is again, first.keeps_request_uri, keep_uri_set.keeps_request_uri) == (True, False, True)
     assert build_gateways(source, table, float).random_float_function is float
 
 
 def test_explicit_registrar_overrides_account_domain():
-    settings = {
-        "uri": "sip:192.0.2.1",
-        "username": "us@carrier.example",
-        "registrar": "sip:r.example",
-    }
+    settings = {"uri": "sip:192.0.2.1", "username": "us@carrier.example", "registrar": "sip:r.example"}
     source = GatewayDefinitionSource(Path(), GatewayTable.create(None, 8))
-    source.reload_if_changed(
-        {"a": GatewaySetSettings.model_validate({"members": {"north": settings}})}
-    )
-    assert [entry.registrar for entry in unique_gateway_entries(source.gateway_sets)] == [
-        "sip:r.example"
-    ]
+    source.reload_if_changed({"a": GatewaySetSettings.model_validate({"members": {"north": settings}})})
+    assert [entry.registrar for entry in unique_gateway_entries(source.gateway_sets)] == ["sip:r.example"]
 
 
 @pytest.mark.parametrize("name", ["south", "#south"])
@@ -272,15 +228,11 @@ def test_entry_disabled_in_config_is_disabled_in_reused_table_row(name):
     source = GatewayDefinitionSource(Path(), table)
     if name == "south":
         source.gateway_sets = {
-            "a": GatewaySetDefinition(
-                "free", 0, False, members=[GatewayEntry(name, "sip:a", False)]
-            )
+            "a": GatewaySetDefinition("free", 0, False, members=[GatewayEntry(name, "sip:a", False)])
         }
         build_gateways(source, table)
     else:
         source.data_from_database = {"carriers": {"south": [False, False, "", []]}, "users": {}}
-        build_router_from_dr_rules(
-            RouteTable.create_table_file(None, {}, 0, b""), source.data_from_database, [], table
-        )
+        build_router_from_dr_rules(RouteTable.create_table_file(None, {}, 0, b""), source.data_from_database, [], table)
     sync_gateway_disabled_flags(source, table, None)
     assert (table.find_row(name.encode()), bool(table.is_disabled(0))) == (0, True)

@@ -41,9 +41,7 @@ def kit(tmp_path: Path) -> PolicyKit:
     return trunk_kit(tmp_path)
 
 
-def trunk(
-    directory: Path, members: dict[str, Any], names: Any = None, **settings: Any
-) -> PolicyKit:
+def trunk(directory: Path, members: dict[str, Any], names: Any = None, **settings: Any) -> PolicyKit:
     """Return a `PolicyKit` that routes all calls to one gateway set."""
     group = {"order": "listed", "members": members, **settings}
     body = "await request.relay_to('trunk')"
@@ -78,10 +76,7 @@ def test_prack_rack_uses_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
 
 
 def test_first_and_tenth_credential_rejection_are_logged(kit: PolicyKit) -> None:
-    kit.world.worker.features[Gateways].random_float_function, nonces = (
-        random.Random(1).random,
-        set(),
-    )
+    kit.world.worker.features[Gateways].random_float_function, nonces = (random.Random(1).random, set())
     for _ in range(11):
         again = kit.answer(call(kit), 407, headers=challenge())[-1]
         nonces.add(digest_params(again)[b"cnonce"])
@@ -174,34 +169,25 @@ def test_late_2xx_from_any_address_counts_for_its_gateway(tmp_path: Path) -> Non
     members = {"north": {"uri": "sip:gw.example.net"}, "south": {"uri": "sip:192.0.2.51"}}
     kit = trunk(tmp_path, members, NORTH_WEST)
     call(kit)
-    kit.answer(
-        next(datagram for datagram in kit.advance(8.1) if datagram.to.host == b"192.0.2.49"), 200
-    )
+    kit.answer(next(datagram for datagram in kit.advance(8.1) if datagram.to.host == b"192.0.2.49"), 200)
     assert [calls_on(kit, name) for name in members] == [1, 0]
 
 
 def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> None:
     credentials = {"username": "us", "password": "secret"}
-    members = {
-        "north": {"uri": "sip:gw.example.net", **credentials},
-        "south": {"uri": "sip:192.0.2.51"},
-    }
+    members = {"north": {"uri": "sip:gw.example.net", **credentials}, "south": {"uri": "sip:192.0.2.51"}}
     kit = trunk(tmp_path, members, NORTH_WEST, ringing_within=5)
 
     def second() -> Sent:
         """Return the INVITE sent to the gateway's second address."""
-        return [
-            request for request in requests(kit.advance(4.1)) if request.to.host == b"192.0.2.49"
-        ][-1]
+        return [request for request in requests(kit.advance(4.1)) if request.to.host == b"192.0.2.49"][-1]
 
     for _ in range(4):
         assert call(kit).to.host == b"192.0.2.48"
         sent = kit.answer(second(), 407, headers=challenge())
         assert [request.to.host for request in requests(sent)] == [b"192.0.2.48"]
         sent = kit.answer(second(), 486)
-        assert [datagram.line for datagram in sent if not datagram.line.startswith("ACK")] == [
-            "486 Answer"
-        ]
+        assert [datagram.line for datagram in sent if not datagram.line.startswith("ACK")] == ["486 Answer"]
     assert kit.log == []
 
 
@@ -215,13 +201,9 @@ def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> No
         ({}, {"south": {"uri": "sip:192.0.2.51"}}, 0, [("INVITE", 0.0), ("500", 0.1)]),
     ],
 )
-def test_call_waits_for_quota_unused_by_other_node(
-    tmp_path, monkeypatch, north, others, channels, sent
-):
+def test_call_waits_for_quota_unused_by_other_node(tmp_path, monkeypatch, north, others, channels, sent):
     """The nodes divide a gateway's call limit, and this node has used up its quota."""
-    monkeypatch.setattr(
-        fake_worker, "DialogProfiles", partial(DialogProfiles, uses_gateway_quotas=True)
-    )
+    monkeypatch.setattr(fake_worker, "DialogProfiles", partial(DialogProfiles, uses_gateway_quotas=True))
     busy = {name: {"uri": "sip:192.0.2.49", "calls": 1} for name in ("off", "full")}
     kit = trunk(tmp_path, {**busy, "north": {"uri": "sip:192.0.2.50", "calls": 5}, **others})
     kit.gateway("off", enabled=False)
@@ -233,12 +215,7 @@ def test_call_waits_for_quota_unused_by_other_node(
     def give(channels: int) -> None:
         others = COUNT_WHEN_QUOTA_IS_FULL - channels
         shares.store_peer_dialog_count(
-            gateway_quota_key(b"north"),
-            OTHER_NODES_PLACEHOLDER_NODE_ID,
-            1,
-            others,
-            NEVER_EXPIRES,
-            worker.wall,
+            gateway_quota_key(b"north"), OTHER_NODES_PLACEHOLDER_NODE_ID, 1, others, NEVER_EXPIRES, worker.wall
         )
 
     give(0)
@@ -248,15 +225,8 @@ def test_call_waits_for_quota_unused_by_other_node(
     output += kit.advance(CHANNEL_QUOTA_WAIT_S)
     if others:
         output += kit.answer(output[-1], 503)[1:]
-    output = [
-        datagram
-        for datagram in output + kit.advance(CHANNEL_QUOTA_WAIT_S)
-        if datagram.message.status != 100
-    ]
-    assert [
-        (datagram.line.split()[0], round(datagram.at - kit.world.start_time, 1))
-        for datagram in output
-    ] == sent
+    output = [datagram for datagram in output + kit.advance(CHANNEL_QUOTA_WAIT_S) if datagram.message.status != 100]
+    assert [(datagram.line.split()[0], round(datagram.at - kit.world.start_time, 1)) for datagram in output] == sent
 
 
 def test_unroutable_gateway_does_not_break_source_matching_of_others(tmp_path: Path) -> None:
@@ -269,15 +239,9 @@ def test_unroutable_gateway_does_not_break_source_matching_of_others(tmp_path: P
 
 @pytest.mark.parametrize(
     ("host", "reason"),
-    [
-        ("192.0.2.50", b"unreachable"),
-        ("gw.example.net", b"unreachable"),
-        ("gone.example.net", b"no address"),
-    ],
+    [("192.0.2.50", b"unreachable"), ("gw.example.net", b"unreachable"), ("gone.example.net", b"no address")],
 )
-def test_down_reason_distinguishes_unreachable_from_timeout(
-    tmp_path: Path, host: str, reason: bytes
-) -> None:
+def test_down_reason_distinguishes_unreachable_from_timeout(tmp_path: Path, host: str, reason: bytes) -> None:
     members = {"north": {"uri": f"sip:{host}"}, "south": {"uri": "sip:192.0.2.51"}}
     kit = trunk(tmp_path, members, {"gw.example.net": [NORTH_ADDRESS]})
     kit.world.unreachable_addresses.add(fake_worker.address(NORTH_ADDRESS))
@@ -302,11 +266,7 @@ def test_gateway_result_excludes_earlier_responses_of_phones(tmp_path: Path) -> 
 
 def test_prefix_routes_use_response_timeout_of_their_own_set(tmp_path: Path) -> None:
     sets = {"a": {"table": "dr_gateways", "silence": 2}, "b": {"table": "dispatcher", "silence": 9}}
-    timeouts = (
-        with_policy(tmp_path, "pass", gateways=sets)
-        .world.worker.features[Gateways]
-        .timeouts_by_set_name
-    )
+    timeouts = with_policy(tmp_path, "pass", gateways=sets).world.worker.features[Gateways].timeouts_by_set_name
     assert [timeouts[name].response_timeout for name in ("", "a", "b")] == [2, 2, 9]
 
 
@@ -314,12 +274,7 @@ def test_removed_gateway_is_no_longer_matched_by_source(tmp_path: Path) -> None:
     """A reload has removed the gateway, but its name still resolves."""
     north = fake_worker.address(NORTH_ADDRESS)
     kits = [
-        with_policy(
-            tmp_path,
-            "pass",
-            gateways={"a": {"members": members}},
-            names={"gw.example.net": [NORTH_ADDRESS]},
-        )
+        with_policy(tmp_path, "pass", gateways={"a": {"members": members}}, names={"gw.example.net": [NORTH_ADDRESS]})
         for members in ({"gone": {"uri": "sip:gw.example.net"}}, {"new": {"uri": "sip:192.0.2.51"}})
     ]
     worker = kits[0].world.worker
@@ -334,14 +289,10 @@ def test_removed_gateway_is_no_longer_matched_by_source(tmp_path: Path) -> None:
 
 
 def test_two_gateways_at_one_address_are_distinguished_by_listener(tmp_path: Path) -> None:
-    members = {
-        f"gw{n}": {"uri": f"sip:{NORTH_ADDRESS}", "listener": each}
-        for n, each in enumerate(LISTENERS)
-    }
+    members = {f"gw{n}": {"uri": f"sip:{NORTH_ADDRESS}", "listener": each} for n, each in enumerate(LISTENERS)}
     kit = with_policy(
         tmp_path,
-        "request.add_header('X-Gateway', request.gateway.name)\n"
-        "request.relay([target_for('sip:1@192.0.2.9')])",
+        "request.add_header('X-Gateway', request.gateway.name)\nrequest.relay([target_for('sip:1@192.0.2.9')])",
         gateways={"a": {"members": members}},
         listeners=LISTENERS,
     )
@@ -385,13 +336,8 @@ def test_routes_are_selected_by_group_of_caller(tmp_path: Path) -> None:
     body = "assert request.routes('030', group=0)\n"
     body += "request.reply(299 if request.routes('030') else 298)"
     kit = with_policy(tmp_path, body, gateways=TRUNK, routes={"030": ["north"]})
-    kit.world.worker.features[Gateways].dynamic_router.group_id_by_user = {
-        "bob@example.com": 7,
-        "eve@example.net": 7,
-    }
-    output = [
-        kit.request("MESSAGE", "sip:1@example.com", caller=f"sip:{caller}") for caller in CALLERS
-    ]
+    kit.world.worker.features[Gateways].dynamic_router.group_id_by_user = {"bob@example.com": 7, "eve@example.net": 7}
+    output = [kit.request("MESSAGE", "sip:1@example.com", caller=f"sip:{caller}") for caller in CALLERS]
     assert [sent[-1].message.status for sent in output] == [299, 298, 299, 298]
 
 
@@ -401,10 +347,6 @@ def test_dropped_request_is_not_sent_to_a_gateway(tmp_path: Path) -> None:
         request.drop()
         request.log('tried', status=(await request.relay_to('trunk')).status)
         """
-    kit = with_policy(
-        tmp_path, body, gateways={"trunk": {"members": {"a": {"uri": f"sip:{NORTH_ADDRESS}"}}}}
-    )
+    kit = with_policy(tmp_path, body, gateways={"trunk": {"members": {"a": {"uri": f"sip:{NORTH_ADDRESS}"}}}})
     assert kit.request("MESSAGE", "sip:1@example.com") == []
-    assert [(line[:5], line[-4:]) for line in kit.log if "resolved" not in line] == [
-        ("tried", "500}")
-    ]
+    assert [(line[:5], line[-4:]) for line in kit.log if "resolved" not in line] == [("tried", "500}")]

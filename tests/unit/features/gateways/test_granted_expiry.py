@@ -17,29 +17,11 @@ OUR_CONTACT, OTHER_CONTACT = "<sip:us@192.0.2.100:5060>", "<sip:us@192.0.2.9>"
         ([f"Contact: {OTHER_CONTACT};expires=3000, <sip:us@192.0.2.100>;expires=60"], 60),
         ([f"Contact: {OUR_CONTACT};expires=4294967295"], 2**32 - 1),
         ([f"Contact: {OTHER_CONTACT};expires=3000, {OUR_CONTACT};expires=60"], 60),
-        (
-            [
-                "Contact: <sip:us@192.0.2.100:5070>;expires=3000",
-                f"Contact: {OUR_CONTACT};expires=60",
-            ],
-            60,
-        ),
-        (
-            ["Contact: <sip:they@192.0.2.100>;expires=3000", f"Contact: {OUR_CONTACT};expires=60"],
-            60,
-        ),
+        (["Contact: <sip:us@192.0.2.100:5070>;expires=3000", f"Contact: {OUR_CONTACT};expires=60"], 60),
+        (["Contact: <sip:they@192.0.2.100>;expires=3000", f"Contact: {OUR_CONTACT};expires=60"], 60),
         (["Contact: <sip:they@>;expires=3000", f"Contact: {OUR_CONTACT};expires=60"], 60),
-        (
-            [
-                f"Contact: {OUR_CONTACT};expires=60",
-                f"Contact: {OUR_CONTACT[:-1]};line=old>;expires=3000",
-            ],
-            60,
-        ),
-        (
-            [f"Contact: {OTHER_CONTACT};expires=70"],
-            70,
-        ),  # a single Contact, rewritten by the registrar
+        ([f"Contact: {OUR_CONTACT};expires=60", f"Contact: {OUR_CONTACT[:-1]};line=old>;expires=3000"], 60),
+        ([f"Contact: {OTHER_CONTACT};expires=70"], 70),  # a single Contact, rewritten by the registrar
         ([f"Contact: {OTHER_CONTACT};expires=70", f"Contact: {OTHER_CONTACT};expires=80"], 600),
         ([f"Contact: {OUR_CONTACT}", "Expires: 90"], 90),
         ([f"Contact: {OUR_CONTACT};expires=0", "Expires: 90"], 0),

@@ -9,16 +9,8 @@ import pytest
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
-from proxy.shm.gateway_table import (
-    CONSECUTIVE_TIMEOUTS_FIELD,
-    IS_DOWN_FIELD,
-    LAST_RESPONSE_AT_FIELD,
-)
-from proxy.shm.shared_cluster_state import (
-    PEERS_IN_SYNC,
-    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
-    SharedClusterState,
-)
+from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS_FIELD, IS_DOWN_FIELD, LAST_RESPONSE_AT_FIELD
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC, SharedClusterState
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -88,13 +80,8 @@ def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
     (datagram,) = probed.ping()
     probed.kit.answer(datagram, status)
     assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses
-    table, now_ms = (
-        probed.kit.world.worker.features[Gateways].state_table,
-        int(probed.kit.world.now * 1_000),
-    )
-    assert table.read_u64(table.find_row(b"north"), LAST_RESPONSE_AT_FIELD) == (
-        0 if misses else now_ms
-    )
+    table, now_ms = (probed.kit.world.worker.features[Gateways].state_table, int(probed.kit.world.now * 1_000))
+    assert table.read_u64(table.find_row(b"north"), LAST_RESPONSE_AT_FIELD) == (0 if misses else now_ms)
     probed.kit.advance(40)
     assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses, "a failed ping is counted once"
 
@@ -111,9 +98,7 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
     assert probed.kit.log == ["gateway is down {'gateway': 'north', 'reason': b'no answer'}"]
     for is_down in (1, 0):
         (datagram,) = [
-            sent_message
-            for sent_message in probed.ping()
-            if sent_message.message.call_id.startswith(b"probe")
+            sent_message for sent_message in probed.ping() if sent_message.message.call_id.startswith(b"probe")
         ]
         probed.kit.answer(datagram, 200)
         assert probed.state(IS_DOWN_FIELD) == is_down
@@ -137,9 +122,7 @@ def test_gateway_that_ignores_options_but_takes_calls_stays_up(tmp_path):
 def test_down_reason_distinguishes_dns_failure_from_503(tmp_path, name, reason):
     probed = PingedGateway(tmp_path, name)
     for _ in range(3):
-        assert [probed.kit.answer(datagram, 503) for datagram in probed.ping()] == [[]] * (
-            name == "north"
-        )
+        assert [probed.kit.answer(datagram, 503) for datagram in probed.ping()] == [[]] * (name == "north")
     assert probed.kit.log == [f"gateway is down { {'gateway': name, 'reason': reason} }"]
 
 
@@ -155,23 +138,12 @@ def test_dns_timeout_is_not_reported_as_no_address(tmp_path):
 @pytest.mark.parametrize(("second", "misses"), [(200, 0), (503, 1), (0, 1)])
 def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, misses):
     """Like calls, pings fail over to the next address (RFC 3263 §4.3)."""
-    probed, addresses = (
-        PingedGateway(tmp_path, "pair"),
-        (address("192.0.2.60:5060"), address("192.0.2.61:5060")),
-    )
+    probed, addresses = (PingedGateway(tmp_path, "pair"), (address("192.0.2.60:5060"), address("192.0.2.61:5060")))
     kit = probed.kit
     kit.world.names[b"pair.example.net"] = addresses
     (sent_message,) = probed.ping()
     again = (kit.answer(sent_message, first) if first else kit.advance(2.1))[-1]
-    assert (
-        (sent_message.to, again.to),
-        again.listener,
-        probed.state(CONSECUTIVE_TIMEOUTS_FIELD),
-    ) == (
-        addresses,
-        1,
-        0,
-    )
+    assert ((sent_message.to, again.to), again.listener, probed.state(CONSECUTIVE_TIMEOUTS_FIELD)) == (addresses, 1, 0)
     assert again.message.branch != sent_message.message.branch
     if second:
         kit.answer(again, second)
@@ -180,21 +152,14 @@ def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, mi
 
 
 def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
-    probed, addresses = (
-        PingedGateway(tmp_path, "pair"),
-        (*map(address, ("192.0.2.60:5060", "192.0.2.61:5060")),),
-    )
+    probed, addresses = (PingedGateway(tmp_path, "pair"), (*map(address, ("192.0.2.60:5060", "192.0.2.61:5060")),))
     kit = probed.kit
     kit.world.names[b"pair.example.net"] = addresses
     (datagram,) = probed.ping()
     kit.advance(1.5)
-    kit.world.names[b"pair.example.net"] = addresses[
-        ::-1
-    ]  # SRV records are reordered on each lookup
+    kit.world.names[b"pair.example.net"] = addresses[::-1]  # SRV records are reordered on each lookup
     (again,) = kit.answer(datagram, 503)
-    assert [datagram.to for datagram in (again, *kit.advance(1))] == [addresses[1]] * 2, (
-        "retransmitted after T1"
-    )
+    assert [datagram.to for datagram in (again, *kit.advance(1))] == [addresses[1]] * 2, "retransmitted after T1"
     assert (kit.answer(again, 200), probed.state(CONSECUTIVE_TIMEOUTS_FIELD)) == ([], 0)
 
 

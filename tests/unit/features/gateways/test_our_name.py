@@ -15,11 +15,7 @@ from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import callee_sends
-from workers.runtime.gateways import (
-    GatewaySetDefinition,
-    build_gateway_set_definitions,
-    gateway_entry_from_settings,
-)
+from workers.runtime.gateways import GatewaySetDefinition, build_gateway_set_definitions, gateway_entry_from_settings
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -47,9 +43,7 @@ def kit(tmp_path: Path, request: pytest.FixtureRequest) -> PolicyKit:
 
 
 @pytest.mark.parametrize("contact", ["sip:alice@192.0.2.1:5062;ob", "sip:alice@10.0.0.7:5062"])
-def test_gateway_sees_our_name_in_contact_and_phone_its_own_uri(
-    kit: PolicyKit, contact: str
-) -> None:
+def test_gateway_sees_our_name_in_contact_and_phone_its_own_uri(kit: PolicyKit, contact: str) -> None:
     phone, headers = "192.0.2.1:5062", {"Contact": f"<{contact}>;+sip.instance=x"}
     invite = kit.request("INVITE", "sip:+49@example.com", source=phone, headers=headers)[-1]
     assert invite.header("Contact") == f"<sip:alice@{NAME}>;+sip.instance=x"
@@ -159,13 +153,9 @@ def test_inbound_call_to_our_name_is_local_and_record_routed_with_it(kit: Policy
         ("request.record_route(); request.replace_header('Contact', '<sip:x@y>')", "<sip:x@y>"),
     ],
 )
-def test_contact_is_rewritten_only_when_record_routing(
-    tmp_path: Path, work: str, contact: str
-) -> None:
+def test_contact_is_rewritten_only_when_record_routing(tmp_path: Path, work: str, contact: str) -> None:
     script = tmp_path / "routing.py"
-    script.write_text(
-        f"async def on_request(request):\n    {work}\n    await request.relay_to('a')\n"
-    )
+    script.write_text(f"async def on_request(request):\n    {work}\n    await request.relay_to('a')\n")
     members = {"north": {"uri": "sip:192.0.2.50", "our_name": NAME}}
     kit = PolicyKit(script, gateways={"a": {"members": members}})
     kit.world.worker.features[CallTracker] = kit.world.worker.dialog_tracker = None
@@ -196,18 +186,11 @@ def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
     own = GatewayEntry("gw", "sip:192.0.2.51", username="own")
     second = GatewayEntry("second", "sip:192.0.2.52", priority=0)
     members = build_gateway_set_definitions(
-        sets,
-        {
-            "groups": {
-                "a": {"0": [own.fields_known_to_old_versions, second.fields_known_to_old_versions]}
-            }
-        },
+        sets, {"groups": {"a": {"0": [own.fields_known_to_old_versions, second.fields_known_to_old_versions]}}}
     )["a"].members
     assert members == [own._replace(our_name=NAME), second]
     sets["c"] = GatewaySetSettings(table="dispatcher")
-    assert [*build_gateway_set_definitions(sets, {"groups": {}})] == ["a", "b"], (
-        "a set without rows is left out"
-    )
+    assert [*build_gateway_set_definitions(sets, {"groups": {}})] == ["a", "b"], "a set without rows is left out"
 
 
 def test_registrar_uri_keeps_port_of_aor():
@@ -218,9 +201,7 @@ def test_registrar_uri_keeps_port_of_aor():
         "gw", GatewaySettings.model_validate({**settings, "aor": "sip:carrier.example"})
     )
     assert whole.contact == f"sip:{NAME}", "an AoR without a user part"
-    own = gateway_entry_from_settings(
-        "gw", GatewaySettings.model_validate({**settings, "contact": "sip:me@192.0.2.1"})
-    )
+    own = gateway_entry_from_settings("gw", GatewaySettings.model_validate({**settings, "contact": "sip:me@192.0.2.1"}))
     assert own.contact == "sip:me@192.0.2.1"
 
 
@@ -250,17 +231,13 @@ def test_account_settings_apply_to_table_row_of_same_name(uri, transport_param):
     plain = GatewayEntry("plain", "sip:192.0.2.3", username="us", aor="sip:us@192.0.2.3")
     row = north._replace(uri="sip:192.0.2.1", enabled=False, calls=0, socket="udp:1")
     south = GatewayEntry("south", "sip:192.0.2.2", our_name="them.example")
-    assert build_gateway_set_definitions(
-        sets, {"groups": {"rows": {"3": rows}}, "later": later}
-    ) == {
+    assert build_gateway_set_definitions(sets, {"groups": {"rows": {"3": rows}}, "later": later}) == {
         "own": GatewaySetDefinition("free", 7, True, members=[north, plain]),
         "rows:3": GatewaySetDefinition("free", 7, True, "dispatcher", 3, [south, row]),
     }
 
 
-@pytest.mark.parametrize(
-    "name", ["sbc:0", "sbc:65536", "sbc:x", "sip:sbc", "s b c", "a;lr", "a>:1"]
-)
+@pytest.mark.parametrize("name", ["sbc:0", "sbc:65536", "sbc:x", "sip:sbc", "s b c", "a;lr", "a>:1"])
 def test_invalid_our_name_is_rejected(name: str) -> None:
     with pytest.raises(ValidationError, match="is not a host name with a port"):
         GatewaySettings.model_validate({"uri": "sip:192.0.2.50", "our_name": name})
@@ -277,6 +254,4 @@ def test_contact_with_our_name_includes_gateway_transport(tmp_path: Path) -> Non
     invite = kit.request("INVITE", "sip:+49@example.com")[-1]
     assert invite.header("Contact") == f"<sip:alice@{NAME};transport=tcp>"
     assert invite.message.values(RECORD_ROUTE)[1].startswith(b"<sip:192.0.2.100:5060;lr;r2=on;did=")
-    assert invite.data.count(b";caller-at=") == 1, (
-        "only one of the two Record-Routes has the parameter"
-    )
+    assert invite.data.count(b";caller-at=") == 1, "only one of the two Record-Routes has the parameter"

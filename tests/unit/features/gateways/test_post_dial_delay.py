@@ -71,9 +71,7 @@ def test_183_counts_as_ringing_unless_next_after_183(tmp_path: Path, says_nothin
 
 
 @pytest.mark.parametrize("says_nothing", [False, True])
-def test_failure_after_183_fails_over_only_with_next_after_183(
-    tmp_path: Path, says_nothing: bool
-) -> None:
+def test_failure_after_183_fails_over_only_with_next_after_183(tmp_path: Path, says_nothing: bool) -> None:
     kit = kit_of(tmp_path, next_after_183=says_nothing, ringing_within=0)
     invite = call(kit)
     kit.answer(invite, 183)
@@ -125,10 +123,7 @@ def test_attempt_is_cancelled_only_if_next_gateway_can_take_the_call(
 def test_other_calls_on_next_gateway_do_not_occupy_its_resource(tmp_path: Path) -> None:
     kit = kit_of(tmp_path, ", resource='conf'")
     members = kit.world.worker.features[Gateways].sets["carriers"].members
-    members[:] = [
-        Gateway(member.definition._replace(resource="conf=1"), member.state_table_row)
-        for member in members
-    ]
+    members[:] = [Gateway(member.definition._replace(resource="conf=1"), member.state_table_row) for member in members]
     kit.gateway("south", calls=1)
     kit.answer(call(kit), 100)
     assert sent_requests(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
@@ -138,9 +133,7 @@ def test_next_after_183_is_per_gateway_set(tmp_path: Path) -> None:
     sets = {name: {"members": {name: {"uri": f"sip:192.0.2.5{name}"}}} for name in "01"}
     sets["0"] |= {"next_after_183": True}
     sets["1"]["members"]["2"] = {"uri": "sip:192.0.2.52", "priority": 2}
-    kit = with_policy(
-        tmp_path, "for name in '01':\n    await request.relay_to(name)", gateways=sets
-    )
+    kit = with_policy(tmp_path, "for name in '01':\n    await request.relay_to(name)", gateways=sets)
     second = kit.answer(call(kit), 503)[-1]
     kit.answer(second, 183)
     assert [method for _, method in sent_requests(kit.answer(second, 503))] == ["ACK", "500"]

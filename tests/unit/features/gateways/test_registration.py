@@ -7,11 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.features.gateways.failover import Gateways
-from proxy.features.gateways.registration import (
-    REGISTRATION_STATE_NAMES,
-    GatewayRegistration,
-    TrunkRegistration,
-)
+from proxy.features.gateways.registration import REGISTRATION_STATE_NAMES, GatewayRegistration, TrunkRegistration
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import (
     CONSECUTIVE_TIMEOUTS_FIELD,
@@ -72,9 +68,7 @@ class Carrier:
 
     @property
     def state(self) -> str:
-        return REGISTRATION_STATE_NAMES[
-            self.table.read_u32(self.row, REGISTRATION_STATE_FIELD)
-        ].removesuffix("_STATE")
+        return REGISTRATION_STATE_NAMES[self.table.read_u32(self.row, REGISTRATION_STATE_FIELD)].removesuffix("_STATE")
 
     @property
     def seconds(self) -> int:
@@ -97,19 +91,13 @@ def test_timekeeper_registration_message_format_is_unchanged() -> None:
 
 @pytest.mark.parametrize("part", ["registrar", "aor", "contact", "password"])
 def test_which_setting_changes_create_a_different_binding(part: str) -> None:
-    other = REGISTRATION._replace(
-        gateway=REGISTRATION.gateway._replace(**{part: "sip:x@other.example"})
-    )
-    assert (other.registrar_aor_and_contact == REGISTRATION.registrar_aor_and_contact) == (
-        part == "password"
-    )
+    other = REGISTRATION._replace(gateway=REGISTRATION.gateway._replace(**{part: "sip:x@other.example"}))
+    assert (other.registrar_aor_and_contact == REGISTRATION.registrar_aor_and_contact) == (part == "password")
 
 
 def test_gateway_may_be_removed_while_register_is_pending(carrier: Carrier) -> None:
     sent, worker = carrier.register(), carrier.kit.world.worker
-    worker.features[Gateways] = Gateways(
-        {}, carrier.table, worker.features[Gateways].random_float_function
-    )
+    worker.features[Gateways] = Gateways({}, carrier.table, worker.features[Gateways].random_float_function)
     assert (carrier.respond(sent, 200), carrier.kit.log) == ([], [])
 
 
@@ -125,9 +113,7 @@ def test_register_targets_account_domain_via_gateway(carrier: Carrier) -> None:
 def test_third_party_registration_with_contact_parameters(carrier: Carrier) -> None:
     params = ';reg-id=1;+sip.instance="<urn:uuid:1>"'
     sent = carrier.register(
-        third_party_registrant="sip:admin@provider.example",
-        contact="sip:us@192.0.2.7",
-        contact_params=params,
+        third_party_registrant="sip:admin@provider.example", contact="sip:us@192.0.2.7", contact_params=params
     )
     assert (sent.header("From") or "").startswith("<sip:admin@provider.example>;tag=")
     assert sent.header("To") == "<sip:us@provider.example>"
@@ -150,9 +136,7 @@ def test_challenge_is_retried_once_and_again_for_stale_nonce(carrier: Carrier) -
     assert carrier.kit.log == [f"registration at gateway failed {fields}"]
 
 
-def test_failures_are_logged_with_backoff_and_keep_current_expiry(
-    carrier: Carrier,
-) -> None:
+def test_failures_are_logged_with_backoff_and_keep_current_expiry(carrier: Carrier) -> None:
     carrier.respond(carrier.register(), 200, Contact=our_contact(60))
     last_response_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD)
     carrier.kit.advance(10)
@@ -175,8 +159,7 @@ def test_423_is_retried_with_min_expires(carrier: Carrier) -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "state"),
-    [(401, "WRONG_CREDENTIALS"), (403, "WRONG_CREDENTIALS"), (404, "REGISTRAR_ERROR")],
+    ("status", "state"), [(401, "WRONG_CREDENTIALS"), (403, "WRONG_CREDENTIALS"), (404, "REGISTRAR_ERROR")]
 )
 def test_rejected_register_sets_error_state(carrier: Carrier, status: int, state: str) -> None:
     """A challenge also counts as a rejection when no credentials are configured."""
@@ -184,12 +167,8 @@ def test_rejected_register_sets_error_state(carrier: Carrier, status: int, state
     assert carrier.state == state
 
 
-@pytest.mark.parametrize(
-    ("seconds", "min_expires"), [(300, "300"), (0, "60"), (300, "more"), (300, "")]
-)
-def test_423_without_larger_min_expires_is_an_error(
-    carrier: Carrier, seconds: int, min_expires: str
-) -> None:
+@pytest.mark.parametrize(("seconds", "min_expires"), [(300, "300"), (0, "60"), (300, "more"), (300, "")])
+def test_423_without_larger_min_expires_is_an_error(carrier: Carrier, seconds: int, min_expires: str) -> None:
     """A 423 to an unregister request is not retried either."""
     lines = {"Min-Expires": min_expires} if min_expires else {}
     assert not carrier.respond(carrier.register(register=seconds), 423, **lines)
@@ -211,10 +190,7 @@ def test_register_counts_as_health_check_and_uses_gateway_listener(carrier: Carr
     sent = carrier.register(socket=LISTENERS[1])
     assert sent.listener == 1
     carrier.respond(sent, 200, Contact="<sip:us@192.0.2.77>;expires=3500, " + our_contact(60, 5070))
-    assert (carrier.table.read_u32(carrier.row, CONSECUTIVE_TIMEOUTS_FIELD), carrier.seconds) == (
-        0,
-        60,
-    )
+    assert (carrier.table.read_u32(carrier.row, CONSECUTIVE_TIMEOUTS_FIELD), carrier.seconds) == (0, 60)
     last_response_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD)
     assert last_response_ms == int(carrier.kit.world.now * 1_000)
 
@@ -227,8 +203,7 @@ def test_200_with_zero_expires_is_an_error(carrier: Carrier) -> None:
 
 
 @pytest.mark.parametrize(
-    ("uri", "state"),
-    [("sip:192.0.2.50", "REGISTER_TIMEOUT"), ("sip:gone.example.net", "INTERNAL_ERROR")],
+    ("uri", "state"), [("sip:192.0.2.50", "REGISTER_TIMEOUT"), ("sip:gone.example.net", "INTERNAL_ERROR")]
 )
 def test_timeout_is_distinguished_from_dns_failure(carrier: Carrier, uri: str, state: str) -> None:
     carrier.table.write_u32(carrier.row, REGISTER_CSEQ_FIELD, REGISTRATION.cseq)
@@ -240,9 +215,7 @@ def test_timeout_is_distinguished_from_dns_failure(carrier: Carrier, uri: str, s
     assert carrier.state == state
 
 
-def test_attempts_rotate_addresses_and_credentials_go_to_challenger(
-    carrier: Carrier,
-) -> None:
+def test_attempts_rotate_addresses_and_credentials_go_to_challenger(carrier: Carrier) -> None:
     """The resolver reorders SRV records on each lookup, and a nonce is valid on one server only."""
     one, other = address("192.0.2.60:5060"), address("192.0.2.61:5060")
     names, uri = carrier.kit.world.names, "sip:pair.example.net"

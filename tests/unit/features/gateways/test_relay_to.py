@@ -61,11 +61,7 @@ def kit(make_kit: KitFactory) -> PolicyKit:
 
 
 def call(kit: PolicyKit) -> Sent:
-    (invite,) = [
-        datagram
-        for datagram in kit.request("INVITE", "sip:+4930@example.com")
-        if is_invite(datagram)
-    ]
+    (invite,) = [datagram for datagram in kit.request("INVITE", "sip:+4930@example.com") if is_invite(datagram)]
     return invite
 
 
@@ -85,8 +81,7 @@ def test_first_gateway_gets_number_unchanged(kit: PolicyKit) -> None:
 
 
 @pytest.mark.parametrize(
-    ("dialled", "number"),
-    [("sip:+4930@x", "004930"), ("sip:112@x", "112"), ("urn:service:sos.police", "112")],
+    ("dialled", "number"), [("sip:+4930@x", "004930"), ("sip:112@x", "112"), ("urn:service:sos.police", "112")]
 )
 def test_strip_and_prefix_apply_except_to_emergency_numbers(kit, dialled, number):
     kit.gateway("north", up=False)
@@ -129,9 +124,7 @@ def test_policy_limits_number_of_attempts_and_response_timeout(make_kit: KitFact
 def test_callee_rejection_is_forwarded_without_failover(kit: PolicyKit, status: int) -> None:
     sent = kit.answer(call(kit), status)
     assert not [datagram for datagram in sent if is_invite(datagram)]
-    assert [datagram.message.status for datagram in sent if not datagram.message.is_request] == [
-        status
-    ]
+    assert [datagram.message.status for datagram in sent if not datagram.message.is_request] == [status]
 
 
 def test_no_failover_after_caller_cancels(kit: PolicyKit) -> None:
@@ -142,9 +135,7 @@ def test_no_failover_after_caller_cancels(kit: PolicyKit) -> None:
 
 
 def test_no_gateway_is_tried_after_final_response(make_kit: KitFactory) -> None:
-    kit = make_kit(
-        'request.reply(403)\nrequest.log("result", n=(await request.relay_to("carriers")).tried)'
-    )
+    kit = make_kit('request.reply(403)\nrequest.log("result", n=(await request.relay_to("carriers")).tried)')
     kit.request("INVITE", "sip:1@example.com")
     assert logged_result(kit).endswith("'n': []}")
 
@@ -184,10 +175,7 @@ def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> No
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     resources = {"south": "conf=1;pstn=1", "spare": "conf=1"}
     members[:] = [
-        Gateway(
-            member.definition._replace(resource=resources.get(member.name, "calls")),
-            member.state_table_row,
-        )
+        Gateway(member.definition._replace(resource=resources.get(member.name, "calls")), member.state_table_row)
         for member in members
     ]
 
@@ -200,24 +188,12 @@ def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> No
     last: Sent | None = None
     assert [called_hosts("conf") for _ in range(3)] == [["192.0.2.51"], ["192.0.2.52"], []]
     assert called_hosts("pstn") == ["192.0.2.51"]
-    assert [
-        calls_on(kit, name) for name in ("south", gateway_call_counter_key("south", "pstn"))
-    ] == [
-        2,
-        1,
-    ]
+    assert [calls_on(kit, name) for name in ("south", gateway_call_counter_key("south", "pstn"))] == [2, 1]
     assert last is not None
     kit.answer(last, 486)
-    assert [
-        calls_on(kit, name) for name in ("south", gateway_call_counter_key("south", "pstn"))
-    ] == [
-        1,
-        0,
-    ]
+    assert [calls_on(kit, name) for name in ("south", gateway_call_counter_key("south", "pstn"))] == [1, 0]
     assert called_hosts("fax") == []
-    assert [
-        gateway_counter(kit, name, OVER_CALL_LIMIT_COUNTER) for name in ("north", "south", "spare")
-    ] == [0, 2, 1]
+    assert [gateway_counter(kit, name, OVER_CALL_LIMIT_COUNTER) for name in ("north", "south", "spare")] == [0, 2, 1]
     table = kit.world.worker.features[Gateways].state_table
     row = table.find_or_allocate_row(gateway_call_counter_key("spare", "conf").encode(), 1)
     table.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 2 + 1)  # operator override
@@ -226,18 +202,13 @@ def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> No
 
 
 @pytest.mark.parametrize(
-    ("outcome", "counts"),
-    [("fails", [0, 0, 1, 1]), ("is late", [1, 1, 0, 0]), ("rests", [0, 0, 1, 1])],
+    ("outcome", "counts"), [("fails", [0, 0, 1, 1]), ("is late", [1, 1, 0, 0]), ("rests", [0, 0, 1, 1])]
 )
-def test_gateway_that_did_not_get_the_call_releases_its_channels(
-    make_kit: KitFactory, outcome, counts
-) -> None:
+def test_gateway_that_did_not_get_the_call_releases_its_channels(make_kit: KitFactory, outcome, counts) -> None:
     kit = make_kit('await request.relay_to("carriers", resource="conf")')
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     more = {"resource": "conf=1", "per_second": 1}
-    members[:] = [
-        Gateway(member.definition._replace(**more), member.state_table_row) for member in members
-    ]
+    members[:] = [Gateway(member.definition._replace(**more), member.state_table_row) for member in members]
     first = call(kit)
     if outcome == "is late":
         kit.advance(4.1)
@@ -245,9 +216,7 @@ def test_gateway_that_did_not_get_the_call_releases_its_channels(
     if outcome == "rests":  # CPS limit reached for this second
         call(kit)
     profile_values = [
-        gateway_call_counter_key(name, resource)
-        for name in ("north", "south")
-        for resource in ("", "conf")
+        gateway_call_counter_key(name, resource) for name in ("north", "south") for resource in ("", "conf")
     ]
     assert [calls_on(kit, name) for name in profile_values] == counts
 
@@ -257,37 +226,26 @@ def test_least_loaded_order_is_computed_per_resource(make_kit: KitFactory) -> No
     body = 'await request.relay_to("all", resource=request.uri.user.decode().strip("-"))'
     kit = make_kit(body, {"all": {"order": "free", "members": members}})
     gateways = kit.world.worker.features[Gateways].sets["all"].members
-    gateways[:] = [
-        Gateway(g.definition._replace(resource="a=9;b=9"), g.state_table_row) for g in gateways
-    ]
+    gateways[:] = [Gateway(g.definition._replace(resource="a=9;b=9"), g.state_table_row) for g in gateways]
 
     def chosen_gateway(resource: str, only: str = "12") -> str:
         for name in "12":
             kit.gateway(name, enabled=name in only)
         sent = kit.request("INVITE", f"sip:{resource}@example.com")
-        return "".join(
-            str(datagram.to.host[-1:], "ascii") for datagram in sent if is_invite(datagram)
-        )
+        return "".join(str(datagram.to.host[-1:], "ascii") for datagram in sent if is_invite(datagram))
 
-    assert [chosen_gateway(*call_spec) for call_spec in [("a", "1")] * 3 + [("b", "2")] * 2] == [
-        *"11122"
-    ]
+    assert [chosen_gateway(*call_spec) for call_spec in [("a", "1")] * 3 + [("b", "2")] * 2] == [*"11122"]
     assert [chosen_gateway("b"), chosen_gateway("-"), chosen_gateway("b")] == ["1", "2", "1"]
 
 
 def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> None:
-    gateways, entry = (
-        kit.world.worker.features.get(Gateways),
-        GatewayEntry("a", "sip:a", resource="conf=7"),
-    )
+    gateways, entry = (kit.world.worker.features.get(Gateways), GatewayEntry("a", "sip:a", resource="conf=7"))
     subset = gateways.filter_by_load_balancer_resource(
-        GatewaySet([Gateway(entry, 3, True)], ORDER_AS_LISTED, balances_across_priorities=True),
-        "conf",
+        GatewaySet([Gateway(entry, 3, True)], ORDER_AS_LISTED, balances_across_priorities=True), "conf"
     )
     assert (subset.selection_strategy, subset.balances_across_priorities) == (ORDER_AS_LISTED, True)
     assert [
-        (member.max_concurrent_calls, member.state_table_row, member.keeps_request_uri)
-        for member in subset.members
+        (member.max_concurrent_calls, member.state_table_row, member.keeps_request_uri) for member in subset.members
     ] == [(7, 3, True)]
 
 
@@ -315,9 +273,7 @@ def test_all_gateways_full_yields_503_with_retry_after(make_kit: KitFactory) -> 
     kit = make_kit('await request.relay_to("one")', {"one": {"members": members}})
     kit.gateway("north", calls=1)
     (rejection,) = [
-        datagram
-        for datagram in kit.request("INVITE", "sip:1@example.com")
-        if datagram.message.status >= 200
+        datagram for datagram in kit.request("INVITE", "sip:1@example.com") if datagram.message.status >= 200
     ]
     assert rejection.message.status == 503
     assert rejection.header("Retry-After") == "5"
@@ -343,11 +299,7 @@ def test_policy_can_fall_back_to_another_set_when_first_is_full(make_kit: KitFac
 def gateway_counter(kit: PolicyKit, name: str, number: int) -> int:
     """Return a counter of the named gateway from the shared gateway table."""
     gateways = kit.world.worker.features.get(Gateways)
-    (row,) = [
-        member.state_table_row
-        for member in gateways.sets["carriers"].members
-        if member.name == name
-    ]
+    (row,) = [member.state_table_row for member in gateways.sets["carriers"].members if member.name == name]
     return gateways.state_table.read_counter(row, number)
 
 
@@ -385,23 +337,15 @@ def test_cancelled_calls_do_not_mark_gateway_down(kit: PolicyKit) -> None:
 
 
 @pytest.mark.parametrize(
-    ("limits", "after", "expected"),
-    [
-        ("silence=0", 9, []),
-        ("silence=0, timeout=2", 2.1, ["CANCEL"]),
-    ],
+    ("limits", "after", "expected"), [("silence=0", 9, []), ("silence=0, timeout=2", 2.1, ["CANCEL"])]
 )
-def test_policy_sets_gateway_timeouts(
-    make_kit: KitFactory, limits: str, after: float, expected: list[str]
-) -> None:
+def test_policy_sets_gateway_timeouts(make_kit: KitFactory, limits: str, after: float, expected: list[str]) -> None:
     kit = make_kit(f'await request.relay_to("carriers", {limits})')
     first = call(kit)
     if expected:
         kit.answer(first, 180)
     datagrams = [datagram for datagram in kit.advance(after) if datagram.message.is_request]
-    assert [
-        datagram.message.method for datagram in datagrams if datagram.data != first.data
-    ] == expected
+    assert [datagram.message.method for datagram in datagrams if datagram.data != first.data] == expected
 
 
 def test_gateway_call_statistics(kit: PolicyKit) -> None:
@@ -426,15 +370,7 @@ def test_gateway_call_statistics(kit: PolicyKit) -> None:
         OVER_CALL_LIMIT_COUNTER,
         OVER_CPS_LIMIT_COUNTER,
     )
-    assert [gateway_counter(kit, "north", number) for number in counted] == [
-        3,
-        2,
-        3,
-        3_000,
-        0,
-        0,
-        0,
-    ]
+    assert [gateway_counter(kit, "north", number) for number in counted] == [3, 2, 3, 3_000, 0, 0, 0]
     worker, table = kit.world.worker, kit.world.worker.features[Gateways].state_table
     row = table.find_row(b"north")
     assert (table.failures_by_code(row), table.read_u64(row, LAST_RESPONSE_AT_FIELD)) == (
@@ -451,16 +387,10 @@ def test_three_call_timeouts_mark_gateway_down(kit: PolicyKit) -> None:
     assert "gateway is down {'gateway': 'north', 'reason': b'no answer'}" in kit.log
     assert [
         gateway_counter(kit, "north", number)
-        for number in (
-            CALLS_ATTEMPTED_COUNTER,
-            RESPONSE_TIMEOUTS_COUNTER,
-            CALLS_RINGING_OR_ANSWERED_COUNTER,
-        )
+        for number in (CALLS_ATTEMPTED_COUNTER, RESPONSE_TIMEOUTS_COUNTER, CALLS_RINGING_OR_ANSWERED_COUNTER)
     ] == [3, 3, 0]
     table = kit.world.worker.features[Gateways].state_table
-    assert table.failures_by_code(table.find_row(b"north")) == {}, (
-        "a timeout is not counted as a response code"
-    )
+    assert table.failures_by_code(table.find_row(b"north")) == {}, "a timeout is not counted as a response code"
 
 
 def test_down_reason_is_status_line_of_gateway(kit: PolicyKit) -> None:
@@ -510,13 +440,10 @@ def test_gateway_is_called_from_its_configured_listener(make_kit: KitFactory) ->
 
 
 @pytest.mark.parametrize("key", ["request.uri.user", "request.uri.user.decode()"])
-def test_same_key_selects_same_gateway_and_keeps_request_uri(
-    make_kit: KitFactory, key: str
-) -> None:
+def test_same_key_selects_same_gateway_and_keeps_request_uri(make_kit: KitFactory, key: str) -> None:
     members = {f"r{n}": {"uri": f"sip:192.0.2.{n}"} for n in range(10, 20)}
     kit = make_kit(
-        f'await request.relay_to("registrars", key={key})',
-        {"registrars": {"keep_uri": True, "members": members}},
+        f'await request.relay_to("registrars", key={key})', {"registrars": {"keep_uri": True, "members": members}}
     )
     seen = {}
     for user in ("alice", "bob", "carol", "dave"):
@@ -594,14 +521,8 @@ def test_in_dialog_request_for_unknown_dialog_gets_481(kit: PolicyKit) -> None:
     assert logged_result(kit) == "result {'status': 481, 'taken': 'nobody', 'tried': 0}"
 
 
-@pytest.mark.parametrize(
-    ("name", "status"), [("media:2", 404), ("media", 500), ("radio:2", 500), ("carriers:2", 500)]
-)
-def test_group_missing_from_its_table_is_empty(
-    make_kit: KitFactory, name: str, status: int
-) -> None:
-    kit = make_kit(
-        f'await request.relay_to("{name}")', {"media": {"table": "load_balancer"}, **CARRIERS}
-    )
+@pytest.mark.parametrize(("name", "status"), [("media:2", 404), ("media", 500), ("radio:2", 500), ("carriers:2", 500)])
+def test_group_missing_from_its_table_is_empty(make_kit: KitFactory, name: str, status: int) -> None:
+    kit = make_kit(f'await request.relay_to("{name}")', {"media": {"table": "load_balancer"}, **CARRIERS})
     assert kit.request("INVITE", "sip:1@example.com")[-1].message.status == status
     assert (f"there is no [gateways.{name}]" in str(kit.log)) == (status == 500)

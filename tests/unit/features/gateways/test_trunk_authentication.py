@@ -103,18 +103,14 @@ def test_failover_after_challenge_uses_callers_cseq(kit: PolicyKit) -> None:
 
 
 @pytest.mark.parametrize(("method", "more"), [("MESSAGE", 1), ("SUBSCRIBE", 0), ("REFER", 0)])
-def test_dialog_creating_request_keeps_its_cseq_when_resent(
-    kit: PolicyKit, method: str, more: int
-) -> None:
+def test_dialog_creating_request_keeps_its_cseq_when_resent(kit: PolicyKit, method: str, more: int) -> None:
     (datagram,) = kit.request(method, "sip:+4930@example.com")
     (again,) = kit.answer(datagram, 407, headers=challenge())
     assert again.message.cseq == datagram.message.cseq + more
 
 
 @pytest.mark.parametrize(("status", "forwarded_status"), [(486, 486), (404, 404), (503, 200)])
-def test_response_to_authenticated_invite_decides_failover(
-    kit: PolicyKit, status: int, forwarded_status: int
-) -> None:
+def test_response_to_authenticated_invite_decides_failover(kit: PolicyKit, status: int, forwarded_status: int) -> None:
     (second,) = requests(kit.answer(call(kit), 407, headers=challenge()))
     sent = kit.answer(second, status)
     for invite in requests(sent):
@@ -165,9 +161,7 @@ def test_plain_relay_does_not_use_gateway_credentials(tmp_path: Path) -> None:
     assert rejection.message.status == 407
 
 
-def test_untracked_call_keeps_its_cseq_when_resent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_untracked_call_keeps_its_cseq_when_resent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(policy_kit, "DIALOG_CAPACITY", 4)
     kit = trunk_kit(tmp_path)
     first = call(kit)
@@ -222,9 +216,7 @@ def test_rejected_bye_credentials_yield_500_and_end_call(kit: PolicyKit) -> None
     assert calls_on(kit, "north") == 0
     assert any(line.startswith("gateway refuses our login") for line in kit.log)
     gateways = kit.world.worker.features.get(Gateways)
-    assert gateways.state_table.failures_by_code(gateways.gateway("north").state_table_row) == {
-        407: 1
-    }
+    assert gateways.state_table.failures_by_code(gateways.gateway("north").state_table_row) == {407: 1}
 
 
 def test_bye_of_callee_is_authenticated_to_calling_gateway(kit: PolicyKit) -> None:
@@ -260,9 +252,7 @@ def test_challenge_from_caller_gets_no_gateway_credentials(kit: PolicyKit) -> No
     assert (rejection.to, rejection.message.status) == (invite.to, 407)
 
 
-@pytest.mark.parametrize(
-    ("new_target", "user"), [("192.0.2.70", None), ("192.0.2.51", None), ("192.0.2.50", b"Us")]
-)
+@pytest.mark.parametrize(("new_target", "user"), [("192.0.2.70", None), ("192.0.2.51", None), ("192.0.2.50", b"Us")])
 def test_credentials_go_only_to_their_gateway_when_policy_retargets(
     tmp_path: Path, new_target: str, user: bytes | None
 ) -> None:
@@ -288,9 +278,7 @@ def test_per_target_headers_are_kept_in_authenticated_retry(tmp_path: Path) -> N
 
 
 def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) -> None:
-    sources = kit.world.worker.features[Gateways].index_by_source_address = (
-        GatewaysBySourceAddress()
-    )
+    sources = kit.world.worker.features[Gateways].index_by_source_address = GatewaysBySourceAddress()
     for name, socket in (("them", ""), ("we", "192.0.2.100:5060")):
         entry = GatewayEntry(name, "sip:192.0.2.50", username=name, socket=socket)
         sources.set_addresses(Gateway(entry, 0), (address("192.0.2.50:5060"),))
@@ -304,9 +292,7 @@ def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) ->
 def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit) -> None:
     answer = answered_call(kit)
     other = Gateway(GatewayEntry("other", "sip:192.0.2.50", username="them"), 0)
-    sources = kit.world.worker.features[Gateways].index_by_source_address = (
-        GatewaysBySourceAddress()
-    )
+    sources = kit.world.worker.features[Gateways].index_by_source_address = GatewaysBySourceAddress()
     sources.set_addresses(other, (address("192.0.2.50:5060"),))
     (bye,) = kit.follow_up(answer, "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
@@ -321,12 +307,8 @@ def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit
         'request.lookup("sip:zoe@example.com")',
     ],
 )
-def test_intermediate_hop_added_by_policy_gets_no_credentials(
-    tmp_path: Path, rerouting: str
-) -> None:
-    kit = trunk_kit(
-        tmp_path, RETARGETING_POLICY.replace('[target_for(b"sip:other@{}")]', rerouting)
-    )
+def test_intermediate_hop_added_by_policy_gets_no_credentials(tmp_path: Path, rerouting: str) -> None:
+    kit = trunk_kit(tmp_path, RETARGETING_POLICY.replace('[target_for(b"sip:other@{}")]', rerouting))
     kit.register("sip:eve@example.com", "sip:+4930@192.0.2.50", source="192.0.2.70:5060")
     kit.register("sip:zoe@example.com", "sip:+4930@192.0.2.50", path="<sip:192.0.2.70;lr>")
     (bye,) = kit.follow_up(answered_call(kit), "BYE")
@@ -363,14 +345,10 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     ((key, _),) = tracker.store.table.scan(0, 1000)[0]
     dialog = tracker.get_dialog(key)
     assert dialog is not None
-    dialog.modify_record(
-        lambda record: not record.variables.update({DIALOG_VARIABLE_FOR_BYE_HEADERS: b"X: 1\r\n"})
-    )
+    dialog.modify_record(lambda record: not record.variables.update({DIALOG_VARIABLE_FOR_BYE_HEADERS: b"X: 1\r\n"}))
     # the dialog identifies the gateway
     sources = worker.features[Gateways].index_by_source_address = GatewaysBySourceAddress()
-    sources.set_addresses(
-        Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),)
-    )
+    sources.set_addresses(Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),))
     own = InDialogSender(worker, tracker)
     own.probe_dialog(key)
     assert not kit.answer(kit.world.collect_sent_messages()[0], 407, headers=challenge()), (
@@ -378,16 +356,14 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     )
     own.end_call(dialog, EndReason.MI_TERMINATION)
     to_north, to_caller = kit.world.collect_sent_messages()
-    assert not kit.answer(to_caller, 407, headers=challenge()), (
-        "a challenge from a phone gets no credentials"
-    )
+    assert not kit.answer(to_caller, 407, headers=challenge()), "a challenge from a phone gets no credentials"
     assert to_north.to.host == b"192.0.2.50"
     (again,) = kit.answer(to_north, 407, headers=challenge())
     assert (again.message.cseq, again.header("X")) == (to_north.message.cseq + 1, "1")
     assert digest_params(again)[b"username"] == b"Us"
-    assert (
-        decode_dialog_record(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYE_PENDING_FLAGS
-    ), "the BYE is pending until its final response"
+    assert decode_dialog_record(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYE_PENDING_FLAGS, (
+        "the BYE is pending until its final response"
+    )
     assert not kit.answer(again, 407, headers=challenge("n2"))
     assert kit.log == ["gateway refuses our login {'gateway': 'north', 'status': 407}"]
 
@@ -401,17 +377,11 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode_dialog_record(*kit.world.dialog_table.scan(0, 1000)[0][0])
         arguments = "INVITE", number, statuses.append, HeadersAndBody(body=body)
-        own.send_in_dialog_request(
-            record, record.callees[0], False, *arguments, on_response=received.append
-        )
+        own.send_in_dialog_request(record, record.callees[0], False, *arguments, on_response=received.append)
         (again,) = requests(kit.answer(kit.world.collect_sent_messages()[0], 407, headers=covers))
         digests.add(digest_params(again)[b"response"])
         assert requests(kit.answer(again, 200), "ACK")
-    assert (len(digests), statuses, [message.status for message in received]) == (
-        2,
-        [200] * 3,
-        [200] * 3,
-    )
+    assert (len(digests), statuses, [message.status for message in received]) == (2, [200] * 3, [200] * 3)
 
 
 def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -> None:
@@ -429,9 +399,7 @@ def test_challenge_to_cancelled_reinvite_yields_487(kit: PolicyKit, logins: int)
     sent = kit.request("INVITE", "sip:bob@example.com", source="192.0.2.50:5060")
     (forwarded,) = requests(sent)
     kit.follow_up(responses(kit.answer(forwarded, 200))[0], "ACK")
-    (invite,) = requests(
-        callee_sends(kit, forwarded, "INVITE", 1, "Contact: <sip:bob@192.0.2.2:5060>\n")
-    )
+    (invite,) = requests(callee_sends(kit, forwarded, "INVITE", 1, "Contact: <sip:bob@192.0.2.2:5060>\n"))
     for _ in range(logins):
         (invite,) = requests(kit.answer(invite, 407, headers=challenge()))
     kit.answer(invite, 180)
@@ -448,12 +416,8 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     bridged_calls = kit.world.bridged_calls
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
     leaving_party = CallPartyReference(key, b"", b"callee-5060", True)
-    plan = make_server_initiated_transfer(
-        leaving_party, b"sip:carol@example.com", b"chance", b"b2b_bridge"
-    )
-    assert bridged_calls.load_dialog(key).modify_record(
-        lambda record: not store_transfer_state(record, plan)
-    )
+    plan = make_server_initiated_transfer(leaving_party, b"sip:carol@example.com", b"chance", b"b2b_bridge")
+    assert bridged_calls.load_dialog(key).modify_record(lambda record: not store_transfer_state(record, plan))
     transfer = bridged_calls.get_or_create_transfer(key)
     transfer.request_transferee_offer(lambda sdp, offer: None)
     (first,) = requests(kit.world.collect_sent_messages())

@@ -74,9 +74,7 @@ def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
         "a phone that re-registers here after a push is called from here"
     )
     received.is_from_peer_node = True
-    assert router.select_contacts(received, CALLED, targets) == [local], (
-        "a call from a peer is never forwarded back"
-    )
+    assert router.select_contacts(received, CALLED, targets) == [local], "a call from a peer is never forwarded back"
 
 
 def test_remote_contact_keeps_its_lowered_priority(tmp_path):
@@ -94,16 +92,12 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
     received: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
-    (remote,) = home_router(BERLIN, {2: MUNICH}).select_contacts(
-        received, CALLED, phones(tmp_path, (2, 1))
-    )
+    (remote,) = home_router(BERLIN, {2: MUNICH}).select_contacts(received, CALLED, phones(tmp_path, (2, 1)))
     munich = home_router(MUNICH, {1: BERLIN})
     assert munich.is_from_peer(invite(route=remote.path))
     assert munich.is_from_peer(invite(route=b"<sip:192.0.2.7;lr>, " + remote.path))
     assert not munich.is_from_peer(invite(b"another", remote.path))
-    assert not munich.is_from_peer(
-        parse(invite(route=remote.path).data.replace(b"tag=a", b"tag=b"))
-    )
+    assert not munich.is_from_peer(parse(invite(route=remote.path).data.replace(b"tag=a", b"tag=b")))
     assert not home_router(BERLIN, {2: MUNICH}).is_from_peer(invite(route=remote.path))
 
 
@@ -196,11 +190,7 @@ def test_locally_generated_message_is_routed_via_home_node(tmp_path):
     (message,) = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
     assert str(message) == "198.51.100.1:5060 MESSAGE sip:bob@example.com"
     (delivered,) = munich.deliver(message.data, address(BERLIN.decode()))
-    assert (delivered.to, delivered.message.body, delivered.header("Record-Route")) == (
-        bob.at,
-        b"Hello",
-        None,
-    )
+    assert (delivered.to, delivered.message.body, delivered.header("Record-Route")) == (bob.at, b"Hello", None)
 
 
 def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
@@ -209,26 +199,17 @@ def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     payload, cas_token = berlin.location.read_with_cas_token(b"bob@example.com")
     (desk,), (mobile,) = decode_bindings(payload), decode_bindings(payload)
     mobile.contact, mobile.origin_node = b"sip:bob@203.0.113.2", 3
-    commit_location_record(
-        berlin.location, b"bob@example.com", cas_token, encode_bindings([desk, mobile])
-    )
+    commit_location_record(berlin.location, b"bob@example.com", cas_token, encode_bindings([desk, mobile]))
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     sent = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
-    assert (
-        len({datagram.to for datagram in sent})
-        == len({datagram.message.branch for datagram in sent})
-        == 2
-    )
+    assert len({datagram.to for datagram in sent}) == len({datagram.message.branch for datagram in sent}) == 2
 
 
 def test_unresponsive_home_node_times_out_after_two_seconds(tmp_path):
     berlin, _, _ = two_homes(tmp_path)
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
-    responses = [
-        [datagram.line for datagram in berlin.wait(time) if datagram.to == alice.at]
-        for time in (1.9, 0.2)
-    ]
+    responses = [[datagram.line for datagram in berlin.wait(time) if datagram.to == alice.at] for time in (1.9, 0.2)]
     assert responses == [[], ["408 Request Timeout"]]
 
 
@@ -248,14 +229,9 @@ def test_home_node_forwards_call_from_peer_without_running_policy(tmp_path):
     (invite,) = berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)[1:]
     assert str(invite) == "198.51.100.1:5060 INVITE sip:bob@example.com"
     trying, ringing = munich.deliver(invite.data, address(BERLIN.decode()))
-    assert ";did=0;" in str(ringing.header("Record-Route")), (
-        "the dialog is tracked on the Berlin node"
-    )
+    assert ";did=0;" in str(ringing.header("Record-Route")), "the dialog is tracked on the Berlin node"
     assert (berlin.dialog_table.count, munich.dialog_table.count) == (1, 0)
-    assert (trying.message.status, str(ringing)) == (
-        100,
-        f"{bob.at.hostport.decode()} INVITE {bob.contact}",
-    )
+    assert (trying.message.status, str(ringing)) == (100, f"{bob.at.hostport.decode()} INVITE {bob.contact}")
     munich.deliver(bob.register(expires="0"), bob.at)
     (again,) = berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)[1:]
     *_, response = munich.deliver(again.data, address(BERLIN.decode()))
@@ -282,9 +258,7 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     for number, node in enumerate((berlin, munich)):
         worker, table = node.worker, LocationTable.create(str(tmp_path / f"kept{number}"), 9)
         worker.features[PushNotifier] = PushNotifier(worker, RequestStore(worker, table, number))
-    mobile, alice = (
-        ScriptedPhone(name, address(PHONE_ADDRESSES["alice"])) for name in ("bob", "alice")
-    )
+    mobile, alice = (ScriptedPhone(name, address(PHONE_ADDRESSES["alice"])) for name in ("bob", "alice"))
     contact = "<sip:bob@192.0.2.9:{};pn-provider=apns;pn-param=T.a.voip;pn-prid=1>"
     berlin.deliver(mobile.register(contact=contact.format(5060)), mobile.at)
     berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
@@ -295,9 +269,7 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     cas_token = berlin.location.read_with_cas_token(b"bob@example.com")[1]
     payload = munich.location.read_with_cas_token(b"bob@example.com")[0]
     commit_location_record(berlin.location, b"bob@example.com", cas_token, payload)
-    (invite,) = (
-        datagram for datagram in berlin.wait(0.4) if b";woken=" in datagram.message.request_uri
-    )
+    (invite,) = (datagram for datagram in berlin.wait(0.4) if b";woken=" in datagram.message.request_uri)
     assert invite.to.hostport == MUNICH
     invites = munich.deliver(invite.data, address(BERLIN.decode()))[1:]
     assert [datagram.line for datagram in invites] == ["INVITE sip:bob@192.0.2.9:5062;wakes"]

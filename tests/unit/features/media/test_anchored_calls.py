@@ -53,12 +53,7 @@ def test_second_call_with_same_key_is_deleted_by_its_callers_tag(tmp_path):
     call = Call(proxy := MediaProxy(tmp_path))
     call.set_up()
     alice, carol = call.alice, proxy.phone("carol", 3)
-    names = {
-        "call_id": alice.call_id,
-        "from": alice.local,
-        "headers": SDP_CONTENT_TYPE,
-        "body": sdp(6000),
-    }
+    names = {"call_id": alice.call_id, "from": alice.local, "headers": SDP_CONTENT_TYPE, "body": sdp(6000)}
     proxy.send(carol, carol.request("INVITE", call.bob.aor, **names))
     call.reply(call.bob, 486, "INVITE"), call.sweep()
     assert call.relay.pop_commands() == ["offer alice2 6000", "delete alice2"]
@@ -275,9 +270,7 @@ def test_invite_waiting_for_relay_survives_worker_crash(call):
     call.relay.defers_responses = True
     call.send_invite()
     call.proxy.wait(0.3)
-    assert call.alice.received[-1].cseq_method == "REGISTER", (
-        "no 100 yet, so the caller retransmits"
-    )
+    assert call.alice.received[-1].cseq_method == "REGISTER", "no 100 yet, so the caller retransmits"
     call.proxy.restart()
     call.relay.defers_responses = False
     sent = call.proxy.send(call.alice, call.alice.history[-1])
@@ -325,9 +318,7 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     assert len([command for command in second.pop_commands() if command.startswith("offer")]) == 8
     relay_client = proxy.world.worker.features[MediaAnchor].relay_client
     assert (
-        relay_client.is_relay_down(first.name)
-        == bool(relay_client.deletes_for_down_relays)
-        == (failure == "silence")
+        relay_client.is_relay_down(first.name) == bool(relay_client.deletes_for_down_relays) == (failure == "silence")
     )
     first.is_unresponsive, first.failure = False, b""
     relay_client.tick()
@@ -336,9 +327,7 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     assert not relay_client.deletes_for_down_relays
 
 
-@pytest.mark.parametrize(
-    "answer", [{"sdp": 7}, {"sdp": ["a"]}, {"sdp": sdp(1), "recordings": {"a": 1}}, [], 5, "ok"]
-)
+@pytest.mark.parametrize("answer", [{"sdp": 7}, {"sdp": ["a"]}, {"sdp": sdp(1), "recordings": {"a": 1}}, [], 5, "ok"])
 def test_malformed_relay_result_yields_500(call, answer):
     call.relay.forced_result = answer
     call.send_invite()
@@ -358,9 +347,7 @@ def test_relay_errors_and_timeouts_are_logged(call):
     ]
 
 
-@pytest.mark.parametrize(
-    "end", [{"tags": 5}, {"tags": {"alice2": {"medias": [7]}}}, {"tags": {"a": []}, "SSRC": "x"}]
-)
+@pytest.mark.parametrize("end", [{"tags": 5}, {"tags": {"alice2": {"medias": [7]}}}, {"tags": {"a": []}, "SSRC": "x"}])
 def test_malformed_relay_statistics_do_not_lose_cdr(call, end):
     call.set_up()
     call.relay.delete_result = end
@@ -462,10 +449,7 @@ def test_cdr_of_recorded_call_lists_its_files(tmp_path):
     assert b"record-call" not in call.relay.commands[1]
     call.request(call.alice, "INVITE", sdp(4002))
     call.reply(call.bob, 200, "INVITE", sdp(5000))
-    call.relay.forced_result = {
-        "sdp": sdp(15002),
-        "recordings": [b"/rec/1.pcap", b"/rec/\xff.pcap"],
-    }
+    call.relay.forced_result = {"sdp": sdp(15002), "recordings": [b"/rec/1.pcap", b"/rec/\xff.pcap"]}
     call.request(call.bob, "UPDATE", sdp(5002))
     assert call.hang_up_and_get_cdr()["media"]["recording"] == "/rec/1.pcap /rec/\ufffd.pcap"
 
@@ -485,9 +469,7 @@ def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
         assert call.relay.commands[-1][b"via-branch"] == phone.last("INVITE").branch
     call.request(carol, "INVITE", sdp(6002)), call.reply(call.alice, 200, "INVITE", sdp(4002))
     protocols = [command[b"transport-protocol"] for command in call.relay.commands[-3:]]
-    assert protocols == [b"RTP/AVP", b"RTP/AVP", b"RTP/SAVP"], (
-        "each party keeps its profile, whichever one offers"
-    )
+    assert protocols == [b"RTP/AVP", b"RTP/AVP", b"RTP/SAVP"], "each party keeps its profile, whichever one offers"
 
 
 @pytest.mark.parametrize(
@@ -509,9 +491,7 @@ def test_invalid_anchor_media_arguments_raise(tmp_path, arguments):
     assert call.alice.received[-1].status == 480
 
 
-@pytest.mark.parametrize(
-    ("offered", "protocol"), [("RTP/SAVP", None), ("RTP/SAVPF", None), ("RTP/AVP", b"RTP/AVP")]
-)
+@pytest.mark.parametrize(("offered", "protocol"), [("RTP/SAVP", None), ("RTP/SAVPF", None), ("RTP/AVP", b"RTP/AVP")])
 def test_srtp_caller_is_not_downgraded_by_a_webrtc_answer(call, offered, protocol):
     offer = sdp(4000).replace("RTP/AVP", offered) + "a=crypto:1 x\r\n"
     call.request(call.alice, "INVITE", offer, uri=call.bob.aor, is_initial=True)

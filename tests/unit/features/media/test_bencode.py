@@ -32,11 +32,7 @@ def is_readable(data: bytes) -> bool:
 
 
 @pytest.mark.parametrize(
-    "data",
-    [
-        *(b"", b"i", b"ixe", b"5:abc", b"-1:a", b"+1:a", b"l", b"d1:ae", b"dli1ee1:ae", b"1:ab"),
-        b"l" * 9999,
-    ],
+    "data", [*(b"", b"i", b"ixe", b"5:abc", b"-1:a", b"+1:a", b"l", b"d1:ae", b"dli1ee1:ae", b"1:ab"), b"l" * 9999]
 )
 def test_malformed_input_is_rejected(data):
     assert not is_readable(data)

@@ -84,11 +84,7 @@ def test_bridged_sdp_passes_through_relay_of_either_leg(tmp_path, anchored_user)
         call = await request.transfer() if request.method == "REFER" else request
         if call is None:
             return
-        if (
-            call.method == "INVITE"
-            and not call.in_dialog
-            and call.uri.user != anchored_user.encode()
-        ):
+        if call.method == "INVITE" and not call.in_dialog and call.uri.user != anchored_user.encode():
             call.record_route()
             call.relay(call.lookup())
         else:
@@ -120,9 +116,7 @@ def test_bridged_sdp_passes_through_both_relays(tmp_path):
     commands = [command.split() for command in proxy.relay.pop_commands()]
     assert [command[0] for command in commands] == ["offer", "offer", "answer", "answer"]
     assert [command[-1] for command in commands] == ["6002", "16002", "4002", "14002"]
-    assert [command[1:3] for command in commands[1:3]] == [
-        ["bob", "alice2"]
-    ] * 2  # with the tags of that leg
+    assert [command[1:3] for command in commands[1:3]] == [["bob", "alice2"]] * 2  # with the tags of that leg
     assert call.request(alice, "INVITE", sdp(4004)) == 24_004
     proxy.relay.pop_commands()
     assert call.reply(carol, 488, "INVITE") == 0
@@ -171,9 +165,7 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
         call.request(phone, "INVITE", sdp(port), uri="sip:701@example.com", is_initial=True)
         proxy.send(phone, phone.ack(phone.final_response()))
     assert port_in(call.bob.final_response()) == 10_009
-    assert call.bob.last("INVITE").body == b"", (
-        "the retriever is asked for an offer, which must pass its relay"
-    )
+    assert call.bob.last("INVITE").body == b"", "the retriever is asked for an offer, which must pass its relay"
 
 
 def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
@@ -185,6 +177,4 @@ def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     )
     proxy.deliver(proxy.world.collect_sent_messages())
     call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)
-    assert port_in(call.alice.last("ACK")) == 24_000, (
-        "the offer and the answer have passed the relay"
-    )
+    assert port_in(call.alice.last("ACK")) == 24_000, "the offer and the answer have passed the relay"

@@ -28,9 +28,7 @@ def park(proxy: MediaProxy, name: str) -> None:
     """Call a parking slot from phone `name`, then hang up."""
     caller = proxy.phone(name, "198.51.100.7:5060")
     caller.call_id = name
-    proxy.send(
-        caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4_000))
-    )
+    proxy.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4_000)))
     answer = caller.final_response("")
     assert (port_in(answer), b"a=sendrecv" in answer.body) == (10_009, True)
     proxy.send(caller, caller.ack(answer))
@@ -52,9 +50,7 @@ def test_music_stops_when_call_is_retrieved(tmp_path):
     proxy, _ = parking_proxy(tmp_path, "/music.wav")
     carrier, desk = proxy.phone("carrier", "198.51.100.7:5060"), proxy.phone("desk", 1)
     for phone in (carrier, desk):
-        proxy.send(
-            phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp(4_000))
-        )
+        proxy.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp(4_000)))
         proxy.send(phone, phone.ack(phone.final_response("")))
         proxy.wait(0)
     proxy.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body=sdp(4_000)))
@@ -70,9 +66,7 @@ def test_caller_parked_by_transfer_hears_music(tmp_path):
     proxy.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
     proxy.wait(0)
     call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)
-    assert [command for command in call.relay.pop_commands() if " media " in command][
-        -1
-    ].startswith("play ")
+    assert [command for command in call.relay.pop_commands() if " media " in command][-1].startswith("play ")
 
 
 def test_parked_call_keeps_relay_options_of_policy(tmp_path):
@@ -88,10 +82,7 @@ def test_parked_call_keeps_relay_options_of_policy(tmp_path):
 
 def test_call_parked_before_music_was_configured_stays_inactive(tmp_path):
     call = Call(proxy := parking_proxy(tmp_path, "")[0])
-    (
-        call.request(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", is_initial=True),
-        call.ack(),
-    )
+    (call.request(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", is_initial=True), call.ack())
     proxy.world.worker.features[MediaAnchor].music_on_hold_path = "/music.wav"
     call.request(call.alice, "INVITE", sdp(4002))
     assert b"a=inactive" in call.alice.final_response().body
@@ -103,9 +94,7 @@ def test_playback_failure_is_logged_once_per_relay(tmp_path):
     for name in ("one", "two"):
         park(proxy, name)
     on_play_response(
-        proxy.world.worker.features.get(MediaAnchor),
-        "other",
-        {b"result": b"error", b"error-reason": b"none"},
+        proxy.world.worker.features.get(MediaAnchor), "other", {b"result": b"error", b"error-reason": b"none"}
     )
     relay_names = proxy.relay.name, "other"
     assert warned == [(NO_MUSIC, {"engine": relay, "reason": b"none"}) for relay in relay_names]
@@ -140,20 +129,13 @@ def test_without_music_parked_caller_is_on_hold(tmp_path):
     ("music", "is_late", "tag"),
     [("/music.wav", 0, "alice2"), ("/music.wav", 0, "bob"), ("/music.wav", 1, ""), ("", 0, "")],
 )
-def test_transferee_hears_music_from_transferor_bye_until_target_answers(
-    tmp_path, music, is_late, tag
-):
+def test_transferee_hears_music_from_transferor_bye_until_target_answers(tmp_path, music, is_late, tag):
     call = Call(proxy := MediaProxy(tmp_path, transferring))
     proxy.world.worker.features[MediaAnchor].music_on_hold_path = music
     carol, transferor = proxy.phone("carol", 3), call.alice if tag == "bob" else call.bob
     call.set_up()
-    proxy.send(
-        transferor, transferor.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>")
-    )
-    steps = [
-        lambda: call.request(transferor, "BYE"),
-        lambda: call.reply(carol, 200, "INVITE", sdp(6000)),
-    ]
+    proxy.send(transferor, transferor.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
+    steps = [lambda: call.request(transferor, "BYE"), lambda: call.reply(carol, 200, "INVITE", sdp(6000))]
     for step in reversed(steps) if is_late else steps:
         proxy.wait(0)
         step()

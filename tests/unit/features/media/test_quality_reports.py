@@ -11,11 +11,7 @@ from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.features.media.anchoring import copy_dialog_with_call_quality
-from proxy.features.media.quality import (
-    add_packet_counts_of_previous_relays,
-    decode_quality_stats,
-    merge_quality_stats,
-)
+from proxy.features.media.quality import add_packet_counts_of_previous_relays, decode_quality_stats, merge_quality_stats
 from proxy.features.topology_hiding.b2bua_tags import encrypt_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
 from tests.support.calls.scripted_phone import ScriptedPhone
@@ -49,9 +45,7 @@ class Call:
 
     def send(self, phone: ScriptedPhone, data: bytes) -> None:
         for datagram in self.world.deliver(data, phone.at):
-            next(
-                party for party in (self.alice, self.bob) if party.at == datagram.to
-            ).received.append(datagram.message)
+            next(party for party in (self.alice, self.bob) if party.at == datagram.to).received.append(datagram.message)
 
     def report(self, phone: ScriptedPhone, text: str, **options: str) -> int:
         """PUBLISH a quality report from `phone` and return the response status."""
@@ -111,9 +105,7 @@ def test_metric_marked_unavailable_is_omitted(call):
     """RFC 3611 §4.7.5."""
     assert call.report(call.alice, SPACED.replace("MOSLQ=3.9", "MOSLQ=127")) == 200
     assert call.media == {"callee": {"lost_percent": 2.5, "jitter_ms": 7.0}}
-    best = SPACED.replace("MOSLQ=3.9", "MOSLQ=5.0").replace(
-        "RemoteMetrics:\r\nPacketLoss: NLR", "X"
-    )
+    best = SPACED.replace("MOSLQ=3.9", "MOSLQ=5.0").replace("RemoteMetrics:\r\nPacketLoss: NLR", "X")
     assert call.report(call.alice, best) == 200
     assert call.media == {"callee": METRICS | {"mos": 5.0}}
     assert call.report(call.alice, SPACED.replace("MOSLQ=3.9", "MOSLQ=1.0")) == 200
@@ -156,10 +148,7 @@ def test_subscribe_to_reports_and_publish_of_other_events_get_489(call):
 
 def test_report_may_use_topology_hidden_call_id(call):
     text = SPACED.replace(
-        "{call}",
-        external_call_id(
-            call.world.worker.branch_and_route_signer, b"th", b"alice-1", b"tag"
-        ).decode(),
+        "{call}", external_call_id(call.world.worker.branch_and_route_signer, b"th", b"alice-1", b"tag").decode()
     )
     assert call.report(call.bob, text) == 200
     assert call.media == {"caller": METRICS}
@@ -168,9 +157,7 @@ def test_report_may_use_topology_hidden_call_id(call):
 def test_report_may_use_topology_hidden_tag(call):
     hiding = TopologyHidingState(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
     own = call.bob.last("INVITE").from_tag
-    hidden_tag = encrypt_tag(
-        call.world.worker.branch_and_route_signer, hiding, DIRECTION_TO_CALLER, own
-    )
+    hidden_tag = encrypt_tag(call.world.worker.branch_and_route_signer, hiding, DIRECTION_TO_CALLER, own)
     assert hidden_tag != own
     assert call.report(call.bob, SPACED.replace("{of}", hidden_tag.decode())) == 200
     assert call.media == {"caller": METRICS}
@@ -178,17 +165,9 @@ def test_report_may_use_topology_hidden_tag(call):
 
 def test_phone_reports_are_merged_with_relay_statistics():
     stored = merge_quality_stats(b"", {"caller": {"packets": 9, "mos": 4.0}, "silent": ["callee"]})
-    merged = decode_quality_stats(
-        merge_quality_stats(stored, {"caller": {"mos": 3.9}, "callee": {"mos": 4.1}})
-    )
-    assert merged == {
-        "caller": {"packets": 9, "mos": 3.9},
-        "callee": {"mos": 4.1},
-        "silent": ["callee"],
-    }
+    merged = decode_quality_stats(merge_quality_stats(stored, {"caller": {"mos": 3.9}, "callee": {"mos": 4.1}}))
+    assert merged == {"caller": {"packets": 9, "mos": 3.9}, "callee": {"mos": 4.1}, "silent": ["callee"]}
     more = {"caller": {"packets": 1, "jitter_ms": 3}}
-    assert add_packet_counts_of_previous_relays(stored, more) == {
-        "caller": {"packets": 10, "jitter_ms": 3}
-    }
+    assert add_packet_counts_of_previous_relays(stored, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
     assert merge_quality_stats(b"a peer may say anything", {}) == b""
     assert add_packet_counts_of_previous_relays(b"a peer may say anything", more) == more

@@ -65,11 +65,7 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
     media.music_on_hold_path = "/music.wav"
     start_music(media, media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2"), b"bob")
     assert first.pop_commands() == ["delete alice2"]
-    assert second.pop_commands()[-3:] == [
-        "offer alice2 bob 4002",
-        "answer alice2 bob 5002",
-        "play media bob",
-    ]
+    assert second.pop_commands()[-3:] == ["offer alice2 bob 4002", "answer alice2 bob 5002", "play media bob"]
     assert {command[b"call-id"] for command in second.commands} == second.calls
     assert len(second.calls) == 1
     call.proxy.wait(1)
@@ -159,13 +155,8 @@ def test_packet_counts_of_two_relays_are_summed(pair):
     second.failure = b""
     call.reply(call.bob, 200, "INVITE", sdp(5002))
     first.delete_result = {"tags": {"alice2": {}, "bob": statistics["tags"]["alice2"]}}
-    assert call.hang_up_and_get_cdr()["media"] == {
-        "caller": {"packets": 18},
-        "callee": {"packets": 9},
-    }
-    assert first.pop_commands()[-1] == "delete alice2", (
-        "the delete has the caller's tag, or it returns no statistics"
-    )
+    assert call.hang_up_and_get_cdr()["media"] == {"caller": {"packets": 18}, "callee": {"packets": 9}}
+    assert first.pop_commands()[-1] == "delete alice2", "the delete has the caller's tag, or it returns no statistics"
 
 
 def test_reoffer_carries_all_options_for_restarted_relay(tmp_path):
@@ -191,11 +182,7 @@ def test_callee_is_offered_codecs_named_by_policy(tmp_path):
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.request(call.bob, "INVITE", sdp(5000))
     codec_options = [command.get(b"codec") for command in call.relay.commands]
-    only_codec = {
-        b"mask": [b"all"],
-        b"except": [b"telephone-event"],
-        b"transcode": [b"PCMU", b"PCMA"],
-    }
+    only_codec = {b"mask": [b"all"], b"except": [b"telephone-event"], b"transcode": [b"PCMU", b"PCMA"]}
     assert codec_options == [only_codec, None, only_codec, None, None, {b"transcode": [b"OPUS"]}]
     (tmp_path / "late").mkdir()
     late = Call(MediaProxy(tmp_path / "late", policy), "")  # the callee makes the offer
@@ -232,9 +219,7 @@ def test_each_fork_is_offered_its_own_address_family(tmp_path):
     call = Call(MediaProxy(tmp_path, listeners=("192.0.2.100:5060", "[2001:db8::100]:5060")))
     mobile = call.add_fork_target("mobile", "[2001:db8::7]:5060")
     call.send_invite()
-    families = {
-        command.get(b"via-branch"): command[b"address-family"] for command in call.relay.commands
-    }
+    families = {command.get(b"via-branch"): command[b"address-family"] for command in call.relay.commands}
     assert families == {None: b"IP4", mobile.last("INVITE").branch: b"IP6"}
     call.reply(mobile, 200, "INVITE", sdp(6000).replace("IP4 10.0.0.1", "IP6 2001:db8::7"))
     call.ack()
@@ -289,9 +274,7 @@ def test_each_resolved_address_gets_its_own_offer(tmp_path):
     call.proxy.send(call.bob, call.bob.register("0"))
     call.proxy.send(call.bob, call.bob.register(contact="<sip:bob@bob.example>"))
     call.send_invite(), call.reply(call.bob, 503, "INVITE")
-    families = {
-        command[b"via-branch"]: command[b"address-family"] for command in call.relay.commands
-    }
+    families = {command[b"via-branch"]: command[b"address-family"] for command in call.relay.commands}
     assert families == {call.bob.last("INVITE").branch: b"IP4", other.last("INVITE").branch: b"IP6"}
 
 
@@ -394,8 +377,7 @@ def test_relay_commands_contain_no_unneeded_options(tmp_path):
     call = Call(MediaProxy(tmp_path))
     call.set_up()
     offer, answer = (
-        {name: command[name] for name in command if name not in (b"sdp", b"call-id")}
-        for command in call.relay.commands
+        {name: command[name] for name in command if name not in (b"sdp", b"call-id")} for command in call.relay.commands
     )
     both = {b"from-tag": b"alice2", b"replace": [b"origin", b"SDP-version"]}
     both |= {b"ICE": b"remove", b"SDES": [b"pad"]}

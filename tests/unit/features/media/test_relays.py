@@ -38,10 +38,7 @@ def hang_up(call: Call) -> None:
 
 def test_marking_relay_down_again_keeps_its_retry_time(call):
     """Otherwise no trial call would ever test whether the relay is back up."""
-    relay_client, table = (
-        call.proxy.world.worker.features[MediaAnchor].relay_client,
-        call.proxy.table,
-    )
+    relay_client, table = (call.proxy.world.worker.features[MediaAnchor].relay_client, call.proxy.table)
     member = relay_client.relays_by_name[call.relay.name]
     relay_client.set_relay_health(member.name, True)
     retry = table.read_u64(member.state_table_row, NEXT_TRIAL_CALL_AT_FIELD)
@@ -52,21 +49,12 @@ def test_marking_relay_down_again_keeps_its_retry_time(call):
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
-    relay_client, call.relay.is_unresponsive = (
-        call.proxy.world.worker.features[MediaAnchor].relay_client,
-        True,
-    )
+    relay_client, call.relay.is_unresponsive = (call.proxy.world.worker.features[MediaAnchor].relay_client, True)
     call.request(call.alice, "UPDATE", sdp(4002)), call.proxy.wait(0.65)
-    assert (call.relay.pop_commands(), relay_client.is_relay_down(call.relay.name)) == (
-        ["?"] * 3,
-        False,
-    )
+    assert (call.relay.pop_commands(), relay_client.is_relay_down(call.relay.name)) == (["?"] * 3, False)
     call.proxy.wait(0.1)
     assert relay_client.is_relay_down(call.relay.name)
-    assert (
-        call.proxy.table.down_reason(relay_client.relays_by_name[call.relay.name].state_table_row)
-        == b"silent"
-    )
+    assert call.proxy.table.down_reason(relay_client.relays_by_name[call.relay.name].state_table_row) == b"silent"
 
 
 def test_deletes_wait_for_earlier_responses_but_offers_do_not(call):
@@ -90,10 +78,7 @@ def test_queued_deletes_fail_at_once_when_their_relay_goes_down(call):
         client.delete_session(call.relay.name, b"%d" % number, done.append)
     call.proxy.wait(0.75)
     assert (done, client.pending_commands) == ([None] * 3 * MAX_SESSION_DELETES_IN_FLIGHT, {})
-    assert (
-        len(call.relay.pop_commands())
-        == len(RETRANSMIT_INTERVALS_S) * MAX_SESSION_DELETES_IN_FLIGHT
-    )
+    assert len(call.relay.pop_commands()) == len(RETRANSMIT_INTERVALS_S) * MAX_SESSION_DELETES_IN_FLIGHT
 
 
 def test_deferred_deletes_are_sent_in_limited_batches(call):
@@ -117,10 +102,7 @@ def test_removed_relay_still_gets_delete_for_its_calls(call):
 
 def test_disabled_relay_gets_no_new_calls(tmp_path):
     proxy = MediaProxy(tmp_path, relay_count=2)
-    relay_client, (disabled, other) = (
-        proxy.world.worker.features[MediaAnchor].relay_client,
-        proxy.relays,
-    )
+    relay_client, (disabled, other) = (proxy.world.worker.features[MediaAnchor].relay_client, proxy.relays)
     members = list(relay_client.relays_by_name.values())
     relay_client.set_relays({0: members, 1: members}, {(0, disabled.name), (1, other.name)})
     call = Call(proxy)
@@ -136,12 +118,7 @@ def test_relays_share_calls_by_weight(tmp_path):
     relay_client = proxy.world.worker.features[MediaAnchor].relay_client
     weights = zip(relay_client.relays_by_name.items(), (1, 9), strict=True)
     relay_client.set_relays(
-        {
-            0: [
-                Gateway(GatewayEntry(name, "", weight=n), g.state_table_row)
-                for (name, g), n in weights
-            ]
-        }
+        {0: [Gateway(GatewayEntry(name, "", weight=n), g.state_table_row) for (name, g), n in weights]}
     )
     chosen = [relay_client.select_relays(b"call %d" % n).next_gateway(0).name for n in range(200)]
     assert 5 < chosen.count(proxy.relay.name) < 40
@@ -155,9 +132,7 @@ def test_call_fails_immediately_if_all_relays_are_disabled(call):
     assert call.proxy.world.count("sipherd:media_failures") == 1
     relay_client.set_relays({1: [*relay_client.relays_by_name.values()]})
     assert [*relay_client.relay_sets_by_number] == [1]
-    assert relay_client.select_relays(b"call", 0).next_gateway(0) is None, (
-        "a reload has removed that set"
-    )
+    assert relay_client.select_relays(b"call", 0).next_gateway(0) is None, "a reload has removed that set"
 
 
 def test_call_ends_normally_after_media_relays_are_unconfigured(call):
@@ -168,17 +143,12 @@ def test_call_ends_normally_after_media_relays_are_unconfigured(call):
 
 
 def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
-    media, tracker = (
-        call.proxy.world.worker.features.get(MediaAnchor),
-        call.proxy.world.worker.dialog_tracker,
-    )
+    media, tracker = (call.proxy.world.worker.features.get(MediaAnchor), call.proxy.world.worker.dialog_tracker)
     ((key, _),) = call.proxy.world.dialog_table.scan(0, 1000)[0]
     before = tracker.get_dialog(key)
     assert media.reload_dialog(before) is not None
     media.on_session_deleted(before, b"", "", {})
-    assert call.request(call.alice, "INVITE", sdp(4002)) == 14002, (
-        "the new call keeps its media session"
-    )
+    assert call.request(call.alice, "INVITE", sdp(4002)) == 14002, "the new call keeps its media session"
     before.did = bytes(16)
     assert media.reload_dialog(before) is None
 
@@ -187,10 +157,7 @@ def test_slow_relay_gets_only_one_delete(call):
     hang_up(call)
     call.relay.defers_responses = True
     for _ in range(2):
-        media, tracker = (
-            call.proxy.world.worker.features.get(MediaAnchor),
-            call.proxy.world.worker.dialog_tracker,
-        )
+        media, tracker = (call.proxy.world.worker.features.get(MediaAnchor), call.proxy.world.worker.dialog_tracker)
         ((key, _),) = call.proxy.world.dialog_table.scan(0, 1000)[0]
         media.release_relay_sessions(tracker.get_dialog(key))
     assert len(call.relay.pending_commands) == 1
@@ -231,9 +198,7 @@ def test_relay_that_responds_too_late_gets_delete(tmp_path):
 @pytest.mark.parametrize("number", [0, 1])
 def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
     """Both offers go to the first relay chosen, which has run out of ports."""
-    call = Call(
-        proxy := MediaProxy(tmp_path, anchoring(networks=("inside", "outside")), relay_count=2)
-    )
+    call = Call(proxy := MediaProxy(tmp_path, anchoring(networks=("inside", "outside")), relay_count=2))
     carol = call.add_fork_target("carol", 3)
     full, other = proxy.relays[number], proxy.relays[1 - number]
     full.failure = b"Ran out of ports"

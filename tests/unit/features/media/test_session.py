@@ -34,11 +34,7 @@ def state_of(session: MediaSession) -> dict[str, object]:
     """Return all data attributes of a session, in a form that can be compared."""
     names = [name for name in dir(session) if not name.startswith("_") and name != "relay_set"]
     state = {name: value for name in names if not callable(value := getattr(session, name))}
-    return state | {
-        "sdp_by_tag": {
-            tag: (s.received_sdp, s.rewritten_sdp) for tag, s in session.sdp_by_tag.items()
-        }
-    }
+    return state | {"sdp_by_tag": {tag: (s.received_sdp, s.rewritten_sdp) for tag, s in session.sdp_by_tag.items()}}
 
 
 def build_message(method: str, from_tag: str, to: str, status: int = 0) -> Message:
@@ -94,9 +90,7 @@ def test_early_forks_are_dropped_when_one_answers():
     session = MediaSession()
     session.update_offer_answer_state(build_message("INVITE", "alice", ""), b"offer", b"")
     for name, status, fork_count in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
-        session.update_offer_answer_state(
-            build_message("INVITE", name, "alice", status), b"yes", b""
-        )
+        session.update_offer_answer_state(build_message("INVITE", name, "alice", status), b"yes", b"")
         assert len(session.sdp_by_tag) == fork_count
     assert session.has_sdp_of_both_parties(b"alice", b"carol")
 
@@ -105,13 +99,9 @@ def test_only_first_early_forks_are_tracked_up_to_limit():
     session = MediaSession()
     session.update_offer_answer_state(build_message("INVITE", "alice", ""), b"offer", b"")
     for number in range(MAX_PARTIES_WITH_STORED_SDP + 2):
-        session.update_offer_answer_state(
-            build_message("INVITE", f"phone{number}", "alice", 183), b"yes", b""
-        )
+        session.update_offer_answer_state(build_message("INVITE", f"phone{number}", "alice", 183), b"yes", b"")
     assert len(session.sdp_by_tag) == MAX_PARTIES_WITH_STORED_SDP
-    session.update_offer_answer_state(
-        build_message("INVITE", "phone0", "alice", 183), b"another", b""
-    )
+    session.update_offer_answer_state(build_message("INVITE", "phone0", "alice", 183), b"another", b"")
     assert session.sdp_by_tag[b"phone0"].received_sdp == b"another"
 
 
@@ -148,10 +138,7 @@ def test_stored_sdp_is_size_limited(text, sides, is_kept):
     session.sdp_by_tag = {b"%d" % n: PartySdp(text, text) for n in range(sides)}
     media_session = decode_media_session(session.encode())
     assert (media_session.relay_name, media_session.offerer_tag) == ("engine", b"0")
-    assert (b"0" in media_session.sdp_by_tag, media_session.rollback_sdp) == (
-        is_kept,
-        b"1" if is_kept else b"",
-    )
+    assert (b"0" in media_session.sdp_by_tag, media_session.rollback_sdp) == (is_kept, b"1" if is_kept else b"")
 
 
 V4, V6 = parse_address(b"192.0.2.1", 5060), parse_address(b"2001:db8::1", 5060)
@@ -195,11 +182,7 @@ def test_rejected_offer_returns_call_to_original_relay():
     session.move_to_relay("third", 9)
     assert (session.relay_name, session.relay_call_id_suffix) == ("third", "9")
     session.revert_to_previous_relay()
-    assert (session.relay_name, session.relay_call_id_suffix, session.previous_relay) == (
-        "first",
-        "7",
-        "",
-    )
+    assert (session.relay_name, session.relay_call_id_suffix, session.previous_relay) == ("first", "7", "")
 
 
 @pytest.mark.parametrize(("group", "number"), [("", 0), ("3", 3), ("three", 0)])
@@ -217,21 +200,13 @@ def test_media_session_round_trip():
     assert state_of(decode_media_session(session.encode())) == state_of(session)
 
 
-@pytest.mark.parametrize(
-    "size", [1, *range(MAX_UNCOMPRESSED_BYTES - 20, MAX_UNCOMPRESSED_BYTES), 60_000]
-)
+@pytest.mark.parametrize("size", [1, *range(MAX_UNCOMPRESSED_BYTES - 20, MAX_UNCOMPRESSED_BYTES), 60_000])
 @pytest.mark.parametrize("is_compressible", [True, False])
 def test_sessions_are_exchanged_with_released_versions_in_zlib_format(size, is_compressible):
     sdp = b"x" * size if is_compressible else Random(size).randbytes(min(size, 20_000))
     pairs = [(b"side", b"a"), (b"received", sdp)]
-    assert (
-        decode_pairs(zlib.decompress(session_with(sdp_by_tag={b"a": PartySdp(sdp)}).encode()))
-        == pairs
-    )
-    assert (
-        decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sdp_by_tag[b"a"].received_sdp
-        == sdp
-    )
+    assert decode_pairs(zlib.decompress(session_with(sdp_by_tag={b"a": PartySdp(sdp)}).encode())) == pairs
+    assert decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sdp_by_tag[b"a"].received_sdp == sdp
 
 
 def test_compressed_session_does_not_refer_to_the_previous_one():

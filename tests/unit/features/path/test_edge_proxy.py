@@ -36,9 +36,7 @@ def kit(tmp_path: Path) -> PolicyKit:
     return PolicyKit(script, gateways=GATEWAYS)
 
 
-def register(
-    kit: PolicyKit, source: str = "203.0.113.9:40001", listener: int = 0, **headers: str
-) -> Sent:
+def register(kit: PolicyKit, source: str = "203.0.113.9:40001", listener: int = 0, **headers: str) -> Sent:
     """Register a phone behind NAT and return the REGISTER that the registrar receives."""
     contact = {"Contact": "<sip:alice@10.0.0.7:5060>", "Expires": "600"}
     (sent,) = kit.request(
@@ -61,15 +59,11 @@ def call(kit: PolicyKit, route: str, source: str = REGISTRAR) -> list[Sent]:
 
 
 def test_call_along_path_reaches_nat_address_of_phone(kit: PolicyKit) -> None:
-    sent = register(
-        kit, Contact="<sip:alice@10.0.0.7:5060>", m="<sip:alice@10.0.0.8>, <sip:a@10.0.0.8>"
-    )
+    sent = register(kit, Contact="<sip:alice@10.0.0.7:5060>", m="<sip:alice@10.0.0.8>, <sip:a@10.0.0.8>")
     assert sent.header("Supported") == "path"
     path = sent.header("Path")
     assert path is not None
-    assert (path.count("<"), path.count(";phone=")) == (1, 2), (
-        "one Path entry, with no repeated parameter"
-    )
+    assert (path.count("<"), path.count(";phone=")) == (1, 2), "one Path entry, with no repeated parameter"
     (invite,) = call(kit, path)
     assert str(invite) == "203.0.113.9:40001 INVITE sip:alice@10.0.0.7:5060"
     assert [invite.header(name) for name in ("Route", "P-Asserted-Identity")] == [None, None]
@@ -117,17 +111,13 @@ class TcpPhone:
 
     def connect(self, number: int) -> None:
         source = address("203.0.113.9:40001")
-        self.flow = self.flows.add_connection(
-            number, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr
-        )
+        self.flow = self.flows.add_connection(number, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr)
         self.address = address_with_transport(source, TCP, self.flow)
 
     def prepare(self) -> None:
         worker = self.kit.world.worker
         listener = address("192.0.2.100:5060")
-        worker.server_identity = ServerIdentity(
-            [listener], (b"example.com",), (address_with_transport(listener, TCP),)
-        )
+        worker.server_identity = ServerIdentity([listener], (b"example.com",), (address_with_transport(listener, TCP),))
         worker.open_connection_tables = FlowTables([self.flows])
 
     def register(self) -> Sent:
@@ -198,7 +188,5 @@ def test_phone_is_called_from_listener_it_registered_with(tmp_path: Path, listen
     assert second == f"<sip:{outside};lr>"
     headers = {"Route": path}
     uri = "sip:alice@10.0.0.7:5060"
-    *_, invite = kit.request(
-        "INVITE", uri, source=REGISTRAR, headers=headers, listener=1 - listener
-    )
+    *_, invite = kit.request("INVITE", uri, source=REGISTRAR, headers=headers, listener=1 - listener)
     assert (str(invite), invite.listener) == (f"203.0.113.9:40001 INVITE {uri}", listener)

@@ -54,9 +54,7 @@ def ring(kit: PolicyKit, source: str = ALICE, caller: str = "sip:alice@example.c
 
 
 def pick_up(kit: PolicyKit, caller: str, source: str = CAROL, password: str = "") -> list[str]:
-    sent = kit.request(
-        "INVITE", "sip:*8bob@example.com", caller=caller, source=source, password=password
-    )
+    sent = kit.request("INVITE", "sip:*8bob@example.com", caller=caller, source=source, password=password)
     return [str(datagram) for datagram in sent]
 
 
@@ -151,9 +149,7 @@ def test_worker_that_owns_call_rings_picking_phone(kit, is_on_other_worker):
         notices.append(data) or is_on_other_worker
     )
     assert len(kit.advance(0.1)) == (0 if is_on_other_worker else 1)
-    assert b"\r\nCall-ID: %b\r\n\r\n" % call_id in notices[0], (
-        "the Call-ID selects the owning worker"
-    )
+    assert b"\r\nCall-ID: %b\r\n\r\n" % call_id in notices[0], "the Call-ID selects the owning worker"
 
 
 @pytest.mark.parametrize(("user", "is_picked_up"), [("carol", True), ("dave", False)])
@@ -179,9 +175,7 @@ def test_phone_without_replaces_support_gets_480(kit):
     ring(kit, CARRIER, "sip:+4930@carrier.example")
     _, invite = pick_up_external_call(kit)
     kit.answer(invite, 420)
-    assert [str(datagram) for datagram in kit.advance(5.1)] == [
-        f"{CAROL} 480 Temporarily Unavailable"
-    ]
+    assert [str(datagram) for datagram in kit.advance(5.1)] == [f"{CAROL} 480 Temporarily Unavailable"]
 
 
 @pytest.mark.parametrize("contact", ["dave@192.0.2.4:5060", "dave@10.0.0.4"])
@@ -236,9 +230,7 @@ def test_rerouted_call_is_picked_up_from_its_new_callee(kit):
 
 def test_large_dialog_table_is_scanned_in_batches(kit, monkeypatch):
     """Other calls are processed between the batches."""
-    monkeypatch.setattr(
-        call_pickup, "DIALOGS_PER_SCAN_BATCH", max(1, kit.world.dialog_table.bucket_mask // 400)
-    )
+    monkeypatch.setattr(call_pickup, "DIALOGS_PER_SCAN_BATCH", max(1, kit.world.dialog_table.bucket_mask // 400))
     ring(kit)
     sent = pick_up(kit, "sip:carol@example.com", password="secret")
     assert f"{ALICE} INVITE sip:alice@{ALICE}" not in sent

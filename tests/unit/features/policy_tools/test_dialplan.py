@@ -22,13 +22,7 @@ ALNUM = string.ascii_letters + string.digits
 def dialplan(*rules: dict[str, str]) -> Dialplan:
     plan = Dialplan()
     plan.replace_rules(
-        [
-            [
-                ({**DEFAULT_COLUMNS, **rule}.get(name) or "").encode()
-                for name in DIALPLAN_TABLE_COLUMNS
-            ]
-            for rule in rules
-        ]
+        [[({**DEFAULT_COLUMNS, **rule}.get(name) or "").encode() for name in DIALPLAN_TABLE_COLUMNS] for rule in rules]
     )
     return plan
 
@@ -48,11 +42,7 @@ def dialplan(*rules: dict[str, str]) -> Dialplan:
         ({"match_exp": "Bob", "match_op": "0", "repl_exp": "x"}, "bob", None),
         ({"match_exp": "Bob", "match_op": "0", "match_flags": "1", "repl_exp": "x"}, "bOB", "x"),
         ({"match_exp": "bob", "match_flags": "2"}, "BOB", None),
-        (
-            {"match_exp": "b", "match_flags": "1", "subst_exp": "^b(.*)", "repl_exp": r"\1"},
-            "BOB",
-            "OB",
-        ),
+        ({"match_exp": "b", "match_flags": "1", "subst_exp": "^b(.*)", "repl_exp": r"\1"}, "BOB", "OB"),
         ({"match_exp": "b(a)?", "subst_exp": "b(a)?", "repl_exp": r"[\1]"}, "b", "[]"),
         ({"match_exp": "^[[:digit:]+]{3}$"}, "+49", "+49"),
         ({"match_exp": "^[[:digit:]+]{3}$"}, "dig", None),
@@ -137,9 +127,7 @@ def test_rule_with_non_utf8_attrs_is_accepted():
 
 def test_old_rules_stay_in_effect_during_incremental_load():
     rules = dialplan({"match_exp": "1"})
-    steps = rules.load_rows_incrementally(
-        [[None] * len(DIALPLAN_TABLE_COLUMNS)] * (2 * ROWS_PER_LOAD_BATCH + 1)
-    )
+    steps = rules.load_rows_incrementally([[None] * len(DIALPLAN_TABLE_COLUMNS)] * (2 * ROWS_PER_LOAD_BATCH + 1))
     assert [rules.translate("1", 1) for _ in steps] == [(b"1", b"")] * 2
     assert rules.translate("1", 1) is None
 
@@ -148,10 +136,7 @@ def test_number_of_reported_bad_rows_is_limited():
     plan = Dialplan()
     assert (plan.bad_row_count, plan.bad_row_errors, plan.translate("1", 1)) == (0, [], None)
     plan = dialplan(*[{"match_exp": "("}] * (MAX_REPORTED_BAD_ROWS + 1))
-    assert (plan.bad_row_count, len(plan.bad_row_errors)) == (
-        MAX_REPORTED_BAD_ROWS + 1,
-        MAX_REPORTED_BAD_ROWS,
-    )
+    assert (plan.bad_row_count, len(plan.bad_row_errors)) == (MAX_REPORTED_BAD_ROWS + 1, MAX_REPORTED_BAD_ROWS)
 
 
 def test_translate_in_policy(tmp_path):

@@ -59,9 +59,7 @@ def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
 )
 def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
-    world.declared_rate_limits["trunk"] = RateLimitPipeConfig(
-        declared, ALGORITHM_SLOT_BASED_TAILDROP
-    )
+    world.declared_rate_limits["trunk"] = RateLimitPipeConfig(declared, ALGORITHM_SLOT_BASED_TAILDROP)
     assert statuses(world, 4) == [200] * passed + [503] * (4 - passed)
 
 

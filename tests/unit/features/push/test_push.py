@@ -10,12 +10,7 @@ import pytest
 
 from proxy.api.server import PolicyBackgroundTask
 from proxy.core.local_names import ServerIdentity
-from proxy.features.lookups.http_lookup import (
-    PUSH_NOTIFICATION_URL_MARKER,
-    HttpLookup,
-    HttpLookupClient,
-    HttpResult,
-)
+from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookup, HttpLookupClient, HttpResult
 from proxy.features.push.wake_up import PushNotifier, caller_id_for_push_notification
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.push import PushRecipient, PushRules
@@ -157,17 +152,9 @@ def test_push_includes_caller_id_unless_withheld(phones, caller, caller_id):
 def test_push_has_caller_id_as_rewritten_by_policy(tmp_path):
     forwarding = forwarding_state_of(World(tmp_path), request())
     forwarding.rewrite_from_to_or_call_id(FROM, b'"Sales" <sip:100@example.com>;tag=a')
-    assert caller_id_for_push_notification(forwarding) == {
-        "caller": "sip:100@example.com",
-        "name": "Sales",
-    }
-    forwarding.rewrite_from_to_or_call_id(
-        FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300)
-    )
-    assert caller_id_for_push_notification(forwarding) == {
-        "caller": "sip:" + "1" * 252,
-        "name": "ä" * 256,
-    }
+    assert caller_id_for_push_notification(forwarding) == {"caller": "sip:100@example.com", "name": "Sales"}
+    forwarding.rewrite_from_to_or_call_id(FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300))
+    assert caller_id_for_push_notification(forwarding) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
     forwarding.rewrite_from_to_or_call_id(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
     assert caller_id_for_push_notification(forwarding)["name"] == "J\ufffdrg"
     forwarding.pending_header_changes.add(b"Privacy", b"id")
@@ -204,9 +191,7 @@ def test_desk_phone_rings_during_push_and_either_may_answer(phones):
     assert [str(datagram).split()[1] for datagram in sent] == ["200", "CANCEL"]
 
 
-@pytest.mark.parametrize(
-    ("method", "events"), [("INVITE", ["call", "cancel"]), ("MESSAGE", ["message"])]
-)
+@pytest.mark.parametrize(("method", "events"), [("INVITE", ["call", "cancel"]), ("MESSAGE", ["message"])])
 def test_desk_phone_answers_before_mobile_registers(phones, method, events):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
@@ -222,9 +207,7 @@ def test_message_delivered_to_desk_phone_leaves_no_reference_cycle(phones):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     desk = phones.kit.request("MESSAGE", "sip:bob@example.com")[-1]
-    branches = phones.kit.world.layer.server_transactions.list_by_method("MESSAGE")[
-        0
-    ].transaction_user.fork.branches
+    branches = phones.kit.world.layer.server_transactions.list_by_method("MESSAGE")[0].transaction_user.fork.branches
     phones.kit.answer(desk, 200)
     phones.kit.advance(40)
     assert [branch.fork for branch in branches] == [None, None]
@@ -320,10 +303,7 @@ def test_register_on_same_connection_resends_only_for_new_contact(phones):
 def test_phone_that_never_responds_gets_one_call_push(phones):
     phones.kit.request("INVITE", "sip:bob@example.com")
     assert 408 in statuses(phones.kit.advance(40))
-    assert ([push["event"] for push in phones.pushes], phones.stored_request_count) == (
-        ["call", "cancel"],
-        0,
-    )
+    assert ([push["event"] for push in phones.pushes], phones.stored_request_count) == (["call", "cancel"], 0)
 
 
 def test_late_answer_is_accepted_although_push_token_is_invalid(phones):
@@ -403,20 +383,14 @@ def test_woken_phone_gets_its_share_of_max_breadth(phones, sleeps):
 
 
 @pytest.mark.parametrize(
-    ("status", "expected", "refused", "waiting"),
-    [(410, [100, 480, 480], 1, 0), (503, [100, 100], 2, 2)],
+    ("status", "expected", "refused", "waiting"), [(410, [100, 480, 480], 1, 0), (503, [100, 100], 2, 2)]
 )
 def test_push_token_is_dropped_only_after_410(phones, status, expected, refused, waiting):
     phones.sleep()
     phones.kit.web.answers[PUSH_NOTIFICATION_URL_MARKER] = (status, b"")
-    sent = [
-        datagram for _ in "12" for datagram in phones.kit.request("INVITE", "sip:bob@example.com")
-    ]
+    sent = [datagram for _ in "12" for datagram in phones.kit.request("INVITE", "sip:bob@example.com")]
     assert statuses(sent) == expected
-    assert (phones.kit.count("sipherd:pushes_refused"), phones.stored_request_count) == (
-        refused,
-        waiting,
-    )
+    assert (phones.kit.count("sipherd:pushes_refused"), phones.stored_request_count) == (refused, waiting)
 
 
 @pytest.mark.parametrize("registers", [False, True])
@@ -477,9 +451,7 @@ def test_server_lookup_includes_disconnected_phone_with_push_token(phones, token
 
 def test_full_stored_request_table_yields_480(phones, monkeypatch):
     phones.sleep()
-    monkeypatch.setattr(
-        phones.kit.world.worker.features.get(RequestStore), "store", lambda *_: False
-    )
+    monkeypatch.setattr(phones.kit.world.worker.features.get(RequestStore), "store", lambda *_: False)
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100, 480]
     assert phones.pushes == []
     assert phones.kit.count("sipherd:pushes_refused") == 1

@@ -41,10 +41,7 @@ def kit(tmp_path: Path) -> PolicyKit:
     (tmp_path / "routing.py").write_text(POLICY)
     members = {"north": {"uri": f"sip:{CARRIER}"}}
     policy_kit = PolicyKit(
-        tmp_path / "routing.py",
-        users={"bob": "secret"},
-        profiles=[],
-        gateways={"carriers": {"members": members}},
+        tmp_path / "routing.py", users={"bob": "secret"}, profiles=[], gateways={"carriers": {"members": members}}
     )
     for user, source in PHONES.items():
         policy_kit.register(f"sip:{user}@example.com", f"sip:{user}@{source}")
@@ -62,27 +59,20 @@ def record_of(kit: PolicyKit) -> DialogRecord:
 
 
 @pytest.mark.parametrize(
-    "to",
-    ["sip:4917155@example.com", "sip:4917155@192.0.2.2", "sip:4917155@192.0.2.100", "tel:4917155"],
+    "to", ["sip:4917155@example.com", "sip:4917155@192.0.2.2", "sip:4917155@192.0.2.100", "tel:4917155"]
 )
 def test_call_forwarded_to_mobile_is_billed_to_forwarding_user(kit, to):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     out = redirect_with_302(kit, invite, f"<{to}>")[-1]
     assert str(out) == f"{CARRIER} INVITE sip:4917155@{CARRIER}"
-    assert out.message.named(b"Diversion") == [
-        b"<sip:bob@example.com>;reason=unconditional;counter=1"
-    ]
+    assert out.message.named(b"Diversion") == [b"<sip:bob@example.com>;reason=unconditional;counter=1"]
     assert [str(datagram) for datagram in kit.answer(out, 200)] == [f"{CARRIER} 200 Answer"]
-    assert record_of(kit).forwarded_by == b"bob@example.com", (
-        "the forwarding user is billed for the whole call"
-    )
+    assert record_of(kit).forwarded_by == b"bob@example.com", "the forwarding user is billed for the whole call"
 
 
 @pytest.mark.parametrize("uri", ["sip:b%6Fb@example.com", "sip:bob@192.0.2.100"])
 def test_forwarding_user_is_normalised_from_any_called_uri(kit, uri):
-    out = redirect_with_302(
-        kit, kit.request("INVITE", uri, **OUTSIDE)[-1], "<sip:4917155@example.com>"
-    )
+    out = redirect_with_302(kit, kit.request("INVITE", uri, **OUTSIDE)[-1], "<sip:4917155@example.com>")
     assert str(out[-1]) == f"{CARRIER} INVITE sip:4917155@{CARRIER}"
     assert record_of(kit).forwarded_by == b"bob@example.com"
 
@@ -208,9 +198,7 @@ def test_redirect_from_unregistered_target_is_not_followed(tmp_path):
         "    await request.follow(outcome)\n"
     )
     kit = PolicyKit(tmp_path / "routing.py")
-    sent = redirect_with_302(
-        kit, kit.request("INVITE", "sip:1@example.com")[-1], "<sip:2@example.com>"
-    )
+    sent = redirect_with_302(kit, kit.request("INVITE", "sip:1@example.com")[-1], "<sip:2@example.com>")
     assert [datagram.line.partition(" ")[0] for datagram in sent] == ["ACK", "480"]
 
 
@@ -239,9 +227,7 @@ def test_redirect_contact_with_highest_q_is_followed(kit, lower_q, more):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     contacts = [f"<sip:4917155@example.com>{lower_q}", f"<sip:carol@example.com?a=b>{more}"]
     contacts.insert(0, "<sip:no@such@place>")
-    last = redirect_with_302(
-        kit, invite, *contacts, Diversion="<sip:bob@example.com>;reason=No-Answer"
-    )[-1]
+    last = redirect_with_302(kit, invite, *contacts, Diversion="<sip:bob@example.com>;reason=No-Answer")[-1]
     assert str(last) == f"{PHONES['carol']} INVITE sip:carol@{PHONES['carol']}"
     assert last.message.named(b"Diversion") == [b"<sip:bob@example.com>;reason=no-answer;counter=1"]
 
@@ -342,11 +328,7 @@ await request.follow(await request.relay(request.lookup()))
 
 @pytest.mark.parametrize(
     ("contact", "is_followed"),
-    [
-        ("<sip:carol@example.com?a=b>", True),
-        ("<sip:carol@example.com", False),
-        ("<tel:1 2>", False),
-    ],
+    [("<sip:carol@example.com?a=b>", True), ("<sip:carol@example.com", False), ("<tel:1 2>", False)],
 )
 def test_redirect_is_followed_after_earlier_relay_was_declined(tmp_path, contact, is_followed):
     kit = with_policy(tmp_path, SECOND)

@@ -8,11 +8,7 @@ from typing import Any
 
 from proxy.constants import reason_phrase
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
-from proxy.limits.counters import (
-    DATABASE_WAIT_QUEUE_OVERFLOWS,
-    DATABASE_WAIT_TIMEOUTS,
-    RESPONSES_DELAYED_FOR_DATABASE,
-)
+from proxy.limits.counters import DATABASE_WAIT_QUEUE_OVERFLOWS, DATABASE_WAIT_TIMEOUTS, RESPONSES_DELAYED_FOR_DATABASE
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.storage.rejected_writes import (
@@ -70,9 +66,7 @@ class Counters(dict[int, int]):
 
 def delayed_responses(ring: Ring, limit: int = 100) -> tuple[DelayedRegisterResponses, Counters]:
     counters, refusals = Counters(), RejectedWritesCache(SharedByteString.create())
-    queue = DelayedRegisterResponses(
-        ring, READER, 3.0, limit, RETRY, counters, HybridClock(), refusals
-    )  # type: ignore[arg-type]
+    queue = DelayedRegisterResponses(ring, READER, 3.0, limit, RETRY, counters, HybridClock(), refusals)  # type: ignore[arg-type]
     return queue, counters
 
 
@@ -109,11 +103,7 @@ def test_responses_are_released_in_order_as_writes_persist():
     assert all(request.is_response_deferred for request in requests)
     ring.durable = 2
     queue.send_responses_for_stored_bindings()
-    assert [request.responses for request in requests] == [
-        [(200, b"Contact: x\r\n")],
-        [(200, b"Contact: x\r\n")],
-        [],
-    ]
+    assert [request.responses for request in requests] == [[(200, b"Contact: x\r\n")], [(200, b"Contact: x\r\n")], []]
     ring.durable = 3
     queue.send_responses_for_stored_bindings()
     assert requests[2].responses == [(200, b"Contact: x\r\n")]
@@ -141,11 +131,7 @@ def test_request_waiting_too_long_gets_503():
     assert not any(request.responses for request in requests)
     ring.durable = 1  # no notification yet, but the first request must still succeed
     queue.reject_timed_out_registers(4.0)
-    assert [request.responses for request in requests] == [
-        [(200, b"Contact: x\r\n")],
-        [(503, RETRY)],
-        [],
-    ]
+    assert [request.responses for request in requests] == [[(200, b"Contact: x\r\n")], [(503, RETRY)], []]
     assert counters == {RESPONSES_DELAYED_FOR_DATABASE: 3, DATABASE_WAIT_TIMEOUTS: 1}
     queue.reject_timed_out_registers(5.0)
     assert requests[2].responses == [(503, RETRY)]
@@ -184,10 +170,7 @@ def test_rejection_published_during_release_gets_500():
     """Storage publishes rejections first and its position second."""
     ring = Ring()
     queue, _ = delayed_responses(ring)
-    log, version = (
-        RejectedWriteLog(queue.rejected_writes.shared_rejection_list),
-        queue.version_clock.next_version(1),
-    )
+    log, version = (RejectedWriteLog(queue.rejected_writes.shared_rejection_list), queue.version_clock.next_version(1))
     request = hold(queue, 1)[1]
     ring.position_processed_by_reader = lambda _: (
         log.publish_rejected_writes({hash_aor_and_version(AOR, version)}, 1) or 1
@@ -221,13 +204,9 @@ def test_rejection_log_overflow_yields_503_for_all_affected():
     log = RejectedWriteLog(queue.rejected_writes.shared_rejection_list)
     early, late = (hold(queue, position)[1] for position in (5, 6))
     log.publish_rejected_writes(range(MAX_REJECTED_WRITES + 1), 5)
-    again = RejectedWriteLog(
-        queue.rejected_writes.shared_rejection_list
-    )  # opened by a replacement process
+    again = RejectedWriteLog(queue.rejected_writes.shared_rejection_list)  # opened by a replacement process
     queue.send_responses_for_stored_bindings()
-    again.publish_rejected_writes(
-        range(10_000, 10_000 + MAX_REJECTED_WRITES), 6
-    )  # this many are tracked individually
+    again.publish_rejected_writes(range(10_000, 10_000 + MAX_REJECTED_WRITES), 6)  # this many are tracked individually
     ring.durable = 6
     queue.send_responses_for_stored_bindings()
     assert [early.responses, late.responses] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]

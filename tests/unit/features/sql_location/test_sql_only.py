@@ -59,16 +59,12 @@ def test_register_is_handled_by_storage_process(node, source):
     ((kind, fields, _),) = node.queries
     assert (kind, fields) == (QueryKind.REGISTER, [register, source.sockaddr, b"192.0.2.100:5070"])
     contact = b"Contact: <sip:alice@192.0.2.1:5060>;expires=60\r\n"
-    (response,) = node.complete_query(
-        StorageResult(QueryStatus.ANSWERED, [[b"202", b"Fine", contact]])
-    )
+    (response,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[b"202", b"Fine", contact]]))
     assert (response.line, response.to) == ("202 Fine", source)
     assert response.header("Contact") == "<sip:alice@192.0.2.1:5060>;expires=60"
 
 
-@pytest.mark.parametrize(
-    "result", [UNAVAILABLE, TIMED_OUT, StorageResult(QueryStatus.ANSWERED, []), TRUNCATED]
-)
+@pytest.mark.parametrize("result", [UNAVAILABLE, TIMED_OUT, StorageResult(QueryStatus.ANSWERED, []), TRUNCATED])
 def test_register_gets_503_without_database(node, result):
     node.deliver(node.alice.register(), ALICE)
     (response,) = node.complete_query(result)
@@ -96,9 +92,7 @@ def test_callee_is_looked_up_for_every_call(node):
     assert (kind, fields) == (QueryKind.LOOK_UP_BINDINGS, [b"bob@example.com"])
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires_at = node.worker.wall + 3_600
-    (invite,) = node.complete_query(
-        StorageResult(QueryStatus.ANSWERED, [[encode_bindings([binding])]])
-    )
+    (invite,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode_bindings([binding])]]))
     assert str(invite) == "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"
     node.call("sip:bob@example.com")
     assert len(node.queries) == 2
@@ -116,10 +110,7 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires_at = node.worker.wall + 3_600
     sent += node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode_bindings([binding])]]))
-    assert [(datagram.to, datagram.line[:3]) for datagram in sent] == [
-        (ALICE, "200"),
-        (ALICE, "487"),
-    ]
+    assert [(datagram.to, datagram.line[:3]) for datagram in sent] == [(ALICE, "200"), (ALICE, "487")]
     assert node.log.events == []
 
 
@@ -145,9 +136,7 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
         node.wait(1)
     for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
         node.worker.features[SqlOnlyLocationClient].expire_fetched_records(node.start_time + since)
-        cached_users = sorted(
-            key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0]
-        )
+        cached_users = sorted(key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0])
         assert cached_users == users.split()
 
 

@@ -44,8 +44,7 @@ def test_identity_header_has_the_canonical_form(tmp_path):
     assert parameters == f"info=<{OUR_URL}>;alg=ES256;ppt=shaken"
     assert header.decode() == f'{{"alg":"ES256","ppt":"shaken","typ":"passport","x5u":"{OUR_URL}"}}'
     assert payload.decode() == (
-        f'{{"attest":"A","dest":{{"tn":["{CALLEE}"]}},"iat":1700000000,'
-        f'"orig":{{"tn":"{CALLER}"}},"origid":"{origid}"}}'
+        f'{{"attest":"A","dest":{{"tn":["{CALLEE}"]}},"iat":1700000000,"orig":{{"tn":"{CALLER}"}},"origid":"{origid}"}}'
     )
     assert (len(signature), "=" in token) == (64, False)
     assert (uuid.UUID(origid).version, str(uuid.UUID(origid))) == (4, origid)

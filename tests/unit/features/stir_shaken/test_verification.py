@@ -78,11 +78,7 @@ def test_verdict_on_a_valid_call(provider):
         [f"{OUR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS)}, {VALID}"],
         [THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS | {"iat": NOW + 60})],
         [THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS | {"iat": NOW - 60})],
-        [
-            THEIR_SIGNER.sign_identity_header(
-                THEIR_URL, CLAIMS | {"dest": {"tn": [OFFICE, f"+{CALLEE}"]}}
-            )
-        ],
+        [THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS | {"dest": {"tn": [OFFICE, f"+{CALLEE}"]}})],
     ],
     ids=["parameter spelling", "other types", "one line", "early", "late", "several dest"],
 )
@@ -149,9 +145,7 @@ def test_malformed_identity_fails(provider, case):
 @given(st.integers(0, len(VALID)), st.integers(0, 8), st.binary(max_size=4))
 def test_parser_reports_any_damage_without_raising(position, length, insertion):
     value = VALID.encode()
-    passports, errors = parse_identity_headers(
-        [value[:position] + insertion + value[position + length :]]
-    )
+    passports, errors = parse_identity_headers([value[:position] + insertion + value[position + length :]])
     assert {error.status for error in errors} <= {436, 437, 438}
     assert all(passport.certificate_url == THEIR_URL for passport in passports)
 
@@ -202,10 +196,7 @@ def test_received_verstat_is_removed(provider, sender):
     invite = provider.call(From=sender, Remote_Party_ID=f"<tel:1{PASSED}>")
     assert invite.header("From") == "<sip:1@a.example;verstat=No-TN-Validation>;tag=1"
     assert invite.header("Remote-Party-ID") == "<tel:1>"
-    assert (provider.results[-1].status, provider.results[-1].reason) == (
-        428,
-        "Use Identity Header",
-    )
+    assert (provider.results[-1].status, provider.results[-1].reason) == (428, "Use Identity Header")
 
 
 @pytest.mark.parametrize("display", ['"open ', '"\\\x01" ', '"' + '\\"' * 2_000], ids=len)

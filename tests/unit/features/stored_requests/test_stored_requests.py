@@ -55,9 +55,7 @@ def test_resumed_call_keeps_the_deadline_of_its_ring_timeout(kit):
     (row,) = kit.world.worker.features[RequestStore].list_stored_requests()
     kit.world.start_worker()
     source = address_from_sockaddr(row.source_sockaddr)
-    resume_stored_request(
-        kit.world.core, parse(row.raw_message), source, row.listener, row.expires_at
-    )
+    resume_stored_request(kit.world.core, parse(row.raw_message), source, row.listener, row.expires_at)
     kit.answer(kit.advance(0)[-1], 180)
     assert not kit.advance(7.9)
     assert kit.advance(0.2)[0].message.method == "CANCEL"
@@ -89,8 +87,7 @@ def test_rerouted_call_is_stored_again(kit):
 
 
 @pytest.mark.parametrize(
-    ("method", "user", "tag"),
-    [("MESSAGE", "bob", ""), ("INVITE", "bob", ";tag=within"), ("INVITE", "desk", "")],
+    ("method", "user", "tag"), [("MESSAGE", "bob", ""), ("INVITE", "bob", ";tag=within"), ("INVITE", "desk", "")]
 )
 def test_only_initial_invite_with_waiting_policy_is_stored(kit, method, user, tag):
     kit.receive(
@@ -116,9 +113,7 @@ def test_finished_requests_are_swept_from_table(kit):
         if answered:
             kit.answer(invite, 200)
     assert len(worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]) == 2
-    worker.features[RequestStore].delete_expired_requests(
-        expiry_cutoffs_without_cluster(1, worker.wall + 1)
-    )
+    worker.features[RequestStore].delete_expired_requests(expiry_cutoffs_without_cluster(1, worker.wall + 1))
     assert len(worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]) == 1
     assert len(worker.features[RequestStore].list_stored_requests()) == 1
     # no timer has fired, as if the worker had crashed
@@ -134,11 +129,7 @@ def test_row_version_increases_with_each_change(kit):
     ((key, payload),) = worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]
     seen.append(decode_bindings(payload)[0])
     kit.answer(invite, 200)
-    seen.append(
-        decode_bindings(
-            worker.features[RequestStore].shared_request_table.read_with_cas_token(key)[0]
-        )[0]
-    )
+    seen.append(decode_bindings(worker.features[RequestStore].shared_request_table.read_with_cas_token(key)[0])[0])
     assert 0 < seen[0].replication_version < seen[1].replication_version
     assert seen[0].origin_node == seen[1].origin_node == worker.registrar.rules.node
     worker.features[RequestStore].remove(b"never kept")
@@ -150,9 +141,7 @@ def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
     request_store = RequestStore(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
     for number in range(ROWS_PER_SCAN_BATCH + 1):
         assert request_store.store(b"%d" % number, forwarding, worker.wall + 1)
-    row = StoredRequest(
-        worker.wall + 1, 1, 77, 0, forwarding.source.sockaddr, forwarding.message.data
-    )
+    row = StoredRequest(worker.wall + 1, 1, 77, 0, forwarding.source.sockaddr, forwarding.message.data)
     assert request_store.list_stored_requests() == [row] * (ROWS_PER_SCAN_BATCH + 1)
     request_store.delete_expired_requests(expiry_cutoffs_without_cluster(1, worker.wall + 2))
     assert request_store.list_stored_requests() == []
@@ -161,9 +150,5 @@ def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
 def test_each_request_and_phone_has_its_own_key():
     data = request().data
     others = [data.replace(*edit) for edit in ((b"bKa", b"bKb"), (b"c1", b"c2"), (b"=a", b"=b"))]
-    keys = [
-        make_stored_request_key(parse(variant), phone)
-        for variant in (data, *others)
-        for phone in (b"", b"token")
-    ]
+    keys = [make_stored_request_key(parse(variant), phone) for variant in (data, *others) for phone in (b"", b"token")]
     assert len({*keys}) == 8

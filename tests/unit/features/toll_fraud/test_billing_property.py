@@ -84,9 +84,7 @@ class RandomSequence:
         if call := self.call_of(agent):
             if name := self.perhaps(self.any_uri(agent)):
                 call.local = f"<{name}>;{call.local.partition('>;')[2]}"
-            call.refer(
-                self.any_uri(agent), self.call_of(agent) if self.perhaps("attended") else None
-            )
+            call.refer(self.any_uri(agent), self.call_of(agent) if self.perhaps("attended") else None)
 
     def reinvite(self, agent: Agent) -> None:
         """Send a re-INVITE with a forged Request-URI or Contact."""
@@ -125,9 +123,7 @@ class RandomSequence:
         cdrs = [cdr for cdr in site.cdrs() if cdr["destination"] == f"{CARRIER}:5060"]
         for number, times in calls.items():
             billed = [cdr["billed_to"] for cdr in cdrs if cdr["number"] == number]
-            assert [str(account).partition("@")[0] for account in billed] == [
-                payers[number]
-            ] * times, number
+            assert [str(account).partition("@")[0] for account in billed] == [payers[number]] * times, number
         assert all(cdr["billed_to"] for cdr in cdrs)
         assert site.kit.count("sipherd:internal_errors") == 0
         return calls.total()

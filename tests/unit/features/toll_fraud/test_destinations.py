@@ -75,9 +75,7 @@ def test_name_or_maddr_needs_no_second_via(site, host):
 
 
 def test_forged_via_does_not_vouch_for_a_contact(site):
-    site.dave.register(
-        AT_CARRIER, f"Via: SIP/2.0/UDP {CARRIER};branch=z9hG4bK-x;received={CARRIER}"
-    )
+    site.dave.register(AT_CARRIER, f"Via: SIP/2.0/UDP {CARRIER};branch=z9hG4bK-x;received={CARRIER}")
     site.alice.dial(DAVE)
     assert premium_requests(site) == []
 
@@ -200,9 +198,7 @@ def test_call_that_another_home_tracks_keeps_its_in_dialog_requests(tmp_path):
     )
     peer = Agent(site, PEER)
     call = Call(peer, "c", f"<{peer.aor}>;tag=1", f"<{site.bob.aor}>", site.bob.aor)
-    mac = site.worker.branch_and_route_signer.sign_record_route(
-        b"c", b"1", f"home:{SERVER}:5060".encode()
-    ).decode()
+    mac = site.worker.branch_and_route_signer.sign_record_route(b"c", b"1", f"home:{SERVER}:5060".encode()).decode()
     route = f"Route: <sip:{SERVER}:5060;lr;home={mac}>"
     assert call.send("INVITE", route, f"Record-Route: <sip:{PEER};lr>", contact=AT_CARRIER) == 200
     call.routes = call.routes[1:]
@@ -226,9 +222,7 @@ def test_redirect_does_not_bypass_the_routing_of_the_policy(tmp_path, host):
     assert site.kit.count("sipherd:forbidden_targets") == 1
 
 
-@pytest.mark.parametrize(
-    "policy", [DEFAULT_POLICY, RESIDENTIAL_POLICY], ids=["default", "residential"]
-)
+@pytest.mark.parametrize("policy", [DEFAULT_POLICY, RESIDENTIAL_POLICY], ids=["default", "residential"])
 def test_refer_to_does_not_bypass_the_routing_of_the_policy(tmp_path, policy):
     site = Site(tmp_path, policy)
     site.outsider.dial(BOB)
@@ -238,9 +232,7 @@ def test_refer_to_does_not_bypass_the_routing_of_the_policy(tmp_path, policy):
 
 
 def test_contact_of_a_call_pickup_does_not_lead_to_the_carrier(tmp_path):
-    pick_up = (
-        f'if number == "*8":\n        await request.pick_up("{BOB}")\n    elif number in PARKING'
-    )
+    pick_up = f'if number == "*8":\n        await request.pick_up("{BOB}")\n    elif number in PARKING'
     site = Site(tmp_path, tutorial_policy().replace("if number in PARKING", pick_up))
     site.bob.status = 180
     site.carrier.dial(BOB)

@@ -25,12 +25,8 @@ from tests.support.features.toll_fraud_agents import (
 )
 
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"
-RELAYING_POLICY = (
-    f'{DEFAULT_POLICY}@sipherd.on_in_dialog("REFER")\nasync def f(request):\n    request.relay()\n'
-)
-HIDING_DEFAULT_POLICY = DEFAULT_POLICY.replace(
-    "    if not for_us:", "    request.b2bua()\n    if not for_us:"
-)
+RELAYING_POLICY = f'{DEFAULT_POLICY}@sipherd.on_in_dialog("REFER")\nasync def f(request):\n    request.relay()\n'
+HIDING_DEFAULT_POLICY = DEFAULT_POLICY.replace("    if not for_us:", "    request.b2bua()\n    if not for_us:")
 assert HIDING_DEFAULT_POLICY != DEFAULT_POLICY
 POLICIES = {
     "default": DEFAULT_POLICY,
@@ -153,9 +149,7 @@ def test_owner_of_the_redirecting_binding_pays(site):
 
 def test_call_from_a_trusted_address_is_billed_to_it(tmp_path):
     policy = 'async def on_request(request):\n    if request.method == "REGISTER":\n'
-    site = Site(
-        tmp_path, policy + '        return request.save()\n    await request.relay_to("carriers")'
-    )
+    site = Site(tmp_path, policy + '        return request.save()\n    await request.relay_to("carriers")')
     Agent(site, TRUSTED).dial(LANDLINE)
     assert site.billed(LANDLINE) == [TRUSTED]
 

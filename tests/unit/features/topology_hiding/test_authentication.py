@@ -48,9 +48,5 @@ def test_transferor_authenticates_in_topology_hidden_call(tmp_path: Path, hides:
         line = credentials(datagram.message, "REFER", uri, "alice", "pw")
         sent = kit.receive(alice.in_dialog("REFER", headers=f"{to}|{line}"))
         assert sent[0].message.status == status
-    (invite,) = [
-        sent_message for sent_message in kit.advance(0) if sent_message.message.method == "INVITE"
-    ]
-    assert invite.header("Record-Route"), (
-        "added regardless of the policy, because the BYE must pass the server"
-    )
+    (invite,) = [sent_message for sent_message in kit.advance(0) if sent_message.message.method == "INVITE"]
+    assert invite.header("Record-Route"), "added regardless of the policy, because the BYE must pass the server"

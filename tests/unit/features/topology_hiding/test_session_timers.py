@@ -7,21 +7,9 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.bridge import CallPartyReference
-from proxy.features.topology_hiding.session_timers import (
-    parse_session_timer,
-    store_sent_sdp,
-    strip_timer_headers,
-)
+from proxy.features.topology_hiding.session_timers import parse_session_timer, store_sent_sdp, strip_timer_headers
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
-from proxy.sip.header_ids import (
-    CONTACT,
-    RECORD_ROUTE,
-    REQUIRE,
-    ROUTE,
-    SESSION_EXPIRES,
-    SUPPORTED,
-    VIA,
-)
+from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, REQUIRE, ROUTE, SESSION_EXPIRES, SUPPORTED, VIA
 from proxy.sip.headers import contact_uri
 from tests.support.calls.bench import request
 from tests.support.calls.call_messages import response
@@ -69,10 +57,7 @@ def test_session_timer_is_end_to_end_without_b2bua(tmp_path, world):
     [
         (f'headers="{REQUESTS_TIMER}"', "alice <- 200"),
         (f'headers="{REQUESTS_TIMER}|Content-Type: application/sdp" body=v=0', "bob <- UPDATE"),
-        (
-            f'headers="{REQUESTS_TIMER}|P-Asserted-Identity: <sip:carol@example.com>"',
-            "bob <- UPDATE",
-        ),
+        (f'headers="{REQUESTS_TIMER}|P-Asserted-Identity: <sip:carol@example.com>"', "bob <- UPDATE"),
         (f'headers="{REQUESTS_TIMER}|Remote-Party-ID: <sip:carol@example.com>"', "bob <- UPDATE"),
         ("", "bob <- UPDATE"),
     ],
@@ -86,9 +71,7 @@ def test_refresh_in_ended_call_gets_481(tmp_path):
     """The sender may have missed the BYE."""
     flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", "")
     flow.run(["end alice-2", "sweep"])
-    assert flow.run([f'dialog alice UPDATE headers="{REQUESTS_TIMER}"'])[-1].startswith(
-        "alice <- 481"
-    )
+    assert flow.run([f'dialog alice UPDATE headers="{REQUESTS_TIMER}"'])[-1].startswith("alice <- 481")
 
 
 def test_other_requests_do_not_affect_session_timer(tmp_path):
@@ -97,14 +80,10 @@ def test_other_requests_do_not_affect_session_timer(tmp_path):
     flow.run(["dialog alice INFO", "reply bob 200 INFO"])
     assert not flow.phones["bob"].last("INFO").has(SESSION_EXPIRES)
     assert not flow.phones["alice"].received[-1].has(SESSION_EXPIRES)
-    assert flow.run(["wait 301", "sweep"])[-1].startswith("bob <- "), (
-        "Bob's session timer keeps running"
-    )
+    assert flow.run(["wait 301", "sweep"])[-1].startswith("bob <- "), "Bob's session timer keeps running"
 
 
-@pytest.mark.parametrize(
-    ("allow", "method"), [("", "INVITE"), ("Allow: INVITE, UPDATE|", "UPDATE")]
-)
+@pytest.mark.parametrize(("allow", "method"), [("", "INVITE"), ("Allow: INVITE, UPDATE|", "UPDATE")])
 def test_refresh_by_proxy_does_not_change_session(tmp_path, allow, method):
     answer = f"{allow}Session-Expires: 600;refresher=uac"
     flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", answer, "body=v=0")
@@ -175,24 +154,18 @@ def test_local_200_to_update_has_contact_of_other_party(tmp_path, requester, oth
     flow.run(["registered alice 192.0.2.1:5060", f"registered bob 192.0.2.2:5060 to={two}"])
     flow.run(["invite alice bob", "reply bob 200", "ack alice"])
     phone = flow.phones[requester]
-    first_message = next(message for message in phone.received[1:] if message.has(CONTACT)).headers(
-        CONTACT
-    )
+    first_message = next(message for message in phone.received[1:] if message.has(CONTACT)).headers(CONTACT)
     flow.run([f'dialog {requester} UPDATE headers="{REQUESTS_TIMER}"'])
     assert phone.received[-1].headers(CONTACT) == first_message
     assert other.encode() in first_message[0]
 
 
 def test_timer_headers_are_removed_between_legs():
-    message = request(
-        headers="x: 600|Session-Expires: 600|Min-SE: 90|Require: timer|Require: timer"
-    )
+    message = request(headers="x: 600|Session-Expires: 600|Min-SE: 90|Require: timer|Require: timer")
     assert list(strip_timer_headers(message).values()) == [None] * 5
 
 
-@pytest.mark.parametrize(
-    ("value", "left"), [("timer", None), ("path, Timer, 100rel", b"path, 100rel")]
-)
+@pytest.mark.parametrize(("value", "left"), [("timer", None), ("path, Timer, 100rel", b"path, 100rel")])
 def test_other_supported_options_are_kept(value, left):
     assert list(strip_timer_headers(request(headers=f"Supported: {value}")).values()) == [left]
 
@@ -213,13 +186,9 @@ def start_refresh(directory: Path, world: str, side: str, allow: str = "") -> Fl
     flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     timer = f'headers="{allow}Session-Expires: 600;refresher=%s" body=v=0'
     flow.run([f"invite alice bob cseq=70 {timer % 'uas'}", f"reply bob 200 {timer % 'uac'}"])
-    assert not flow.phones["alice"].final_response().has(REQUIRE), (
-        "Alice does not support session timers"
-    )
+    assert not flow.phones["alice"].final_response().has(REQUIRE), "Alice does not support session timers"
     flow.run(["ack alice", "wait 300", "sweep"])
-    flow.run(
-        [f"reply {other} 200 {'UPDATE' if allow else 'INVITE'}" for other in {*SIDES} - {side}]
-    )
+    flow.run([f"reply {other} 200 {'UPDATE' if allow else 'INVITE'}" for other in {*SIDES} - {side}])
     return flow
 
 
@@ -292,9 +261,7 @@ def test_proxies_on_both_legs_stay_in_route_set_after_refresh(tmp_path, dialogs)
     flow.run([f"world policy=hide_topology {dialogs}", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060"])
     alice, bob = flow.phones.values()
-    alice_routes, bob_routes = (
-        [b"<sip:192.0.2.%d;lr>" % n for n in pair] for pair in ((1, 6), (2, 7))
-    )
+    alice_routes, bob_routes = ([b"<sip:192.0.2.%d;lr>" % n for n in pair] for pair in ((1, 6), (2, 7)))
     vias = [b"SIP/2.0/UDP 192.0.2.%d;branch=z9hG4bK%d" % (n, n) for n in (6, 8)]
     lines = [b"Via: " + via for via in vias] + [b"Record-Route: " + route for route in alice_routes]
     flow.run([f'invite alice bob headers="{b"|".join(lines).decode()}"'])
@@ -304,11 +271,7 @@ def test_proxies_on_both_legs_stay_in_route_set_after_refresh(tmp_path, dialogs)
     assert (message.via_count, message.has(RECORD_ROUTE)) == (1, False)
     assert (answer.values(VIA)[1:], answer.values(RECORD_ROUTE)) == (vias, alice_routes)
     alice.routes = bob.routes = []  # their proxies have removed their Routes
-    for requester, other, routes in (
-        (alice, bob, bob_routes),
-        (bob, alice, alice_routes),
-        (alice, bob, bob_routes),
-    ):
+    for requester, other, routes in ((alice, bob, bob_routes), (bob, alice, alice_routes), (alice, bob, bob_routes)):
         flow.run([f"dialog {requester.name} UPDATE", f"reply {other.name} 200 UPDATE"])
         assert other.last("UPDATE").values(ROUTE) == routes
         other.peer = contact_uri(other.last("UPDATE").header(CONTACT)).decode()
@@ -334,9 +297,7 @@ def test_policy_may_retry_reinvite_and_reply_with_own_contact(tmp_path):
 
 def test_session_timer_stays_on_b2bua_leg_bridged_to_plain_call(tmp_path):
     flow = set_up_call(tmp_path, "policy=b2bua_to_bob dialogs=99", "Session-Expires: 900")
-    options = (
-        'body=media headers="Content-Type: application/sdp|Supported: timer|Session-Expires: %s"'
-    )
+    options = 'body=media headers="Content-Type: application/sdp|Supported: timer|Session-Expires: %s"'
     alice, expected = flow.phones["alice"], [b"600;refresher=uas"]
     flow.run(["registered carol 192.0.2.3:5060"])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])

@@ -6,11 +6,7 @@ import pytest
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.topology_hiding import (
-    DIRECTION_TO_CALLEE,
-    DIRECTION_TO_CALLER,
-    TopologyHidingState,
-)
+from proxy.dialog.topology_hiding import DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
     decode_b2bua_tag,
@@ -97,11 +93,7 @@ def test_rewritten_call_id_never_exceeds_255_bytes():
 
 
 def test_rewritten_tag_encodes_party_and_dialog_id():
-    for did, side in (
-        (b"1", DIRECTION_TO_CALLER),
-        (b"1", DIRECTION_TO_CALLEE),
-        (b"2", DIRECTION_TO_CALLEE),
-    ):
+    for did, side in ((b"1", DIRECTION_TO_CALLER), (b"1", DIRECTION_TO_CALLEE), (b"2", DIRECTION_TO_CALLEE)):
         hiding = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
         party = decode_b2bua_tag(SIGNER, encrypt_tag(SIGNER, hiding, side, b"same"))
         assert (party.party, party.dialog_id, party.tag) == (side, did, b"same")
@@ -112,10 +104,7 @@ def test_tag_too_long_to_rewrite_is_rejected():
     hiding = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>")
     rewritten = []
     with pytest.raises(BadMessage, match="too long"):
-        rewritten.extend(
-            encrypt_tag(SIGNER, hiding, DIRECTION_TO_CALLER, b"x" * size)
-            for size in range(150, 255)
-        )
+        rewritten.extend(encrypt_tag(SIGNER, hiding, DIRECTION_TO_CALLER, b"x" * size) for size in range(150, 255))
     assert len(rewritten[-1]) == 255
 
 
@@ -132,18 +121,14 @@ def test_replaces_parameters_are_case_insensitive():
     """The receiver of a Replaces owns `to-tag` and knows the other party by a rewritten tag."""
     name = b"call;To-Tag=own;FROM-tag=other"
     assert split_replaces_value(name) == (b"call", b"own", b"other")
-    assert (
-        to_tag_from_replaces(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
-    )
-    rewritten = encrypt_dialog_ids_in_header(
-        SIGNER, TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name
-    )
+    assert to_tag_from_replaces(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
+    rewritten = encrypt_dialog_ids_in_header(SIGNER, TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name)
     assert rewritten.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
     assert decrypt_dialog_ids_in_header(SIGNER, rewritten) == name
     external_id = external_call_id(SIGNER, b"th", b"call", b"other")
-    assert encrypt_dialog_ids_in_header(
-        SIGNER, TopologyHidingState(b"t", b"th"), True, name
-    ) == name.replace(b"call", external_id)
+    assert encrypt_dialog_ids_in_header(SIGNER, TopologyHidingState(b"t", b"th"), True, name) == name.replace(
+        b"call", external_id
+    )
 
 
 def test_cache_of_rewritten_values_is_limited():

@@ -40,9 +40,7 @@ def test_each_party_sees_only_proxy_address_of_its_own_network(
         assert line.endswith("10.0.0.5:5060" if line.startswith("alice") else "198.51.100.5:5060")
     for name, network in (("alice", b"10.0.0.5"), ("carrier", b"203.0.113.5")):
         other = b"203.0.113.5" if name == "alice" else b"10.0.0."
-        messages = [
-            message for message in flow.phones[name].received if message.method != "REGISTER"
-        ]
+        messages = [message for message in flow.phones[name].received if message.method != "REGISTER"]
         assert not [message for message in messages if other in message.data]
         assert [message for message in messages if network in message.data]
 
@@ -51,10 +49,7 @@ def test_each_party_sees_only_proxy_address_of_its_own_network(
     ("options", "routes"),
     [
         ("", [b"<sip:192.0.2.2:5060;lr>"]),
-        (
-            "Record-Route: <sip:p@192.0.2.2;lr>, <sip:q@10.0.0.1;lr>",
-            [b"<sip:p@192.0.2.2;lr>", b"<sip:q@10.0.0.1;lr>"],
-        ),
+        ("Record-Route: <sip:p@192.0.2.2;lr>, <sip:q@10.0.0.1;lr>", [b"<sip:p@192.0.2.2;lr>", b"<sip:q@10.0.0.1;lr>"]),
     ],
 )
 def test_callee_behind_proxy_stays_reachable_after_target_refresh(
@@ -62,13 +57,7 @@ def test_callee_behind_proxy_stays_reachable_after_target_refresh(
 ) -> None:
     """No dialog record has the route, and the caller's Contact was built before it was known."""
     flow, alice_routes = Flow(tmp_path), [b"<sip:192.0.2.1;lr>", b"<sip:10.0.0.9;lr>"]
-    flow.run(
-        [
-            "world policy=hide_topology",
-            "phone alice 192.0.2.1:5060",
-            "registered bob 192.0.2.2:5060",
-        ]
-    )
+    flow.run(["world policy=hide_topology", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run([f'invite alice bob headers="Record-Route: {b",".join(alice_routes).decode()}"'])
     flow.run(["reply bob 200", "ack alice"])
     vias = "SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKp, SIP/2.0/UDP 10.0.0.2;branch=z9hG4bKb"
@@ -96,9 +85,7 @@ def test_unusual_message_leaks_no_topology(tmp_path: Path, world: str) -> None:
     """The message has leading empty lines, trailing bytes, two Contacts and extra Routes."""
     flow = hidden_call(tmp_path, world)
     alice, bob = flow.phones["alice"], flow.phones["bob"]
-    lines = (
-        "Route: <sip:192.0.2.77;lr>|Route: <sip:192.0.2.78;lr>|Contact: <sip:alice@192.0.2.1:5070>"
-    )
+    lines = "Route: <sip:192.0.2.77;lr>|Route: <sip:192.0.2.78;lr>|Contact: <sip:alice@192.0.2.1:5070>"
     flow.deliver(alice, b"\r\n" + alice.in_dialog("INFO", headers=lines, body="1") + b"192.0.2.1:")
     message = bob.last("INFO")
     assert (message.request_uri, message.values(ROUTE)) == (b"sip:bob@192.0.2.2:5060", [])
@@ -109,8 +96,7 @@ def test_unusual_message_leaks_no_topology(tmp_path: Path, world: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("world", "swap"),
-    [("hide_topology", "th=2 -> th=1"), ("hide_topology dialogs=99", "192.0.2.100 -> 192.0.2.77")],
+    ("world", "swap"), [("hide_topology", "th=2 -> th=1"), ("hide_topology dialogs=99", "192.0.2.100 -> 192.0.2.77")]
 )
 def test_tampered_contact_is_not_routed(tmp_path: Path, world: str, swap: str) -> None:
     flow = hidden_call(tmp_path, world)
@@ -138,10 +124,7 @@ def test_redirect_keeps_its_contact_and_has_no_record_route(tmp_path: Path) -> N
     assert flow.phones["bob"].last("INVITE").named(b"Max-Breadth") == [b"4"]
     flow.run(["reply desk 486", "reply bob 300 contact=sip:carol@example.com"])
     redirect = flow.phones["alice"].final_response()
-    assert (redirect.values(CONTACT), redirect.has(RECORD_ROUTE)) == (
-        [b"<sip:carol@example.com>"],
-        False,
-    )
+    assert (redirect.values(CONTACT), redirect.has(RECORD_ROUTE)) == ([b"<sip:carol@example.com>"], False)
 
 
 def test_each_join_header_is_translated_for_its_receiver(tmp_path: Path) -> None:
@@ -172,9 +155,7 @@ def test_replaces_must_match_both_tags(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "hide_topology dialogs=99")
     replaces = "Replaces: alice-1;to-tag=%s;from-tag=alice1"
     for tag in ("guessed", "bob"):
-        sent = flow.run(
-            [f'request alice INVITE {flow.phones["alice"].peer} headers="{replaces % tag}"']
-        )
+        sent = flow.run([f'request alice INVITE {flow.phones["alice"].peer} headers="{replaces % tag}"'])
         assert sent[-1].startswith("bob <- INVITE") == (tag == "bob")
 
 

@@ -39,17 +39,11 @@ def answered_call(directory: Path, peer_state: int) -> Flow:
     ("steps", "reason", "is_timeout"),
     [
         (["ack alice", "wait 30", "sweep", "wait 33"], "Ping Timeout", True),
-        (
-            ["ack alice", "wait 30", "sweep", "reply bob 481 OPTIONS", "wait 1"],
-            "Ping Timeout",
-            False,
-        ),
+        (["ack alice", "wait 30", "sweep", "reply bob 481 OPTIONS", "wait 1"], "Ping Timeout", False),
         (["wait 61", "sweep"], "Setup Timeout", True),
     ],
 )
-def test_only_a_response_ends_a_call_during_the_wait(
-    tmp_path, peer_state, steps, reason, is_timeout
-):
+def test_only_a_response_ends_a_call_during_the_wait(tmp_path, peer_state, steps, reason, is_timeout):
     flow = answered_call(tmp_path, peer_state)
     flow.run(steps)
     (record,) = records(flow.world.dialog_table)
@@ -61,17 +55,7 @@ def test_only_a_response_ends_a_call_during_the_wait(
     [
         (["wait 61", "sweep", "reply bob 200 BYE"], None),
         (["wait 61", "sweep", "reply bob 481 BYE"], ["end"]),
-        (
-            [
-                "ack alice",
-                "wait 30",
-                "sweep",
-                "reply bob 481 OPTIONS",
-                "wait 1",
-                "reply bob 200 BYE",
-            ],
-            ["end"],
-        ),
+        (["ack alice", "wait 30", "sweep", "reply bob 481 OPTIONS", "wait 1", "reply bob 200 BYE"], ["end"]),
     ],
 )
 def test_accepted_bye_confirms_the_end_unless_a_party_was_gone_before(tmp_path, steps, inferred):
@@ -90,8 +74,6 @@ def test_pending_bye_takes_precedence_over_a_missing_ack(tmp_path):
 def test_481_ends_no_call_in_a_split_brain(tmp_path):
     flow = answered_call(tmp_path, PEERS_RESYNC_PENDING)
     flow.run(["ack alice", "wait 30", "sweep"])
-    DialogReplicationTimestamps(flow.world.dialog_table).record_split_brain_evidence(
-        flow.world.worker.wall_ms
-    )
+    DialogReplicationTimestamps(flow.world.dialog_table).record_split_brain_evidence(flow.world.worker.wall_ms)
     flow.run(["reply bob 481 OPTIONS", "wait 1"])
     assert [record.ended_ms for record in records(flow.world.dialog_table)] == [0]

@@ -71,13 +71,9 @@ def test_request_uses_connection_of_phone_while_open(tmp_path):
     table.reset()
     flow = table.add_connection(1, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr)
     source, worker = address_with_transport(source, TCP, flow), kit.world.worker
-    kit.register(
-        "sip:bob@example.com", "sip:bob@10.0.0.3", source=source.hostport_with_uri_params.decode()
-    )
+    kit.register("sip:bob@example.com", "sip:bob@10.0.0.3", source=source.hostport_with_uri_params.decode())
     listener = worker.server_identity.listeners[0]
-    worker.server_identity = ServerIdentity(
-        [listener], (b"example.com",), (address_with_transport(listener, TCP),)
-    )
+    worker.server_identity = ServerIdentity([listener], (b"example.com",), (address_with_transport(listener, TCP),))
     worker.open_connection_tables = FlowTables([table])
     for header, is_kept_open in (("Require", False), ("Supported", True)):
         register = ScriptedPhone("eve", source).register(headers=f"{header}: telepathy")
@@ -93,9 +89,7 @@ def test_request_uses_connection_of_phone_while_open(tmp_path):
 
 def test_generated_call_id_maps_to_sending_worker(tmp_path):
     kit = harness(tmp_path)
-    kit.world.worker.features[PolicyServices].is_call_id_owned_by_worker = lambda call_id: (
-        call_id[0] % 4 == 0
-    )
+    kit.world.worker.features[PolicyServices].is_call_id_owned_by_worker = lambda call_id: call_id[0] % 4 == 0
     owners = set()
     for number in range(8):
         kit.register(f"sip:bob{number}@example.com", "sip:bob@192.0.2.2:5060")
@@ -144,9 +138,7 @@ def test_sips_request_is_not_sent_over_insecure_transport(tmp_path):
 
 def test_two_identical_calls_send_two_distinct_requests(tmp_path):
     text = "    for _ in (1, 2):\n        request.send_request('MESSAGE', 'sip:a@192.0.2.9')\n"
-    sent = harness(tmp_path, f"async def on_request(request):\n{text}").request(
-        "OPTIONS", "sip:x@y"
-    )
+    sent = harness(tmp_path, f"async def on_request(request):\n{text}").request("OPTIONS", "sip:x@y")
     requests = [datagram.message for datagram in sent if datagram.message.is_request]
     names = [(request.call_id, request.branch, request.from_tag) for request in requests]
     assert [len(set(kind)) for kind in zip(*names, strict=True)] == [2, 2, 2]
@@ -187,9 +179,7 @@ def test_request_is_sent_from_listener_of_binding(tmp_path):
     kit = PolicyKit(tmp_path / "policy.py", listeners=("192.0.2.100:5060", "192.0.2.100:5070"))
     contact = {"Contact": "<sip:bob@192.0.2.2:5060>"}
     aor = "sip:bob@example.com"
-    kit.request(
-        "REGISTER", "sip:example.com", to=aor, headers=contact, source="192.0.2.2:5060", listener=1
-    )
+    kit.request("REGISTER", "sip:example.com", to=aor, headers=contact, source="192.0.2.2:5060", listener=1)
     (sent,) = kit.request("OPTIONS", aor)
     assert (str(sent), sent.listener) == ("192.0.2.2:5060 MESSAGE sip:bob@192.0.2.2:5060", 1)
 
@@ -263,16 +253,8 @@ async def on_request(request):
         ("'MESSAGE', 'sip:a@example.com', headers='Subject: x'", 500),
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\nSubject: x'", 500),
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\n v : x\\r\\nto:x\\r\\n'", 500),
-        (
-            "'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', "
-            f"body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 5}",
-            500,
-        ),
-        (
-            "'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', "
-            f"body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 6}",
-            299,
-        ),
+        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 5}", 500),
+        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 6}", 299),
         ("'MESSAGE', 'sip:a@example.com', caller='tel:1'", 400),
         ("'MESSAGE', 'sip:a@b>\\r\\nX: y'", 400),
         ("'MESSAGE', 'sip:a@b;x=y z'", 400),
@@ -281,9 +263,7 @@ async def on_request(request):
 )
 def test_invalid_send_request_arguments_are_rejected(tmp_path, arguments, status):
     kit = harness(
-        tmp_path,
-        f"async def on_request(request):\n    request.send_request({arguments})\n"
-        "    request.reply(299)\n",
+        tmp_path, f"async def on_request(request):\n    request.send_request({arguments})\n    request.reply(299)\n"
     )
     (response,) = kit.request("OPTIONS", "sip:bob@example.com")
     assert response.message.status == status
@@ -292,18 +272,12 @@ def test_invalid_send_request_arguments_are_rejected(tmp_path, arguments, status
 def test_dialog_methods_and_core_headers_are_rejected():
     for method in ("INVITE", "ACK", "CANCEL", "BYE", "PRACK", "UPDATE", "message", "INFO x"):
         with pytest.raises(ValueError, match=f"a policy cannot originate {method} requests"):
-            validate_request_spec(
-                OutgoingRequestParameters(method, b"sip:a@b", b"sip:c@d", b"", b"")
-            )
+            validate_request_spec(OutgoingRequestParameters(method, b"sip:a@b", b"sip:c@d", b"", b""))
     names = "Via v From f To t Call-ID i CSeq Max-Forwards Route Record-Route l"
     for name in (*names.split(), "content-length"):
         lines = f"X: 1\r\n{name}: x\r\n".encode()
-        with pytest.raises(
-            ValueError, match=f"{name}: is generated by the server and cannot be set"
-        ):
-            validate_request_spec(
-                OutgoingRequestParameters("MESSAGE", b"sip:a@b", b"sip:c@d", lines, b"")
-            )
+        with pytest.raises(ValueError, match=f"{name}: is generated by the server and cannot be set"):
+            validate_request_spec(OutgoingRequestParameters("MESSAGE", b"sip:a@b", b"sip:c@d", lines, b""))
 
 
 def test_request_follows_path_of_binding(tmp_path):
@@ -328,10 +302,6 @@ def test_full_worker_fails_generated_request_with_503(tmp_path):
 
 
 def test_two_simultaneous_periodic_tasks_use_distinct_call_ids(tmp_path):
-    work = (
-        "@every(60)\nasync def {}(server):\n    server.send_request('OPTIONS', 'sip:192.0.2.8')\n"
-    )
-    kit = harness(
-        tmp_path, f"{work.format('one')}{work.format('two')}async def on_request(r): pass"
-    )
+    work = "@every(60)\nasync def {}(server):\n    server.send_request('OPTIONS', 'sip:192.0.2.8')\n"
+    kit = harness(tmp_path, f"{work.format('one')}{work.format('two')}async def on_request(r): pass")
     assert len({datagram.message.call_id for datagram in kit.advance(1)}) == 2

@@ -78,9 +78,7 @@ class Shell:
         self.directory, self.capsys, self.monkeypatch = directory, capsys, monkeypatch
         self.commands: list[str] = []
         monkeypatch.chdir(directory)
-        monkeypatch.setattr(
-            "workers.supervisor.sockets.is_local_address", lambda host: host == "127.0.0.1"
-        )
+        monkeypatch.setattr("workers.supervisor.sockets.is_local_address", lambda host: host == "127.0.0.1")
         monkeypatch.setattr(client, "send_command", self.send_command)
 
     def send_command(self, directory: Path, method: str, params: dict[str, str]) -> Any:
@@ -129,9 +127,7 @@ class Shell:
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_command_output_matches_transcript(title, text, tmp_path, capsys, monkeypatch, request):
     actual = "\n".join(Shell(tmp_path, capsys, monkeypatch).play(text)).strip("\n")
-    actual = re.sub(
-        r"\S{40,}$|(?<= = )\S{40,}", "KEY", actual.replace(f"{tmp_path}/", "/"), flags=re.M
-    )
+    actual = re.sub(r"\S{40,}$|(?<= = )\S{40,}", "KEY", actual.replace(f"{tmp_path}/", "/"), flags=re.M)
     assert actual == recorded(request, SHELL, title, text, actual)
 
 
@@ -172,18 +168,14 @@ def test_invalid_arguments_exit_with_status_2(arguments, capsys, monkeypatch):
 )
 def test_ctl_parameters_may_look_like_options(arguments, method, params, monkeypatch, capsys):
     calls = []
-    monkeypatch.setattr(
-        "workers.cli.quick_commands.run_control_command", lambda *args: calls.append(args) or 0
-    )
+    monkeypatch.setattr("workers.cli.quick_commands.run_control_command", lambda *args: calls.append(args) or 0)
     assert run_cli(capsys, monkeypatch, "ctl", "--config=s.toml", *arguments)[0] == 0
     assert calls == [(Path("s.toml"), method, params)]
 
 
 def test_ctl_help_works_without_server(tmp_path, capsys, monkeypatch):
     def ctl_help(*arguments: str) -> dict[str, str]:
-        status, out, err = run_cli(
-            capsys, monkeypatch, "ctl", "-c", str(tmp_path / "no"), *arguments
-        )
+        status, out, err = run_cli(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "no"), *arguments)
         assert (status, err) == (0, "")
         return json.loads(out)
 
@@ -201,9 +193,7 @@ def test_help_is_wrapped_for_terminal():
         "        the server runs the server runs",
     ]
     assert next(iter(format_help_lines(texts, 3))) == "ps      List the processes."
-    assert [*format_help_lines({"a": "x" * 50}, 40)] == ["a  " + "x" * 50], (
-        "a long word is not split"
-    )
+    assert [*format_help_lines({"a": "x" * 50}, 40)] == ["a  " + "x" * 50], "a long word is not split"
 
 
 PHONE = {"Contact": "sip:a@192.0.2.1", "Expires": 3, "User-agent": "Zoë " * 20}
@@ -232,16 +222,12 @@ def test_ctl_output_fits_terminal_width(columns, width, tmp_path, capsys, monkey
 
 
 @pytest.mark.parametrize(("encoding", "printed"), [("utf-8", "ë"), ("ascii", "\\u00eb")])
-def test_json_output_escapes_only_what_encoding_requires(
-    encoding, printed, tmp_path, capsys, monkeypatch
-):
+def test_json_output_escapes_only_what_encoding_requires(encoding, printed, tmp_path, capsys, monkeypatch):
     (tmp_path / "s.toml").touch()
     responses = [{"result": ["ë\x9b"]}, {"error": {"message": "ë\x9b"}}]
     monkeypatch.setattr("workers.control.client.send_command", lambda *_: responses.pop())
     with redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding)) as out:
-        assert [
-            quick_commands.run_control_command(tmp_path / "s.toml", "ps", []) for _ in "12"
-        ] == [1, 0]
+        assert [quick_commands.run_control_command(tmp_path / "s.toml", "ps", []) for _ in "12"] == [1, 0]
     assert out.detach().getvalue().decode() == f'[\n  "{printed}\\u009b"\n]\n'
     assert capsys.readouterr().err == f'{{"error": {{"message": "{printed}\\u009b"}}}}\n'
 
@@ -269,9 +255,7 @@ def test_failed_upgrade_falls_back_to_old_program(error, reason, monkeypatch):
         cli.main()
     assert ended.value.code == reason
     if isinstance(error, SipherdError):
-        monkeypatch.setenv(
-            UPGRADE_DRY_RUN_ENV_VAR, "1"
-        )  # in a trial run the old program is still running
+        monkeypatch.setenv(UPGRADE_DRY_RUN_ENV_VAR, "1")  # in a trial run the old program is still running
         with pytest.raises(SystemExit) as ended:
             cli.main()
         assert ended.value.code == error.exit_status
@@ -290,9 +274,7 @@ def test_help_keeps_bracketed_section_names(arguments, description, capsys, monk
     monkeypatch.setenv("COLUMNS", "80")
     out = run_cli(capsys, monkeypatch, *arguments, "--help")[1]
     assert description in out
-    assert ("If the file" in out) == ("keygen" in arguments), (
-        "a command list shows only the first sentence of each"
-    )
+    assert ("If the file" in out) == ("keygen" in arguments), "a command list shows only the first sentence of each"
     assert ("key=value" in out) == ("ctl" in arguments), "also at the end of a paragraph"
 
 
@@ -318,9 +300,7 @@ def test_health_watch_prints_a_line_per_change(tmp_path, capsys, monkeypatch):
 @pytest.mark.parametrize("status", HealthStatus)
 def test_health_exit_code_is_health_status(status, tmp_path, capsys, monkeypatch):
     (file := tmp_path / "s.toml").touch()
-    monkeypatch.setattr(
-        "workers.control.health.check_health", lambda _: HealthCheckResult(status, "why")
-    )
+    monkeypatch.setattr("workers.control.health.check_health", lambda _: HealthCheckResult(status, "why"))
     assert run_cli(capsys, monkeypatch, "health", "-c", str(file)) == (status, "why\n", "")
 
 
@@ -392,23 +372,16 @@ def test_piped_password_is_first_line_unstripped_in_utf_8(errors, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("key", "status", "expected"),
-    [(KeyboardInterrupt, 130, ""), (EOFError, 1, "sipherd: no password was given.\n")],
+    ("key", "status", "expected"), [(KeyboardInterrupt, 130, ""), (EOFError, 1, "sipherd: no password was given.\n")]
 )
-def test_aborted_password_prompt_prints_no_traceback(
-    key, status, expected, tmp_path, capsys, monkeypatch
-):
+def test_aborted_password_prompt_prints_no_traceback(key, status, expected, tmp_path, capsys, monkeypatch):
     def press() -> str:
         raise key
 
     (file := tmp_path / "s.toml").touch()
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("getpass.getpass", press)
-    assert run_cli(capsys, monkeypatch, "db", "add-user", "a", "-c", str(file)) == (
-        status,
-        "",
-        expected,
-    )
+    assert run_cli(capsys, monkeypatch, "db", "add-user", "a", "-c", str(file)) == (status, "", expected)
 
 
 @pytest.mark.parametrize(
@@ -419,13 +392,11 @@ def test_aborted_password_prompt_prints_no_traceback(
         (MemoryError(), "sipherd: out of memory.\n"),
         (
             SystemError("error return without exception set"),
-            "sipherd: the Python interpreter failed, probably out of memory: "
-            "error return without exception set.\n",
+            "sipherd: the Python interpreter failed, probably out of memory: error return without exception set.\n",
         ),
         (
             type("PanicException", (BaseException,), {})("failed to create type object"),
-            "sipherd: the Python interpreter failed, probably out of memory: "
-            "failed to create type object.\n",
+            "sipherd: the Python interpreter failed, probably out of memory: failed to create type object.\n",
         ),
     ],
 )
@@ -451,18 +422,14 @@ def test_os_error_is_printed_as_readable_message(error, expected, capsys, monkey
         ("=", "var"),
     ],
 )
-def test_ctl_finds_control_socket_despite_invalid_config(
-    text, directory, tmp_path, capsys, monkeypatch
-):
+def test_ctl_finds_control_socket_despite_invalid_config(text, directory, tmp_path, capsys, monkeypatch):
     file = tmp_path / "s.toml"
     file.write_text(text)
     # do not wait for the server
     monkeypatch.setattr("workers.control.client.CONNECT_RETRY_DELAY_S", -1)
     status, _, err = run_cli(capsys, monkeypatch, "ctl", "-c", str(file), "ps")
     assert status == ExitStatus.NOT_RUNNING
-    assert err.startswith(
-        f"sipherd: cannot connect to the server at {tmp_path}/{directory}/control.sock: "
-    )
+    assert err.startswith(f"sipherd: cannot connect to the server at {tmp_path}/{directory}/control.sock: ")
 
 
 def test_table_check_reports_users_contacts_and_errors(tmp_path, capsys, monkeypatch):

@@ -22,21 +22,10 @@ CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Ex
         ([{"a": 1}, {"bb": 2.5}], ["a   bb", "1    -", "-  2.5"]),
         ([{"Expires": 7}, {"Expires": "never"}], ["Expires", "7", "never"]),
         ({"a": [[1]], "b": [[2]]}, ["a:", "    1", "b:", "    2"]),
-        (
-            {"Contacts": CONTACTS},
-            ["Contact      Expires", "sip:a@b            3", "sip:alice@b     3600"],
-        ),
+        ({"Contacts": CONTACTS}, ["Contact      Expires", "sip:a@b            3", "sip:alice@b     3600"]),
         (
             {"AORs": [{"AOR": "a", "Contacts": CONTACTS[:1]}, {"AOR": "b", "Contacts": []}]},
-            [
-                "AOR  a",
-                "Contacts:",
-                "    Contact  Expires",
-                "    sip:a@b        3",
-                "",
-                "AOR       b",
-                "Contacts  -",
-            ],
+            ["AOR  a", "Contacts:", "    Contact  Expires", "    sip:a@b        3", "", "AOR       b", "Contacts  -"],
         ),
         ([{"a": 1}, "b"], ["a  1", "b"]),
         (
@@ -61,19 +50,13 @@ def test_dump_has_one_line_per_contact():
 
 
 def test_longest_columns_are_truncated_to_fit_width():
-    assert list(format_result_lines(fit_rows_to_width(CONTACTS, 20))) == list(
-        format_result_lines(CONTACTS)
-    )
+    assert list(format_result_lines(fit_rows_to_width(CONTACTS, 20))) == list(format_result_lines(CONTACTS))
     lines = list(
-        format_result_lines(
-            fit_rows_to_width([*CONTACTS, {"Contact": "sip:b@" + 99 * "c", "Expires": 7}], 20)
-        )
+        format_result_lines(fit_rows_to_width([*CONTACTS, {"Contact": "sip:b@" + 99 * "c", "Expires": 7}], 20))
     )
     assert [len(line) for line in lines] == [20] * 4
     assert lines[2:] == ["sip:alice@b     3600", "sip:b@ccc..        7"]
-    both = list(
-        format_result_lines(fit_rows_to_width([{"Caller": 30 * "x", "Callee": 30 * "y"}], 21))
-    )
+    both = list(format_result_lines(fit_rows_to_width([{"Caller": 30 * "x", "Callee": 30 * "y"}], 21)))
     assert both[1:] == ["xxxxxxx..  yyyyyyyy.."], "truncated no more than necessary"
     three = fit_rows_to_width([dict.fromkeys("abc", "x" * 9)], 19)
     assert (three, fit_rows_to_width(three, 5)) == ([dict.fromkeys("abc", "xxx..")], three), (

@@ -53,10 +53,7 @@ def hand_over(before: ReleasedServer, /, **otherwise: Any) -> list[ChildProcessS
     os.environ[UPGRADE_STATE_FD_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))
     for fd in chain(*state.fds_to_keep_open().values()):
         os.set_inheritable(fd, True)
-    return [
-        ChildProcessSpec(role, lambda context: 0)
-        for role in {saved_child.role for saved_child in state.children}
-    ]
+    return [ChildProcessSpec(role, lambda context: 0) for role in {saved_child.role for saved_child in state.children}]
 
 
 def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, capfd):
@@ -64,9 +61,7 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
     routing = before.config.routing.model_copy(update={"script": file})
     config = before.config.model_copy(update={"routing": routing})
 
-    def trial(
-        policy: str, kinds: Callable[[list[ChildProcessSpec]], list[ChildProcessSpec]] = list
-    ) -> None:
+    def trial(policy: str, kinds: Callable[[list[ChildProcessSpec]], list[ChildProcessSpec]] = list) -> None:
         file.write_text(policy)
         os.environ[UPGRADE_DRY_RUN_ENV_VAR] = "1"
         try:
@@ -85,20 +80,13 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
     assert "is never awaited" in output("async def on_request(request): request.authorize()")
     assert "self_test" in output(REPLYING_POLICY + "def self_test(): 1 / 0")
     assert "this version has no " in output(REPLYING_POLICY, lambda kinds: kinds[1:])
-    assert "workers.none" in output(
-        REPLYING_POLICY, lambda kinds: [*kinds, ChildProcessSpec("a", "workers.none")]
-    )
+    assert "workers.none" in output(REPLYING_POLICY, lambda kinds: [*kinds, ChildProcessSpec("a", "workers.none")])
 
 
 @pytest.mark.parametrize("is_reload_pending", [False, True])
-def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
-    before, is_reload_pending, capfd
-):
+def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, is_reload_pending, capfd):
     def supervise(children: Any, resources: Any, system: RealSystemCalls) -> Any:
-        assert (
-            UPGRADE_STATE_FD_ENV_VAR in os.environ,
-            os.get_inheritable(resources.runtime_dir_lock_fd),
-        ) == (
+        assert (UPGRADE_STATE_FD_ENV_VAR in os.environ, os.get_inheritable(resources.runtime_dir_lock_fd)) == (
             False,
             False,
         )
@@ -115,12 +103,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
     def take_over() -> None:
         start.Supervisor, priority.raise_priority = supervise, lambda: steps.append("ahead")
         gc.unfreeze(), gc.disable()
-        assert (
-            start.run_supervisor(
-                before.config, hand_over(before, is_reload_pending=is_reload_pending)
-            )
-            == 7
-        )
+        assert start.run_supervisor(before.config, hand_over(before, is_reload_pending=is_reload_pending)) == 7
 
     steps: list[str] = []
     assert run(take_over) == 0
@@ -132,10 +115,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
 def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
     def become(program: str, arguments: list[str], variables: dict[str, str]) -> None:
         returned_state = upgrade_state.read_upgrade_state(variables)
-        assert (program, variables["NOTIFY_SOCKET"]) == (
-            returned_state.restored_program.command.executable,
-            manager,
-        )
+        assert (program, variables["NOTIFY_SOCKET"]) == (returned_state.restored_program.command.executable, manager)
         assert returned_state.rollback_reason.startswith(f"version {VERSION}: this version has no")
         sys.exit()
 
@@ -143,9 +123,7 @@ def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
         os.execve, os.environ["NOTIFY_SOCKET"] = become, manager
         with pytest.raises(SystemExit):
             start.run_supervisor(before.config, hand_over(before)[1:])
-        with pytest.raises(
-            SipherdError, match="no previous version to roll back to: this version has no"
-        ):
+        with pytest.raises(SipherdError, match="no previous version to roll back to: this version has no"):
             start.run_supervisor(before.config, hand_over(before, rollback_target=None)[1:])
 
     manager = str(tmp_path / "notify")
@@ -158,9 +136,7 @@ def test_rollback_uses_previous_config_regardless_of_file(before):
         hand_over(
             before,
             rollback_target=None,
-            restored_program=before.state.rollback_target.model_copy(
-                update={"config_revision": edition}
-            ),
+            restored_program=before.state.rollback_target.model_copy(update={"config_revision": edition}),
         )
         start.start_server = lambda config: config
         assert start.run(before.config.path) == before.config
@@ -173,9 +149,7 @@ def test_rollback_uses_previous_config_regardless_of_file(before):
 def test_plain_sources_require_opt_in(enabled_by, monkeypatch):
     monkeypatch.setattr(start, "is_compiled", lambda: enabled_by == "being compiled")
     monkeypatch.setattr(start, "run_supervisor", lambda config, specs: 0)
-    monkeypatch.setattr(
-        os, "environ", {PURE_PYTHON_ENV_VAR: "1"} if enabled_by == "the environment" else {}
-    )
+    monkeypatch.setattr(os, "environ", {PURE_PYTHON_ENV_VAR: "1"} if enabled_by == "the environment" else {})
     config = Config.model_validate({"workers": {"pure": enabled_by == "the file"}})
     if enabled_by == "nobody":
         with pytest.raises(SipherdError, match="compiled modules are missing"):
@@ -184,9 +158,7 @@ def test_plain_sources_require_opt_in(enabled_by, monkeypatch):
         assert start.start_server(config) == 0
 
 
-@pytest.mark.parametrize(
-    ("file", "error"), [(None, "system error"), ("/a.log", "/a.log cannot be used")]
-)
+@pytest.mark.parametrize(("file", "error"), [(None, "system error"), ("/a.log", "/a.log cannot be used")])
 def test_os_error_at_startup_gives_readable_message(config, file, error):
     def refuse(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files", file)
@@ -214,11 +186,7 @@ def test_each_exited_child_is_reaped_once_with_its_status(capfd):
         for pid in pids:
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         system.reap_children(ended)
-        assert set(ended) == {
-            ProcessExit(pids[0], 4),
-            ProcessExit(pids[1], 1),
-            ProcessExit(pids[2], None, 9),
-        }
+        assert set(ended) == {ProcessExit(pids[0], 4), ProcessExit(pids[1], 1), ProcessExit(pids[2], None, 9)}
         system.kill(pids[0], 0)  # an exited process
         system.kill(staying, signal.SIGKILL)
         os.waitpid(staying, 0)

@@ -66,9 +66,7 @@ class Nodes:
         self.opened: list[ClusterBus] = []
 
     def open(self, node: int, secret: str | None = None) -> ClusterBus:
-        bus = ClusterBus(
-            node, self.urls[node], (secret or self.secret[node]) if self.secure else None
-        )
+        bus = ClusterBus(node, self.urls[node], (secret or self.secret[node]) if self.secure else None)
         self.opened.append(bus)
         return bus
 
@@ -121,9 +119,7 @@ def received_frames(bus: ClusterBus) -> list[bytes]:
     return bus.receive(100, bus.poller.poll(0))
 
 
-def deliver(
-    one: ClusterBus, two: ClusterBus, node: int, data: bytes, channel: int = DATA_SOCKET_ID
-) -> bytes:
+def deliver(one: ClusterBus, two: ClusterBus, node: int, data: bytes, channel: int = DATA_SOCKET_ID) -> bytes:
     """Send `data` once connected, and return the first frame that the peer receives."""
     wait_for(lambda: one.send(node, channel, data), one, two)
     frames: list[bytes] = []
@@ -150,17 +146,13 @@ def test_frames_are_delivered_and_counted(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(two, one, 1, frame(2, b"")) == frame(2, b"")
     nodes.connect_all(one, 2)
-    assert one.send(2, DATA_SOCKET_ID, frame(1)), (
-        "setting the same peers again keeps the connection"
-    )
+    assert one.send(2, DATA_SOCKET_ID, frame(1)), "setting the same peers again keeps the connection"
     wait_for(lambda: received_frames(two), two)
     assert deliver(one, two, 2, frame(1, b"beat"), HEARTBEAT_SOCKET_ID) == frame(1, b"beat")
     assert one.traffic_counters["sent"] == two.traffic_counters["received"] == 3
     assert one.traffic_counters["sent_bytes"] == two.traffic_counters["received_bytes"]
     assert two.traffic_counters["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
-    assert not one.is_sending_to_any_peer_failing, (
-        "the failure from before the connection is cleared"
-    )
+    assert not one.is_sending_to_any_peer_failing, "the failure from before the connection is cleared"
     assert [one.send(node, DATA_SOCKET_ID, frame(1)) for node in (3, 2)] == [False, True]
     assert one.is_sending_to_any_peer_failing, "tracked separately for each peer"
     assert not two.traffic_counters["impostors"]
@@ -277,13 +269,9 @@ def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     wait_for(lambda: two.traffic_counters["refused_connections"], two)
     assert unknown_node.pop_peers_that_rejected_our_auth() == {1, 2}
     assert {*two.pop_rejected_client_addresses()} == {"127.0.0.3"}
-    assert (
-        unknown_node.pop_peers_that_rejected_our_auth(),
-        two.pop_rejected_client_addresses(),
-    ) == (
-        set(),
-        [],
-    ), "each rejection is reported once"
+    assert (unknown_node.pop_peers_that_rejected_our_auth(), two.pop_rejected_client_addresses()) == (set(), []), (
+        "each rejection is reported once"
+    )
     assert not unknown_node.send(2, DATA_SOCKET_ID, frame(1))
     assert received_frames(two) == []
 
@@ -293,25 +281,14 @@ def test_all_rejections_are_counted_but_few_addresses_kept(plain: Nodes) -> None
     with ExitStack() as opened:
         for _ in range(MAX_LOGGED_REJECTED_ADDRESSES + 2):
             opened.enter_context(intruder(plain, "127.0.0.3")).sendall(GREETING + READY)
-        wait_for(
-            lambda: (
-                two.traffic_counters["refused_connections"] >= MAX_LOGGED_REJECTED_ADDRESSES + 2
-            ),
-            two,
-        )
+        wait_for(lambda: two.traffic_counters["refused_connections"] >= MAX_LOGGED_REJECTED_ADDRESSES + 2, two)
     assert two.pop_rejected_client_addresses() == ["127.0.0.3"] * MAX_LOGGED_REJECTED_ADDRESSES
 
 
 def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
     one, two = nodes.open(1), nodes.open(2)
     nodes.connect_all(one, 2)
-    wait_for(
-        lambda: (
-            one.send(2, DATA_SOCKET_ID, frame(1)) or two.traffic_counters["refused_connections"]
-        ),
-        one,
-        two,
-    )
+    wait_for(lambda: one.send(2, DATA_SOCKET_ID, frame(1)) or two.traffic_counters["refused_connections"], one, two)
     nodes.connect_all(two, 1)
     one.send(2, DATA_SOCKET_ID, frame(1))
     one.reopen_failed_connections(0)
@@ -322,12 +299,7 @@ def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
 def test_abandoned_connection_is_reestablished(secured: Nodes) -> None:
     one, plain = secured.open(1), ClusterBus(2, secured.urls[2], None)
     secured.connect_all(one, 2)
-    wait_for(
-        lambda: (
-            one.send(2, DATA_SOCKET_ID, frame(1)) or plain.traffic_counters["refused_connections"]
-        ),
-        plain,
-    )
+    wait_for(lambda: one.send(2, DATA_SOCKET_ID, frame(1)) or plain.traffic_counters["refused_connections"], plain)
     plain.close()
     two = secured.open(2)
     secured.connect_all(two, 1)
@@ -370,11 +342,7 @@ def read_from(raw: socket.socket, received: bytearray) -> None:
         GREETING + READY + b"\x03" + struct.pack(">Q", 2**63 + 5),
         GREETING + READY + b"\x00\x05hello",
         GREETING + READY + b"\x01\x02hi" * 50 + b"\x00\x02hi",
-        GREETING
-        + READY
-        + b"\x02"
-        + struct.pack(">Q", bounds.MAX_CLUSTER_FRAME_BYTES + 1)
-        + b"x" * 70_000,
+        GREETING + READY + b"\x02" + struct.pack(">Q", bounds.MAX_CLUSTER_FRAME_BYTES + 1) + b"x" * 70_000,
     ],
 )
 def test_garbage_bytes_do_not_disturb_bus(plain: Nodes, data: bytes) -> None:
@@ -396,10 +364,7 @@ def test_malformed_frames_are_counted(plain: Nodes) -> None:
         received = bytearray()
         wait_for(lambda: READY_BACK in received or read_from(raw, received), two)
         raw.sendall(b"\x00\x05hello" + b"\x01\x02hi\x00\x2d" + frame(1))
-        assert (
-            wait_for(lambda: received_frames(two) or two.traffic_counters["bad_frames"] == 2, two)
-            is True
-        )
+        assert wait_for(lambda: received_frames(two) or two.traffic_counters["bad_frames"] == 2, two) is True
 
 
 def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
@@ -426,11 +391,7 @@ def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
     assert not one.send(9, DATA_SOCKET_ID, frame(1))
     assert (one.traffic_counters["dropped_frames"], one.traffic_counters["dropped_beats"]) == (2, 1)
     failing = []
-    for now in (
-        7_000,
-        7_000 + REOPEN_FAILED_CONNECTION_AFTER_MS - 1,
-        7_000 + REOPEN_FAILED_CONNECTION_AFTER_MS,
-    ):
+    for now in (7_000, 7_000 + REOPEN_FAILED_CONNECTION_AFTER_MS - 1, 7_000 + REOPEN_FAILED_CONNECTION_AFTER_MS):
         one.send(2, HEARTBEAT_SOCKET_ID, frame(1))
         one.reopen_failed_connections(now)
         failing.append(one.is_sending_to_any_peer_failing)

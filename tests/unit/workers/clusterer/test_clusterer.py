@@ -19,12 +19,7 @@ from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMI
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import ClusterFrame, decode_frame, encode_frame
 from proxy.cluster.link import ReplicationLinkState
-from proxy.cluster.messages import (
-    CallAndRateCountsMessage,
-    ClusterHeartbeat,
-    FrameKind,
-    HelloMessage,
-)
+from proxy.cluster.messages import CallAndRateCountsMessage, ClusterHeartbeat, FrameKind, HelloMessage
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -45,12 +40,7 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.history_codec import concatenate_events
 from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.script_records import SharedKeyValueStore
-from proxy.shm.table_ids import (
-    DIALOGS_TABLE_ID,
-    GATEWAY_STATES_TABLE_ID,
-    LOCATION_TABLE_ID,
-    SCRIPT_TABLES_TABLE_ID,
-)
+from proxy.shm.table_ids import DIALOGS_TABLE_ID, GATEWAY_STATES_TABLE_ID, LOCATION_TABLE_ID, SCRIPT_TABLES_TABLE_ID
 from proxy.storage.queries import decode_storage_query
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.clusterer import WALL, Clusterer, config
@@ -58,19 +48,11 @@ from tests.support.cluster.gateway_sets import SETS
 from tests.support.cluster.gateway_sets import did as call_of
 from workers.clusterer import message_relays, saved_state
 from workers.clusterer.bus import QUEUE_SIZE_BY_CHANNEL
-from workers.clusterer.gateway_quotas import (
-    UNLIMITED_QUOTA,
-    BackgroundGatewayCallCounter,
-    GatewayChannelCounters,
-)
+from workers.clusterer.gateway_quotas import UNLIMITED_QUOTA, BackgroundGatewayCallCounter, GatewayChannelCounters
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import MAX_STORED_COMMAND_RESULTS
 from workers.clusterer.process import ClustererProcess
-from workers.clusterer.report import (
-    PEER_DISCOVERY_GRACE_MS,
-    REPEATED_WARNING_INTERVAL_MS,
-    ClusterStatusReporter,
-)
+from workers.clusterer.report import PEER_DISCOVERY_GRACE_MS, REPEATED_WARNING_INTERVAL_MS, ClusterStatusReporter
 from workers.clusterer.table_adapters import (
     create_dialog_adapter,
     create_script_table_adapter,
@@ -80,16 +62,10 @@ from workers.clusterer.topology import ClusterTopology
 from workers.control.commands import CommandRegistry
 from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import CommandError
-from workers.runtime.anycast_messages import (
-    ANYCAST_BROADCAST_MESSAGE_TYPE,
-    ANYCAST_DATAGRAM_MESSAGE_TYPE,
-)
+from workers.runtime.anycast_messages import ANYCAST_BROADCAST_MESSAGE_TYPE, ANYCAST_DATAGRAM_MESSAGE_TYPE
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.replicated_data import (
-    OPENSIPS_CAPABILITY_BY_COUNTER_TYPE,
-    REPLICATED_DATA_KINDS,
-)
+from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE, REPLICATED_DATA_KINDS
 from workers.settings.storage import DialogSettings
 from workers.tables.cluster import CLUSTER_STATUS_BYTES
 
@@ -103,14 +79,7 @@ def clusterer(context: Any) -> Clusterer:
 
 @pytest.mark.parametrize(
     ("to", "reachable", "recipients"),
-    [
-        (0, (2, 3), [2, 3]),
-        (0, (3,), [3]),
-        (3, (2, 3), [3]),
-        (2, (2, 3), [2]),
-        (2, (3,), []),
-        (0x102, (2,), []),
-    ],
+    [(0, (2, 3), [2, 3]), (0, (3,), [3]), (3, (2, 3), [3]), (2, (2, 3), [2]), (2, (3,), []), (0x102, (2,), [])],
 )
 def test_rows_are_sent_once_to_each_recipient(to, reachable, recipients, clusterer):
     clusterer.set_reachable(*reachable, next_hop=reachable[0])
@@ -169,9 +138,7 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
     events.send(b"%c500" % InternalMessage.HISTORY_EVENT)
     while sent := clusterer.sent(FrameKind.HISTORY_EVENT):
         sent_counts += [int(body) for _, body in sent]
-        assert len(sent) < QUEUE_SIZE_BY_CHANNEL[DATA_SOCKET_ID] / 2, (
-            "leaves queue capacity for table changes"
-        )
+        assert len(sent) < QUEUE_SIZE_BY_CHANNEL[DATA_SOCKET_ID] / 2, "leaves queue capacity for table changes"
         assert events.has_backlog == (len(sent_counts) < 501)
         events.send_queued_events()
     assert sent_counts == [*range(501)]
@@ -180,12 +147,8 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
 def test_non_command_messages_are_forwarded_to_peers(clusterer):
     clusterer.set_reachable(2, 3)
     clusterer.commands.on_message(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + b"SIP/2.0 200 OK")
-    assert clusterer.sent(FrameKind.ANYCAST_DATAGRAM_COPY) == [
-        (node, b"SIP/2.0 200 OK") for node in (2, 3)
-    ]
-    clusterer.commands.on_message(
-        bytes((ANYCAST_DATAGRAM_MESSAGE_TYPE, 3, 0)) + b"of the second cluster"
-    )
+    assert clusterer.sent(FrameKind.ANYCAST_DATAGRAM_COPY) == [(node, b"SIP/2.0 200 OK") for node in (2, 3)]
+    clusterer.commands.on_message(bytes((ANYCAST_DATAGRAM_MESSAGE_TYPE, 3, 0)) + b"of the second cluster")
     assert clusterer.sent(FrameKind.ANYCAST_HANDOVER) == [(3, b"of the second cluster")]
     assert clusterer.run_command("reload") == ""
 
@@ -203,19 +166,13 @@ STATISTIC_BY_COUNTER = (  # counters of the bus and of each cluster, as name or 
 def test_each_counter_is_added_to_its_statistic_once(clusterer, context):
     report, sums = ClusterStatusReporter(clusterer.topology, {}), Counter[int]()
     of_clusters = [
-        (cluster.outbox.counters, STATISTIC_BY_COUNTER[1])
-        for cluster in clusterer.topology.clusters.values()
+        (cluster.outbox.counters, STATISTIC_BY_COUNTER[1]) for cluster in clusterer.topology.clusters.values()
     ]
     for now, more in enumerate((2, 0, 1)):
-        for counts, mapping in (
-            (clusterer.bus.traffic_counters, STATISTIC_BY_COUNTER[0]),
-            *of_clusters,
-        ):
+        for counts, mapping in ((clusterer.bus.traffic_counters, STATISTIC_BY_COUNTER[0]), *of_clusters):
             for number, names in enumerate((word.split("=") for word in mapping.split()), 1):
                 counts[names[0]] += more * number
-                sums[counter_ids.SHM_COLUMN_BY_COUNTER_NAME[f"sipherd:cluster_{names[-1]}"]] += (
-                    more * number
-                )
+                sums[counter_ids.SHM_COLUMN_BY_COUNTER_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
         report.tick(now, WALL)
         assert {each: context.tables.process_table.counter_total(each) for each in sums} == sums
 
@@ -226,11 +183,7 @@ def test_invalid_peer_frames_are_counted(clusterer, context):
     for kind, epoch, body in (
         (99, 5, b"of a later version"),
         (FrameKind.HELLO, 5, HelloMessage(1, 0, 0, 0, (LOCATION_TABLE_ID,)).encode()),
-        (
-            FrameKind.COUNTS,
-            4,
-            CallAndRateCountsMessage(()).encode(),
-        ),  # sent before the peer's last restart
+        (FrameKind.COUNTS, 4, CallAndRateCountsMessage(()).encode()),  # sent before the peer's last restart
     ):
         for _ in range(2):
             cluster.on_frame(encode_frame(ClusterFrame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
@@ -239,12 +192,7 @@ def test_invalid_peer_frames_are_counted(clusterer, context):
         *(counter_ids.CLUSTER_BAD_FRAMES, counter_ids.CLUSTER_UNKNOWN_FRAMES),
         *(counter_ids.CLUSTER_HANDSHAKES_REJECTED, counter_ids.CLUSTER_FRAMES_FROM_BEFORE_RESTART),
     )
-    assert [context.tables.process_table.counter_total(counter) for counter in error_counters] == [
-        1,
-        2,
-        2,
-        2,
-    ]
+    assert [context.tables.process_table.counter_total(counter) for counter in error_counters] == [1, 2, 2, 2]
 
 
 def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
@@ -278,19 +226,10 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, con
     context.eventfds_of_change_readers = [context.wakeup_fd] * 4
     context.tables.history_event_inbox = None  # no history is kept
     cluster = Clusterer(context).topology.clusters[1]
-    for kind in (
-        FrameKind.ANYCAST_DATAGRAM_COPY,
-        FrameKind.PROVISIONED_ROWS,
-        FrameKind.HISTORY_EVENT,
-    ):
-        cluster.on_frame(
-            encode_frame(ClusterFrame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL
-        )
+    for kind in (FrameKind.ANYCAST_DATAGRAM_COPY, FrameKind.PROVISIONED_ROWS, FrameKind.HISTORY_EVENT):
+        cluster.on_frame(encode_frame(ClusterFrame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
     assert cluster.outbox.counters["unknown_frames"] == (0 if is_enabled else 2)
-    query_ids = [
-        decode_storage_query(data).query_id
-        for *_, data in context.tables.storage_query_inbox.pop_batch(9)
-    ]
+    query_ids = [decode_storage_query(data).query_id for *_, data in context.tables.storage_query_inbox.pop_batch(9)]
     assert query_ids == [2] * is_enabled, "the original sender, whichever node relayed them"
 
 
@@ -328,19 +267,10 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, context):
     assert clusterer.nodes == {1: set(), 2: {2}}
     for status in (False, True):
         assert clusterer.run_command("set_status", cluster=1, node=7, status=status) == ""
-        assert [cluster.enabled for cluster in clusterer.topology.clusters.values()] == [
-            status,
-            True,
-        ]
-    pipes = {
-        "cluster": 2,
-        "capability": OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[COUNT_KIND_RATE_LIMIT],
-        "status": False,
-    }
+        assert [cluster.enabled for cluster in clusterer.topology.clusters.values()] == [status, True]
+    pipes = {"cluster": 2, "capability": OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[COUNT_KIND_RATE_LIMIT], "status": False}
     assert clusterer.run_command("set_cap_status", **pipes) == ""
-    context.tables.cluster_state.set_clusterer_instance_id(
-        clusterer.topology.saved_state.start_epoch
-    )
+    context.tables.cluster_state.set_clusterer_instance_id(clusterer.topology.saved_state.start_epoch)
     successor = Clusterer(context)
     assert successor.nodes == clusterer.nodes
     successor.commands.discard_saved_remove_node_commands()
@@ -348,9 +278,7 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, context):
     assert left == [*["set_status"] * 4, "set_cap_status"]
     assert Clusterer(context).nodes == {1: {2}, 2: {2}}, "a cleared removal is not applied again"
     context.tables.cluster_state.set_clusterer_instance_id(0)
-    assert Clusterer(context).nodes == {1: {2}, 2: {2, 3}}, (
-        "a newly started server ignores the saved commands"
-    )
+    assert Clusterer(context).nodes == {1: {2}, 2: {2, 3}}, "a newly started server ignores the saved commands"
 
 
 @pytest.mark.parametrize("tag", ["vip", "vip/1"])
@@ -366,8 +294,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, contex
         one.settings = replace(one.settings, tables=(), optional_tables=one.settings.tables)
     attributes = {"db_id": 4, "description": "office", "sip_addr": "sip:192.0.2.2"}
     clusterer.topology.nodes = [
-        node._replace(**attributes) if node.node_id == 2 else node
-        for node in clusterer.topology.nodes
+        node._replace(**attributes) if node.node_id == 2 else node for node in clusterer.topology.nodes
     ][::-1]
     off = {"cluster": 2, "node": 3, "status": False}
     assert clusterer.run_command("set_status", **off) == ""
@@ -377,10 +304,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, contex
     ):
         off = {"cluster": cluster, "capability": capability, "status": False}
         assert clusterer.run_command("set_cap_status", **off) == ""
-    assert (
-        clusterer.run_command("synchronize", table=LOCATION_TABLE_ID)
-        == "No other node can be reached"
-    )
+    assert clusterer.run_command("synchronize", table=LOCATION_TABLE_ID) == "No other node can be reached"
     clusterer.set_reachable(2)
     receiver = one.link_by_peer[2].receiver
     receiver.state, clusterer.topology.last_tick_at = ReplicationLinkState.FOLLOWING, 77
@@ -462,12 +386,7 @@ def test_epoch_increases_despite_clock_rollback_or_lost_file(context):
     for damaged in (b"[1]", nonsense % saved_state.MAX_START_EPOCH, more):
         third.file.write_bytes(damaged)
         state = saved_state.load_clusterer_state_file(context, WALL + 9)
-        assert (
-            state.start_epoch,
-            state.node_rows,
-            state.synced_clusters,
-            state.operator_commands_in_effect,
-        ) == (
+        assert (state.start_epoch, state.node_rows, state.synced_clusters, state.operator_commands_in_effect) == (
             WALL + 9,
             None,
             [],
@@ -540,19 +459,14 @@ def test_recreated_table_is_not_synced(is_same, context):
     expected = ([1] if is_same else [], before.node_rows, before.reachable_peers)
     assert (after.synced_clusters, after.node_rows, after.reachable_peers) == expected
     clusters = Clusterer(context).topology.clusters.values()
-    assert [cluster.anti_entropy.has_completed_initial_sync for cluster in clusters] == [
-        is_same,
-        False,
-    ]
+    assert [cluster.anti_entropy.has_completed_initial_sync for cluster in clusters] == [is_same, False]
 
 
 def test_node_that_lost_a_policy_table_is_not_synced(context, tmp_path):
     context.config = context.config.model_copy(update={"tables": {"notes": None}})
     results = []
     for number, seed in enumerate((5, 5, 6)):
-        context.tables.script_tables = {
-            "notes": SharedKeyValueStore.create(f"{tmp_path}/{number}", 9, seed=seed)
-        }
+        context.tables.script_tables = {"notes": SharedKeyValueStore.create(f"{tmp_path}/{number}", 9, seed=seed)}
         memory = saved_state.load_clusterer_state_file(context, WALL)
         results.append(memory.synced_clusters)
         memory.synced_clusters = [1]
@@ -568,9 +482,9 @@ def test_node_that_lost_a_policy_table_is_not_synced(context, tmp_path):
     ), "policy tables are optional, for 0.1.0 peers"
     cluster = context.config.cluster.model_copy(update={"contents": ("location",)})
     context.config = context.config.model_copy(update={"cluster": cluster})
-    assert saved_state.read_replicated_table_hash_seeds(context) == [
-        context.tables.location.hash_seed
-    ], "only the replicated tables"
+    assert saved_state.read_replicated_table_hash_seeds(context) == [context.tables.location.hash_seed], (
+        "only the replicated tables"
+    )
 
 
 def test_synced_state_is_kept_while_node_list_is_unknown(clusterer):
@@ -586,10 +500,7 @@ def test_gateway_channels_are_divided_in_one_cluster_only(context):
     context.config = context.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
     context.tables.dialog_profiles = DialogProfileTable.create(None, 16, 16)
     topology = Clusterer(context).topology
-    assert [
-        topology.clusters[cluster_id].replication.this_node_supports_gateway_quotas
-        for cluster_id in (1, 2)
-    ] == [
+    assert [topology.clusters[cluster_id].replication.this_node_supports_gateway_quotas for cluster_id in (1, 2)] == [
         True,
         False,
     ]
@@ -614,12 +525,7 @@ def test_first_gateway_reports_resized_limit_and_channel_demand(context):
         row = gateways.find_or_allocate_row(b"north", 1)
         gateways.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 1 + 20)
         gateways.increment_counter(row, OVER_CALL_LIMIT_COUNTER, refused)
-    assert [(result.max_calls, result.rejected_calls) for result in results] == [
-        (30, 0),
-        (20, 3),
-        (20, 3),
-        (20, 0),
-    ]
+    assert [(result.max_calls, result.rejected_calls) for result in results] == [(30, 0), (20, 3), (20, 3), (20, 0)]
 
 
 def test_removed_or_unlimited_gateway_rejects_no_calls(context, monkeypatch):
@@ -630,14 +536,9 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(context, monkeypatch):
     assert counters.set_quota(b"gone", 10 * COUNT_WHEN_QUOTA_IS_FULL) == 1
     # so one pass covers 950 of 1,000 members
     monkeypatch.setattr(BackgroundGatewayCallCounter, "CALLS_PER_SCAN_BATCH", 19)
-    assert counters.active_calls_by_gateway(frozenset()) is None, (
-        "usage is unknown until the scan is complete"
-    )
+    assert counters.active_calls_by_gateway(frozenset()) is None, "usage is unknown until the scan is complete"
     trunks = counters.active_calls_by_gateway(frozenset())
-    assert {name: each[:2] for name, each in trunks.items()} == {
-        b"north": (30, 0),
-        b"gone": (UNLIMITED_QUOTA, 1),
-    }
+    assert {name: each[:2] for name, each in trunks.items()} == {b"north": (30, 0), b"gone": (UNLIMITED_QUOTA, 1)}
 
 
 def test_gateway_limits_follow_last_reload(context):
@@ -646,26 +547,15 @@ def test_gateway_limits_follow_last_reload(context):
     with_resources = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
     for members in ([north, with_resources], [north]):
         groups = {"carriers": SimpleNamespace(members=members)}
-        counters._gateway_definitions = SimpleNamespace(
-            reload_if_changed=lambda sets: True, gateway_sets=groups
-        )
-        results.append(
-            {
-                name: each.max_calls
-                for name, each in counters.active_calls_by_gateway(frozenset()).items()
-            }
-        )
+        counters._gateway_definitions = SimpleNamespace(reload_if_changed=lambda sets: True, gateway_sets=groups)
+        results.append({name: each.max_calls for name, each in counters.active_calls_by_gateway(frozenset()).items()})
     assert results == [{b"north": 30, **with_resources.resource_limits}, {b"north": 30}]
 
 
 @pytest.mark.parametrize("is_full", [True, False])
 def test_gateway_channel_assignment_is_retried(is_full):
     members, north = DialogProfileTable.create(None, 16, 2), frozenset({b"north"})
-    survey, quota_key, placed = (
-        BackgroundGatewayCallCounter(members, 7),
-        gateway_quota_key(b"north"),
-        [],
-    )
+    survey, quota_key, placed = (BackgroundGatewayCallCounter(members, 7), gateway_quota_key(b"north"), [])
     survey.tick(frozenset(), frozenset(), 0.0)
     assert members.add_dialog_within_limit(GATEWAY_CALLS_PROFILE + b"\0north", call_of(1), 7, 0, 1)
     if is_full:
@@ -673,10 +563,7 @@ def test_gateway_channel_assignment_is_retried(is_full):
             members.add_dialog_within_limit(b"other\0", call_of(number), 7, 0, 1)
         free_slot = partial(members.remove_dialog_from_profile, b"other\0", call_of(2), 1)
     else:
-        stripe_at = (
-            layout.HEADER_BYTES
-            + (members.hash_profile_key(quota_key) & 255) * layout.CACHE_LINE_BYTES
-        )
+        stripe_at = layout.HEADER_BYTES + (members.hash_profile_key(quota_key) & 255) * layout.CACHE_LINE_BYTES
         members.arena.lock(stripe_at)
         free_slot = partial(members.arena.unlock, stripe_at)
     for now, action in (
@@ -704,23 +591,14 @@ def test_ended_call_releases_gateway_channel(by_another_node, context, tmp_path)
     call.profiles = [(GATEWAY_CALLS_PROFILE, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
     payload = encode_dialog(call)
     assert calls.commit(call.key, 0, payload, 2**31, 0)
-    keys = (
-        GATEWAY_CALLS_PROFILE + b"\0north",
-        gateway_quota_key(b"north"),
-        b"caller\0alice",
-        b"abroad\0",
-    )
+    keys = (GATEWAY_CALLS_PROFILE + b"\0north", gateway_quota_key(b"north"), b"caller\0alice", b"abroad\0")
     for key in keys:
-        assert members.add_dialog_within_limit(
-            key, read_dialog_id(payload), calls.hash_key(call.key), 0, 1
-        )
+        assert members.add_dialog_within_limit(key, read_dialog_id(payload), calls.hash_key(call.key), 0, 1)
     if by_another_node:
         ended = encode_dialog(replace(call, state=DialogState.DELETED))
         adapter = create_dialog_adapter(context)
         assert adapter is not None
-        assert adapter.write_merged_record(
-            call.key, calls.read_with_cas_token(call.key)[1], payload, ended
-        )
+        assert adapter.write_merged_record(call.key, calls.read_with_cas_token(call.key)[1], payload, ended)
     else:
         tracker = create_dialog_tracker(context, HybridClock())
         assert tracker is not None
@@ -731,24 +609,18 @@ def test_ended_call_releases_gateway_channel(by_another_node, context, tmp_path)
 
 
 def test_node_attributes_are_applied_to_cluster(clusterer, context):
-    assert [each.settings.is_seed_node for each in clusterer.topology.clusters.values()] == [
-        True,
-        False,
-    ]
+    assert [each.settings.is_seed_node for each in clusterer.topology.clusters.values()] == [True, False]
     nodes = [
         node._replace(priority=99 - node.node_id, is_seed_node=True, ping_retry_count=6, db_id=1)
         for node in clusterer.topology.nodes
     ]
     woken: list[bool] = []
-    topology = ClusterTopology(
-        context, clusterer.bus, clusterer.topology.saved_state, lambda: woken.append(True)
-    )
+    topology = ClusterTopology(context, clusterer.bus, clusterer.topology.saved_state, lambda: woken.append(True))
     topology.set_nodes([each for each in nodes if each.node_id != 7])
     assert (woken, [each.enabled for each in topology.clusters.values()]) == ([True], [False] * 2)
     topology.set_nodes(nodes)
     ahead = [
-        topology.record_version_clock.observe_peer_version((WALL + lead_s * 1_000) << 16, WALL)
-        for lead_s in (29, 31)
+        topology.record_version_clock.observe_peer_version((WALL + lead_s * 1_000) << 16, WALL) for lead_s in (29, 31)
     ]
     assert ahead == [True, False]
     for cluster in topology.clusters.values():
@@ -758,9 +630,7 @@ def test_node_attributes_are_applied_to_cluster(clusterer, context):
         )
         assert cluster.membership.failure_timeout_ms == 2 * context.config.cluster.silence_ms
         assert [*cluster.membership.peers] == sorted(cluster.link_by_peer, reverse=True)
-        assert cluster.settings.secret_fingerprint == make_secret_fingerprint(
-            context.secret, cluster.settings.cluster
-        )
+        assert cluster.settings.secret_fingerprint == make_secret_fingerprint(context.secret, cluster.settings.cluster)
         for node, expected in ((2, (True, False)), (7, (False, True))):
             topology.set_nodes([each._replace(enabled=each.node_id != node) for each in nodes])
             assert (cluster.enabled, 2 in cluster.link_by_peer) == expected
@@ -776,9 +646,7 @@ def test_database_row_makes_running_node_a_seed(clusterer):
         events.append(
             (
                 cluster.anti_entropy.has_completed_initial_sync,
-                ClusterHeartbeat.decode(
-                    decode_frame(cluster.drain_outbox()[0][2]).body
-                ).is_seed_node,
+                ClusterHeartbeat.decode(decode_frame(cluster.drain_outbox()[0][2]).body).is_seed_node,
             )
         )
     assert events == [(False, False), (False, False), (True, True)]
@@ -798,13 +666,7 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, context):
             assert event[1] == WALL
             context.tables.history_event_inbox.remove_peeked_message()
     lost, node_back = EventKind.NODE_LOST, EventKind.NODE_BACK
-    assert recorded == [
-        *([], [], [], []),
-        [(lost, b"node 3")],
-        [],
-        [(lost, b"node 2"), (node_back, b"node 3")],
-        [],
-    ]
+    assert recorded == [*([], [], [], []), [(lost, b"node 3")], [], [(lost, b"node 2"), (node_back, b"node 3")], []]
 
 
 def test_node_returning_right_after_start_raises_event(clusterer, context):
@@ -815,13 +677,8 @@ def test_node_returning_right_after_start_raises_event(clusterer, context):
         report = ClusterStatusReporter(clusterer.topology, {})
         clusterer.set_reachable(2, 3)
         report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
-        events = [
-            HistoryEvent.decode(each)
-            for *_, each in context.tables.history_event_inbox.pop_batch(9)
-        ]
-        assert [(event.kind, event.user) for event in events] == [
-            (EventKind.NODE_BACK, name) for name in expected
-        ]
+        events = [HistoryEvent.decode(each) for *_, each in context.tables.history_event_inbox.pop_batch(9)]
+        assert [(event.kind, event.user) for event in events] == [(EventKind.NODE_BACK, name) for name in expected]
         assert saved_state.load_clusterer_state_file(context, WALL).reachable_peers == [2, 3]
 
 
@@ -876,9 +733,7 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, context
     assert [cluster["cluster_id"] for cluster in clusters] == [1, 2]
     (second,) = commands.call("cluster_status", {"cluster_id": 2})["Clusters"]
     assert second["cluster_id"] == 2
-    for each, reported in zip(
-        clusters, commands.call("sr_list_status", ["clusterer"]), strict=True
-    ):
+    for each, reported in zip(clusters, commands.call("sr_list_status", ["clusterer"]), strict=True):
         status = {"Readiness": False, "Status": -1, "Details": each["why"]}
         assert reported == {"Name": str(each["cluster_id"]), **status}
     report.tick(0, now - 11_000)
@@ -891,8 +746,7 @@ def test_cluster_shares_only_configured_tables(context):
     context.tables = replace(context.tables, subscriptions=context.tables.location)
     tables = {kind.name: kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id}
     tables_by_content = {
-        name: [*open_replicated_table_store(context, [name]).record_codec_by_table_id]
-        for name in tables
+        name: [*open_replicated_table_store(context, [name]).record_codec_by_table_id] for name in tables
     }
     nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
     assert tables_by_content == {name: [table] for name, table in tables.items()} | nothing
@@ -900,9 +754,7 @@ def test_cluster_shares_only_configured_tables(context):
 
 def test_all_policy_tables_are_compared(context, tmp_path):
     names = ("a", "b", "c")
-    context.tables.script_tables = {
-        n: SharedKeyValueStore.create(str(tmp_path / n), 64) for n in names
-    }
+    context.tables.script_tables = {n: SharedKeyValueStore.create(str(tmp_path / n), 64) for n in names}
     expected = [b"%b\0%d" % (name.encode(), number) for name in names for number in range(9)]
     for key in expected:
         assert context.tables.script_tables[key[:1].decode()].commit(key, 0, b"record", 99, 1)
@@ -910,27 +762,15 @@ def test_all_policy_tables_are_compared(context, tmp_path):
     assert adapter is not None
     results = [key for rows in iter_batches(adapter.scan, 2) for key, _ in rows]
     assert sorted(results) == expected
-    tables = [
-        adapter.table_for_key(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")
-    ]
+    tables = [adapter.table_for_key(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")]
     assert tables == [*context.tables.script_tables.values(), None]
-    assert adapter.encode_record_for_peers(expected[0], b"record") is None, (
-        "a peer would reject the whole frame"
-    )
+    assert adapter.encode_record_for_peers(expected[0], b"record") is None, "a peer would reject the whole frame"
     remote = encode_record(ScriptTableRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
     assert adapter.write_merged_record(b"b\0key", 0, None, remote)
     assert context.tables.script_tables["b"].read(b"b\0key") == remote
-    store, cutoffs = (
-        open_replicated_table_store(context, ["location", "tables"]),
-        RecordExpiryCutoffs(7, 0, 0, 0),
-    )
+    store, cutoffs = (open_replicated_table_store(context, ["location", "tables"]), RecordExpiryCutoffs(7, 0, 0, 0))
     keys = b"c\0key", b"of others\0key"
-    assert [
-        store.merge_peer_record(SCRIPT_TABLES_TABLE_ID, key, remote, cutoffs) for key in keys
-    ] == [
-        remote,
-        None,
-    ]
+    assert [store.merge_peer_record(SCRIPT_TABLES_TABLE_ID, key, remote, cutoffs) for key in keys] == [remote, None]
     assert [store.read_record(SCRIPT_TABLES_TABLE_ID, key) for key in keys] == [remote, None]
     scanned = [key for results in iter_batches(store.scan_records, 1_000) for _, key, _ in results]
     assert scanned == [b"b\0key", b"c\0key"]
@@ -938,9 +778,7 @@ def test_all_policy_tables_are_compared(context, tmp_path):
         ({SCRIPT_TABLES_TABLE_ID}, (LOCATION_TABLE_ID,)),
         (set(), (LOCATION_TABLE_ID, SCRIPT_TABLES_TABLE_ID)),
     ):
-        store.set_tables_excluded_from_replication(
-            excluded
-        )  # while a node of an earlier version is reachable
+        store.set_tables_excluded_from_replication(excluded)  # while a node of an earlier version is reachable
         assert store.tables == included
     encoder = ChangeEncoder(AntiEntropyDigests(), store.record_codec_by_table_id, set())
     encoder.begin_change_batch(0)
@@ -955,9 +793,7 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(context):
         cluster = context.config.cluster.model_copy(update={"from_database": is_of_database})
         context.config = context.config.model_copy(update={"cluster": cluster})
         process: Any = SimpleNamespace(
-            cluster_topology=SimpleNamespace(
-                nodes="known", peer_public_keys={9: b"old"}, set_nodes=calls.append
-            ),
+            cluster_topology=SimpleNamespace(nodes="known", peer_public_keys={9: b"old"}, set_nodes=calls.append),
             command_executor=SimpleNamespace(
                 discard_saved_remove_node_commands=lambda: calls.append("removed ones are back")
             ),
@@ -982,20 +818,12 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(context):
         ("dlg_cluster_sync", [], ("synchronize", DIALOGS_TABLE_ID)),
     ],
 )
-def test_each_control_command_sends_matching_clusterer_command(
-    context, monkeypatch, command, params, order
-):
-    monkeypatch.setattr(
-        ClusterCommands,
-        "_send_to_clusterer",
-        lambda _, name, **arguments: (name, *arguments.values()),
-    )
+def test_each_control_command_sends_matching_clusterer_command(context, monkeypatch, command, params, order):
+    monkeypatch.setattr(ClusterCommands, "_send_to_clusterer", lambda _, name, **arguments: (name, *arguments.values()))
     assert CommandRegistry(context).call(command, params) == order
 
 
-@pytest.mark.parametrize(
-    ("error", "code"), [("Node not found", 404), ("It is the only one", 500), ("", 0)]
-)
+@pytest.mark.parametrize(("error", "code"), [("Node not found", 404), ("It is the only one", 500), ("", 0)])
 def test_control_command_returns_clusterer_result(context, error, code):
     def put(data: bytes) -> bool:
         results = {str(orjson.loads(data[1:])["number"]): error}
@@ -1028,21 +856,15 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     calls: list[str] = []
     sending = SimpleNamespace(is_sending_changes=True, acked_backlog_position=4)
     cluster = SimpleNamespace(
-        announce_shutdown=lambda has_stopped_routing_calls: calls.append(
-            f"leave, idle={has_stopped_routing_calls}"
-        ),
-        replication=SimpleNamespace(
-            backlog_of_local_changes=SimpleNamespace(next_change_position=5)
-        ),
+        announce_shutdown=lambda has_stopped_routing_calls: calls.append(f"leave, idle={has_stopped_routing_calls}"),
+        replication=SimpleNamespace(backlog_of_local_changes=SimpleNamespace(next_change_position=5)),
         link_by_peer={
             2: SimpleNamespace(next_hop_node_id=2, sender=sending),
             3: SimpleNamespace(
-                next_hop_node_id=0,
-                sender=SimpleNamespace(is_sending_changes=True, acked_backlog_position=0),
+                next_hop_node_id=0, sender=SimpleNamespace(is_sending_changes=True, acked_backlog_position=0)
             ),
             4: SimpleNamespace(
-                next_hop_node_id=4,
-                sender=SimpleNamespace(is_sending_changes=False, acked_backlog_position=0),
+                next_hop_node_id=4, sender=SimpleNamespace(is_sending_changes=False, acked_backlog_position=0)
             ),
         },
     )

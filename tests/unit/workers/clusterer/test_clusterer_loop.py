@@ -27,11 +27,7 @@ from proxy.registrar.edit import LocationEditor
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import DialogProfileTable
-from proxy.shm.table_ids import (
-    CHANGE_LOG_READER_ID_FOR_CLUSTER,
-    CHANGE_LOG_READER_ID_FOR_STORAGE,
-    LOCATION_TABLE_ID,
-)
+from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_CLUSTER, CHANGE_LOG_READER_ID_FOR_STORAGE, LOCATION_TABLE_ID
 from proxy.storage.queries import (
     QueryKind,
     QueryResultPart,
@@ -113,11 +109,7 @@ class World:
         self.log_lines: list[str] = []
         self.last_state = ""
         self.inbox: list[bytes] = []
-        self.poller, self.traffic_counters, self.is_sending_to_any_peer_failing = (
-            self,
-            Counter[str](),
-            False,
-        )
+        self.poller, self.traffic_counters, self.is_sending_to_any_peer_failing = (self, Counter[str](), False)
         self._epoll = select.epoll()
         self.unregister = self._epoll.unregister
         self.call_counts = Counter[str]()
@@ -167,17 +159,11 @@ class World:
         """Record the clusterer's externally visible state if it has changed."""
         tables, tags = self.context.tables, self.peer.sharing_tags
         page = orjson.loads(tables.cluster_status.read())
-        active = [
-            tag
-            for tag in tags.names
-            if tables.cluster_state.is_sharing_tag_active_here(tag.encode())
-        ]
+        active = [tag for tag in tags.names if tables.cluster_state.is_sharing_tag_active_here(tag.encode())]
         holders = [tags.get(tag).active_node for tag in tags.names]
         bad = tables.process_table.counter_total(CLUSTER_BAD_FRAMES)
         reason = page["clusters"][0]["status"]["why"].partition(":")[0]
-        state = (
-            f"{reason}, {page['answers']}, bad frames {bad}, active for {active}, node 2: {holders}"
-        )
+        state = f"{reason}, {page['answers']}, bad frames {bad}, active for {active}, node 2: {holders}"
         if state != self.last_state:
             self.last_state = state
             self.log_lines.append(f"{self.now} {state}")
@@ -208,13 +194,9 @@ def world(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iter
     world, addresses = World(context), Addresses()
     world.addresses = addresses
     world.end_naps = []
-    naps = SimpleNamespace(
-        register=world.end_naps.append, poll=lambda wait_ms: world.poll(wait_ms, is_nap=True)
-    )
+    naps = SimpleNamespace(register=world.end_naps.append, poll=lambda wait_ms: world.poll(wait_ms, is_nap=True))
     clock = SimpleNamespace(thread_time_ns=int, monotonic=lambda: world.now / 1_000)
-    monkeypatch.setattr(
-        ChildProcessContext, "heartbeat", lambda _: world.call_counts.update(["heartbeat"])
-    )
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: world.call_counts.update(["heartbeat"]))
     monkeypatch.setattr(module, "ClusterBus", lambda *_: world)
     monkeypatch.setattr(module, "ZmqEpollPoller", lambda: naps)
     monkeypatch.setattr(module, "monotonic_ms", lambda: world.now)
@@ -320,9 +302,7 @@ def schedule_timeline_steps(world, context) -> None:
         for user in users:
             one = binding.Binding(b"sip:b@h", b"c", 1)
             one.replication_version, one.origin_node = (WALL + world.now) << 16, 2
-            world.store.commit(
-                LOCATION_TABLE_ID, b"%d@example.org" % user, binding.encode_bindings([one]), "edge"
-            )
+            world.store.commit(LOCATION_TABLE_ID, b"%d@example.org" % user, binding.encode_bindings([one]), "edge")
 
     order = command_message("activate", tag="vip")
     world.steps.extend(
@@ -364,9 +344,7 @@ def test_clusterer_follows_expected_timeline(world, context, lines):
     world.log_lines.append(", ".join(f"{name} {n}" for name, n in world.call_counts.items()))
     assert "\n".join(world.log_lines) == TIMELINE.strip()
     ((*_, query),) = context.tables.storage_query_inbox.pop_batch(9)
-    expected = StorageQuery(
-        QueryKind.PROVISIONING_SYNC_FROM_PEER, CLUSTERER_PSEUDO_WORKER_INDEX, 2, [b"more"]
-    )
+    expected = StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, CLUSTERER_PSEUDO_WORKER_INDEX, 2, [b"more"])
     assert decode_storage_query(query) == expected
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
 
@@ -382,17 +360,9 @@ def test_secure_clusterer_startup(of_database, world, context, lines, tmp_path):
     memory.write(), context.tables.cluster_state.set_clusterer_instance_id(memory.start_epoch)
     world.now, process = 9_000, ClustererProcess(context)
     process.run_iteration(())
-    assert [cluster.link_by_peer for cluster in process.clusters_by_id.values()] == [{}] * (
-        not of_database
-    )
-    query_kinds = [
-        decode_storage_query(data).kind
-        for *_, data in context.tables.storage_query_inbox.pop_batch(9)
-    ]
-    assert (query_kinds, process.next_tick_at > world.now) == (
-        [QueryKind.READ_CLUSTER_NODES] * of_database,
-        True,
-    )
+    assert [cluster.link_by_peer for cluster in process.clusters_by_id.values()] == [{}] * (not of_database)
+    query_kinds = [decode_storage_query(data).kind for *_, data in context.tables.storage_query_inbox.pop_batch(9)]
+    assert (query_kinds, process.next_tick_at > world.now) == ([QueryKind.READ_CLUSTER_NODES] * of_database, True)
     assert "not authenticated" not in "".join(lines)
     for update in (
         lambda: process.command_executor.publish_command_result(5),
@@ -414,8 +384,7 @@ def nodes_in_the_database(context: ChildProcessContext, *nodes: int) -> None:
     with_cluster(context, from_database=True)
     memory = load_clusterer_state_file(context, WALL)
     memory.node_rows = [
-        [f"{n}", f"{CLUSTER}", f"{n}", f"bin:127.0.0.{n}:5555", "1", "3", "50", None, None, None]
-        for n in nodes
+        [f"{n}", f"{CLUSTER}", f"{n}", f"bin:127.0.0.{n}:5555", "1", "3", "50", None, None, None] for n in nodes
     ]
     memory.write()
 
@@ -429,10 +398,7 @@ def test_tag_survives_clusterer_restart_with_nodes_from_database(world, context)
     world.join(process.clusters_by_id[CLUSTER])
     world.now, world.inbox = 1, [ROWS_RESPONSE]
     process.run_iteration(())
-    assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) == (
-        epoch,
-        True,
-    )
+    assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) == (epoch, True)
 
 
 def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, context):
@@ -442,10 +408,7 @@ def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, context):
     commit = context.reload_prepare_callback(context)
     process.run_iteration(())
     commit()
-    assert (
-        [*process.clusters_by_id[CLUSTER].link_by_peer],
-        process.cluster_topology.peer_public_keys,
-    ) == (
+    assert ([*process.clusters_by_id[CLUSTER].link_by_peer], process.cluster_topology.peer_public_keys) == (
         [2],
         {2: "x" * 40},
     )
@@ -469,15 +432,11 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, context):
         context.clusterer_mailbox.put(command_message("set_cap_status", **arguments))
         process.run_iteration(())
     world.now, counts = 1_000, process.clusters_by_id[CLUSTER].profile_and_rate_limit_counts
-    counts.on_counts_from_peer(
-        2, 1, 1, [(COUNT_KIND_DIALOG_PROFILE, GATEWAY_CALLS_PROFILE + b"\0north", 3)], world.now
-    )
+    counts.on_counts_from_peer(2, 1, 1, [(COUNT_KIND_DIALOG_PROFILE, GATEWAY_CALLS_PROFILE + b"\0north", 3)], world.now)
     process.run_iteration(())
     assert counts.local_counts == {(COUNT_KIND_DIALOG_PROFILE, b"trunk\0a"): 1}
     sizes = [
-        context.tables.dialog_profiles.member_count(
-            GATEWAY_CALLS_PROFILE + b"\0north", WALL // 1_000 + s
-        )
+        context.tables.dialog_profiles.member_count(GATEWAY_CALLS_PROFILE + b"\0north", WALL // 1_000 + s)
         for s in (10, 12)
     ]
     assert sizes == [3, 0], "node 2's count is valid for ten seconds"
@@ -489,17 +448,10 @@ def test_reload_command_completes_once_nodes_are_loaded(world, context):
     assert process.prepare_poll_timeout_ms() == 0
     context.clusterer_mailbox.put(command_message("reload"))
     process.run_iteration(())
-    assert (
-        process.command_executor.error_by_command_id,
-        process.prepare_poll_timeout_ms(),
-    ) == ({}, 0)
+    assert (process.command_executor.error_by_command_id, process.prepare_poll_timeout_ms()) == ({}, 0)
     ((*_, query),) = context.tables.storage_query_inbox.pop_batch(9)
-    part = QueryResultPart(
-        decode_storage_query(query).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
-    )
-    context.clusterer_mailbox.put(
-        bytes((InternalMessage.STORAGE_RESULT,)) + encode_query_result_chunk(part)
-    )
+    part = QueryResultPart(decode_storage_query(query).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)])
+    context.clusterer_mailbox.put(bytes((InternalMessage.STORAGE_RESULT,)) + encode_query_result_chunk(part))
     process.run_iteration(())
     assert orjson.loads(context.tables.cluster_status.read())["answers"] == {"5": ""}
     assert [node.node_id for node in process.cluster_topology.nodes] == [2, 7]
@@ -522,11 +474,7 @@ def test_supervisor_exit_replicates_last_changes_and_stops(world, context, lines
     last_lines = world.log_lines[-6:]
     before, after = (int(line.split()[-2]) for line in last_lines[:2])
     assert after == before + 1, "a reload is applied at once"
-    assert last_lines[3:] == [
-        "1565 node 7: DATA 1",
-        "1566 node 2: ACK 1 whole",
-        "1566 node 7: BYE idle",
-    ]
+    assert last_lines[3:] == ["1565 node 7: DATA 1", "1566 node 2: ACK 1 whole", "1566 node 7: BYE idle"]
     assert orjson.loads(context.tables.cluster_status.read())["at"] == WALL + 1_566
 
 
@@ -537,9 +485,7 @@ class Paced:
     """Clusterer at t = 1 s with two clusters whose next tick times are set by the test."""
 
     def __init__(self, world: World) -> None:
-        second_cluster = ClusterMembershipSettings.model_validate(
-            {"id": 2, "peers": {2: "tcp://127.0.0.2"}}
-        )
+        second_cluster = ClusterMembershipSettings.model_validate({"id": 2, "peers": {2: "tcp://127.0.0.2"}})
         with_cluster(world.context, further=(second_cluster,))
         self.world, world.now = world, 1_000
         self.process = ClustererProcess(world.context)
@@ -549,9 +495,7 @@ class Paced:
         for number, cluster in self.process.clusters_by_id.items():
             cluster.is_idle = True
             cluster.next_deadline = lambda number=number: self.next_tick_at[number]
-            cluster.tick = lambda now, _, due=cluster.next_deadline: (
-                self.tick_times.append(now) or due()
-            )
+            cluster.tick = lambda now, _, due=cluster.next_deadline: self.tick_times.append(now) or due()
         self.run_iteration()
 
     def run_iteration(self, *ready: int, frames: int = 0) -> tuple[list[int], int]:
@@ -586,9 +530,9 @@ def test_sleeps_until_earliest_cluster_tick(paced, next_ticks, pipes, wait):
         2, 1, 1, [(COUNT_KIND_RATE_LIMIT, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
     assert paced.run_iteration(paced.process.table_change_ring_eventfd) == ([1_000], wait)
-    assert paced.process.table_change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_CLUSTER) == (
-        wait > 1
-    ), "workers need to wake the reader only if it sleeps"
+    assert paced.process.table_change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_CLUSTER) == (wait > 1), (
+        "workers need to wake the reader only if it sleeps"
+    )
 
 
 @pytest.mark.parametrize("by_frames", [False, True])
@@ -616,9 +560,7 @@ def test_unread_change_waits_only_for_next_tick(paced):
     for process.replication_loop_pacer.next_tick_at in (990, 1_001):
         process.next_tick_at = 9_000
         waits.append((process.prepare_poll_timeout_ms(), process.next_tick_at))
-        process.replicated_table_stores[0].encode_unread_changes(
-            9, 0, paced.clusters[0].replication.change_encoder
-        )
+        process.replicated_table_stores[0].encode_unread_changes(9, 0, paced.clusters[0].replication.change_encoder)
     assert waits == [(0, 990), (1, 1_001)]
 
 
@@ -663,17 +605,13 @@ def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
         ("", 299_999, False, 0, ["wait 0"]),
     ],
 )
-def test_yields_cpu_after_heavy_work(
-    paced, world, work, used_ns, is_waited_for, next_ticks, expected
-):
+def test_yields_cpu_after_heavy_work(paced, world, work, used_ns, is_waited_for, next_ticks, expected):
     process = paced.process
     process.next_tick_at, module.time.thread_time_ns = next_ticks, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
         cluster.outbox.counters[work] = module.MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
-    world.poll = lambda ms, is_nap=False: paced.actions.append(
-        f"{'nap' if is_nap else 'wait'} {ms}"
-    )
+    world.poll = lambda ms, is_nap=False: paced.actions.append(f"{'nap' if is_nap else 'wait'} {ms}")
     process._wait_for_work()
     assert (paced.actions, process.is_idle) == (expected, not work)
 

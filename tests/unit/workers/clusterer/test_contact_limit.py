@@ -48,6 +48,4 @@ def test_both_nodes_keep_the_newest_contacts(context, first, second, expected, i
         stored = decode_bindings(context.tables.location.read(AOR))
         live = sorted(binding.contact for binding in stored if binding.is_live(now))
         assert live == [b"sip:%d@192.0.2.1" % age for age in expected]
-    assert store.has_read_all_changes == (len(expected) == len(first + second)), (
-        "a removal must be replicated"
-    )
+    assert store.has_read_all_changes == (len(expected) == len(first + second)), "a removal must be replicated"

@@ -53,9 +53,7 @@ class Site:
         self.pair = pair
         declared = {"profiles": ["trunk"], "profiles_no_value": ["all"]}
         dialog = {"enabled": True, **declared, "sharing_tag": sites.sharing_tag}
-        self.config = Config.model_validate(
-            {"node": {"id": number}, "cluster": cluster, "dialog": dialog}
-        )
+        self.config = Config.model_validate({"node": {"id": number}, "cluster": cluster, "dialog": dialog})
         self.start()
 
     def start(self) -> None:
@@ -73,8 +71,7 @@ class Site:
             clusters[9] = cast(
                 "object",
                 SimpleNamespace(  # type: ignore[assignment]
-                    link_by_peer=dict.fromkeys(self.pair),
-                    profile_and_rate_limit_counts=self.sites.silent,
+                    link_by_peer=dict.fromkeys(self.pair), profile_and_rate_limit_counts=self.sites.silent
                 ),
             )
         self.counts = CallAndRateCountReplicator(cast(ChildProcessContext, context), clusters)
@@ -95,25 +92,18 @@ class Site:
         self.dialogs.commit(record.key, 0, payload, 2**31, 0)
         did = payload[16:32]
         now_s = (WALL + self.sites.trio.now) // 1000
-        assert self.profiles.add_dialog_within_limit(
-            key, did, self.dialogs.hash_key(record.key), 0, now_s
-        )
+        assert self.profiles.add_dialog_within_limit(key, did, self.dialogs.hash_key(record.key), 0, now_s)
         return did
 
     def hang_up(self, did: bytes, key: bytes = KEY) -> None:
-        assert self.profiles.remove_dialog_from_profile(
-            key, did, (WALL + self.sites.trio.now) // 1000
-        )
+        assert self.profiles.remove_dialog_from_profile(key, did, (WALL + self.sites.trio.now) // 1000)
 
     def size(self, key: bytes = KEY) -> int:
         return self.profiles.member_count(key, (WALL + self.sites.trio.now) // 1000)
 
     def passing(self, algorithm: int, limit: int, offered: int, name: bytes = b"p") -> int:
         now = self.sites.trio.now
-        return sum(
-            self.pipes.check_request(name, limit, algorithm, now) == REQUEST_ADMITTED
-            for _ in range(offered)
-        )
+        return sum(self.pipes.check_request(name, limit, algorithm, now) == REQUEST_ADMITTED for _ in range(offered))
 
 
 class Sites:
@@ -128,14 +118,9 @@ class Sites:
     ) -> None:
         self.trio = ManualCluster(nodes)
         self.sharing_tag = sharing_tag
-        self.silent = SimpleNamespace(
-            drain_peer_count_updates=lambda limit, now: [], peer_count_ttl_ms=10_000
-        )
+        self.silent = SimpleNamespace(drain_peer_count_updates=lambda limit, now: [], peer_count_ttl_ms=10_000)
         pair_of = {each: [one for one in pair if one != each] for pair in pairs for each in pair}
-        self.nodes = [
-            Site(number, self, list(contents), pair_of.get(number, []))
-            for number in self.trio.numbers
-        ]
+        self.nodes = [Site(number, self, list(contents), pair_of.get(number, [])) for number in self.trio.numbers]
         self.dead: set[int] = set()
         self.run(3_000)
 
@@ -188,9 +173,7 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     assert sites.sizes() == [5, 5, 5]
     assert sites.sizes(b"trunk\0any\0value") == [1, 1, 1]
     assert sites.sizes(b"all\0") == sites.sizes(GATEWAY_CALLS_PROFILE + b"\0north") == [1, 1, 1]
-    assert sites.trio.clusters[3].profile_and_rate_limit_counts.local_counts == {
-        (COUNT_KIND_DIALOG_PROFILE, KEY): 1
-    }
+    assert sites.trio.clusters[3].profile_and_rate_limit_counts.local_counts == {(COUNT_KIND_DIALOG_PROFILE, KEY): 1}
 
 
 def test_profile_limit_is_cluster_wide_except_for_updates_in_flight():
@@ -300,34 +283,22 @@ def test_peer_counts_leave_capacity_for_local_values():
     _one, two = sites.nodes
     cluster = sites.trio.clusters[1]
     for number in range(3_000):
-        cluster.profile_and_rate_limit_counts.set_local_count(
-            COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1
-        )
+        cluster.profile_and_rate_limit_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1)
     sites.run(4_000)
     values = two.profiles.dialog_counts_by_key_prefix(b"trunk", WALL // 1000)
-    assert (
-        0.65 * two.profiles.profile_entry_capacity
-        < len(values)
-        <= 1 + 0.7 * two.profiles.profile_entry_capacity
-    )
-    assert two.slots.counter_total(counter_ids.LIMIT_COUNTS_FROM_PEERS_DROPPED) >= 3_000 - len(
-        values
-    )
-    cluster.profile_and_rate_limit_counts.set_local_count(
-        COUNT_KIND_DIALOG_PROFILE, values[0][0], 7
-    )
+    assert 0.65 * two.profiles.profile_entry_capacity < len(values) <= 1 + 0.7 * two.profiles.profile_entry_capacity
+    assert two.slots.counter_total(counter_ids.LIMIT_COUNTS_FROM_PEERS_DROPPED) >= 3_000 - len(values)
+    cluster.profile_and_rate_limit_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, values[0][0], 7)
     sites.run(500)
-    assert (values[0][0], 0, 7) in two.profiles.dialog_counts_by_key_prefix(
-        b"trunk", WALL // 1000
-    ), "an existing value is still updated"
+    assert (values[0][0], 0, 7) in two.profiles.dialog_counts_by_key_prefix(b"trunk", WALL // 1000), (
+        "an existing value is still updated"
+    )
     two.call(1)
     assert two.size() == 1
     for key, *_ in values:
         cluster.profile_and_rate_limit_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, key, 0)
     sites.run(400)
-    cluster.profile_and_rate_limit_counts.set_local_count(
-        COUNT_KIND_DIALOG_PROFILE, b"trunk\0new", 1
-    )
+    cluster.profile_and_rate_limit_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk\0new", 1)
     sites.run(400)
     assert two.size(b"trunk\0new") == 1, "capacity is free again"
 
@@ -336,16 +307,11 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
     sites = Sites()
     one, two = sites.nodes
     did = one.call(1)
-    stripe_at = (
-        layout.HEADER_BYTES + (two.profiles.hash_profile_key(KEY) & 255) * layout.CACHE_LINE_BYTES
-    )
+    stripe_at = layout.HEADER_BYTES + (two.profiles.hash_profile_key(KEY) & 255) * layout.CACHE_LINE_BYTES
     two.profiles.arena.lock(stripe_at)
     sites.run(600)
     two.profiles.arena.unlock(stripe_at)
-    assert (two.size(), two.slots.counter_total(counter_ids.LIMIT_COUNTS_FROM_PEERS_DROPPED)) == (
-        0,
-        1,
-    )
+    assert (two.size(), two.slots.counter_total(counter_ids.LIMIT_COUNTS_FROM_PEERS_DROPPED)) == (0, 1)
     sites.run(5_000)
     assert two.size() == 1
     two.profiles.arena.lock(stripe_at)
@@ -360,9 +326,7 @@ def test_large_update_is_applied_in_batches(monkeypatch):
     sites = Sites(3, pairs=((1, 3),))
     monkeypatch.setattr("workers.clusterer.counts.COUNTS_FROM_PEERS_PER_BATCH", 2)
     counts = [(COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
-    sites.trio.clusters[1].profile_and_rate_limit_counts.on_counts_from_peer(
-        2, 1, 99, counts, sites.trio.now
-    )
+    sites.trio.clusters[1].profile_and_rate_limit_counts.on_counts_from_peer(2, 1, 99, counts, sites.trio.now)
     one = sites.nodes[0]
     for more, sizes in ((True, [1, 1, 0]), (False, [1, 1, 1])):
         assert one.counts.apply_counts_from_peers(sites.trio.now, sites.trio.wall(1)) == more
@@ -419,19 +383,13 @@ def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
     one.page.set_sharing_tag_state(b"vip", 1, is_active=True)
     two.page.set_sharing_tag_state(b"other", 1, is_active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
-        (COUNT_KIND_DIALOG_PROFILE, KEY): 4
-    }
-    assert sites.trio.clusters[2].profile_and_rate_limit_counts.local_counts == {
-        (COUNT_KIND_DIALOG_PROFILE, KEY): 2
-    }
+    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {(COUNT_KIND_DIALOG_PROFILE, KEY): 4}
+    assert sites.trio.clusters[2].profile_and_rate_limit_counts.local_counts == {(COUNT_KIND_DIALOG_PROFILE, KEY): 2}
     assert sites.sizes() == [6, 6, 6]
     two.page.set_sharing_tag_state(b"other", 2, is_active=False)
     one.page.set_sharing_tag_state(b"other", 2, is_active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
-        (COUNT_KIND_DIALOG_PROFILE, KEY): 6
-    }
+    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {(COUNT_KIND_DIALOG_PROFILE, KEY): 6}
     assert sites.sizes() == [6, 6, 6]
     for active, calls in ((False, 4), (True, 6)):  # and all that once more
         one.page.set_sharing_tag_state(b"other", 3, is_active=active)
@@ -451,9 +409,7 @@ def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
     assert one.profiles.add_dialog_within_limit(KEY, b"a call that went", 5, 0, 1)
     one.page.set_sharing_tag_state(b"vip", 1, is_active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
-        (COUNT_KIND_DIALOG_PROFILE, KEY): 2
-    }
+    assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {(COUNT_KIND_DIALOG_PROFILE, KEY): 2}
 
 
 def test_without_tags_each_node_reports_calls_it_owns():
@@ -502,9 +458,7 @@ def test_concurrent_nodes_exceed_rate_only_by_updates_in_flight():
     for start in range(0, 30_000, 500):
         first = times[0] + start
         worst = max(worst, sum(first <= at < first + window_ms - 200 for at in times))
-    unknown = (
-        2 * ((ITERATION_MS + step_ms) // step_ms) * 2
-    )  # admitted before the peer's update arrives
+    unknown = 2 * ((ITERATION_MS + step_ms) // step_ms) * 2  # admitted before the peer's update arrives
     assert limit <= worst <= limit + unknown
 
 
@@ -514,16 +468,13 @@ def test_pipe_learns_peer_counts_within_one_update_interval(is_new):
     one, two, three = sites.nodes
     if not is_new:
         two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 1), sites.run(200)
-    assert (
-        one.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 5),
-        three.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 3),
-    ) == (5, 3)
+    assert (one.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 5), three.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 3)) == (
+        5,
+        3,
+    )
     sites.run(3_000)
     if is_new:
-        assert (two.pipes.limiter_count, two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 1)) == (
-            0,
-            1,
-        )
+        assert (two.pipes.limiter_count, two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 1)) == (0, 1)
         sites.run(200)
     assert two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 10) == 1
 

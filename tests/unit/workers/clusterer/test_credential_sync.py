@@ -11,10 +11,7 @@ from proxy.features.auth.user_queries import subscriber_cache_key
 from tests.support.cluster.clusterer import WALL, Clusterer, config  # noqa: F401
 from workers.clusterer import credential_sync
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
-from workers.runtime.anycast_messages import (
-    ANYCAST_BROADCAST_MESSAGE_TYPE,
-    ANYCAST_DATAGRAM_MESSAGE_TYPE,
-)
+from workers.runtime.anycast_messages import ANYCAST_BROADCAST_MESSAGE_TYPE, ANYCAST_DATAGRAM_MESSAGE_TYPE
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import CacheInvalidationRequest, subscriber_cache_keys
 from workers.settings.sections import Config
@@ -34,17 +31,13 @@ class Node(Clusterer):
             self.sync._register_handlers(cluster)
 
     def receive(self, kind: FrameKind, body: bytes) -> None:
-        self.topology.clusters[1].on_frame(
-            encode_frame(ClusterFrame(kind, 1, 2, 7, 5, 1, body)), 0, WALL
-        )
+        self.topology.clusters[1].on_frame(encode_frame(ClusterFrame(kind, 1, 2, 7, 5, 1, body)), 0, WALL)
 
 
 @pytest.fixture
 def applied(monkeypatch):
     drops: list[CacheInvalidationRequest] = []
-    monkeypatch.setattr(
-        credential_sync, "apply_credential_invalidation", lambda _, drop: drops.append(drop)
-    )
+    monkeypatch.setattr(credential_sync, "apply_credential_invalidation", lambda _, drop: drops.append(drop))
     return drops
 
 
@@ -72,16 +65,7 @@ def test_retransmission_is_acknowledged_but_not_applied_again(context, applied):
 
 
 @pytest.mark.parametrize(
-    "body",
-    [
-        b"",
-        b"\xff",
-        b"{}",
-        b'["a"]',
-        b'[1,"r",true,1]',
-        b'["a","r",true,-1]',
-        b'["a","r",true,1e30]',
-    ],
+    "body", [b"", b"\xff", b"{}", b'["a"]', b'[1,"r",true,1]', b'["a","r",true,-1]', b'["a","r",true,1e30]']
 )
 def test_malformed_drop_is_counted(context, applied, body):
     node = Node(context)

@@ -17,17 +17,8 @@ from proxy.storage.queries import (
     encode_query_result_chunk,
 )
 from tests.support.cluster.node_rows import row
-from workers.clusterer.database_nodes import (
-    NODE_LIST_POLL_INTERVAL_MS,
-    QUERY_TIMEOUT_MS,
-    NodeListLoader,
-)
-from workers.clusterer.nodes import (
-    DB_ID_OF_NODE_NOT_IN_TABLE,
-    ClusterNode,
-    node_failure_timeout_ms,
-    parse_node_rows,
-)
+from workers.clusterer.database_nodes import NODE_LIST_POLL_INTERVAL_MS, QUERY_TIMEOUT_MS, NodeListLoader
+from workers.clusterer.nodes import DB_ID_OF_NODE_NOT_IN_TABLE, ClusterNode, node_failure_timeout_ms, parse_node_rows
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import IpcMailbox
 from workers.settings.value_types import Endpoint
@@ -39,17 +30,11 @@ class Table:
     def __init__(self) -> None:
         self.queries = IpcMailbox.open(4096)
         self.logged: list[tuple[str, object]] = []
-        log = SimpleNamespace(
-            error=lambda event, **arguments: self.logged.append((event, arguments))
-        )
-        config = SimpleNamespace(
-            cluster=SimpleNamespace(from_database=True), node=SimpleNamespace(id=1)
-        )
+        log = SimpleNamespace(error=lambda event, **arguments: self.logged.append((event, arguments)))
+        config = SimpleNamespace(cluster=SimpleNamespace(from_database=True), node=SimpleNamespace(id=1))
         tables = SimpleNamespace(storage_query_inbox=self.queries.inbox)
         fds = {CHANGE_LOG_READER_ID_FOR_STORAGE: self.queries.eventfd}
-        context = SimpleNamespace(
-            config=config, tables=tables, eventfds_of_change_readers=fds, log=log
-        )
+        context = SimpleNamespace(config=config, tables=tables, eventfds_of_change_readers=fds, log=log)
         self.calls: list[str] = []
         memory = SimpleNamespace(node_rows=None, write=lambda: self.calls.append("write"))
         self.node_lists: list[list[ClusterNode]] = []
@@ -57,9 +42,7 @@ class Table:
             process_context=context, saved_state=memory, clusters=[1], set_nodes=self.on_nodes
         )
         self.topology = topology
-        topology.find_node = lambda _, node: next(
-            (e for e in self.node_lists[-1] if e.node_id == node), None
-        )
+        topology.find_node = lambda _, node: next((e for e in self.node_lists[-1] if e.node_id == node), None)
         self.results: list[tuple[int, str]] = []
         commands: Any = SimpleNamespace(
             replay_saved_commands=lambda: self.calls.append("resume"),
@@ -81,9 +64,7 @@ class Table:
             number = decode_storage_query(query).query_id
             part = encode_query_result_chunk(QueryResultPart(number, status, False, list(rows)))
             assert self.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
-        return [
-            cluster_node.node_id for cluster_node in self.node_lists[-1] if cluster_node.enabled
-        ]
+        return [cluster_node.node_id for cluster_node in self.node_lists[-1] if cluster_node.enabled]
 
 
 @pytest.fixture
@@ -121,9 +102,7 @@ def test_node_commands_survive_table_changes(table):
     assert table.calls == []
     table.nodes = NodeListLoader(table.topology, table.nodes._command_executor)
     table.nodes.tick(table.now)
-    assert table.calls == ["set nodes", "resume"], (
-        "the saved node list applies until the database responds"
-    )
+    assert table.calls == ["set nodes", "resume"], "the saved node list applies until the database responds"
     assert [node.node_id for node in table.node_lists[-1]] == [1, 2]
 
 
@@ -143,28 +122,17 @@ def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
     query_batches = []
     for wait_ms in (0, QUERY_TIMEOUT_MS - 1, QUERY_TIMEOUT_MS):  # the first query is lost
         table.nodes.tick(NODE_LIST_POLL_INTERVAL_MS + wait_ms)
-        query_batches.append(
-            [decode_storage_query(message).query_id for message in table.queries.pop_messages(9)]
-        )
+        query_batches.append([decode_storage_query(message).query_id for message in table.queries.pop_messages(9)])
     assert [len(query) for query in query_batches] == [1, 0, 1]
-    assert query_batches[0] != query_batches[2], (
-        "a new query ID, because the first result may still arrive"
-    )
-    assert table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,))), (
-        "a malformed result is consumed too"
-    )
+    assert query_batches[0] != query_batches[2], "a new query ID, because the first result may still arrive"
+    assert table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,))), "a malformed result is consumed too"
     for rows, more in (([row(1)], True), ([row(2), row(3)], False)):
         assert table.node_lists == []
-        part = encode_query_result_chunk(
-            QueryResultPart(query_batches[-1][0], QueryStatus.ANSWERED, more, rows)
-        )
+        part = encode_query_result_chunk(QueryResultPart(query_batches[-1][0], QueryStatus.ANSWERED, more, rows))
         table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
     table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)  # a duplicate
     assert [[node.node_id for node in nodes] for nodes in table.node_lists] == [[1, 2, 3]]
-    for now, queries in (
-        (2 * NODE_LIST_POLL_INTERVAL_MS - 1, 0),
-        (2 * NODE_LIST_POLL_INTERVAL_MS, 1),
-    ):
+    for now, queries in ((2 * NODE_LIST_POLL_INTERVAL_MS - 1, 0), (2 * NODE_LIST_POLL_INTERVAL_MS, 1)):
         table.nodes.tick(now)
         assert len(table.queries.pop_messages(9)) == queries
 
@@ -218,34 +186,21 @@ def test_every_column_of_node_row_is_used():
     empty = ["5", "2", "4", "bin:10.0.0.3:5555", "1", "3", "50", None, None, None]
     other = ClusterNode(2, 4, url, db_id=5)
     assert parse_node_rows([ROW, empty]) == ([node, other], [])
-    assert parse_node_rows([ROW, ["4", "1", *ROW[2:]]])[0] == [
-        node,
-        node._replace(cluster_id=1),
-    ]
+    assert parse_node_rows([ROW, ["4", "1", *ROW[2:]]])[0] == [node, node._replace(cluster_id=1)]
     nulls = parse_node_rows([[*empty[:4], None, "3", None, *empty[7:]]])[0]
     assert nulls == [other._replace(enabled=False, priority=0)]
     largest = parse_node_rows([["6", "65535", "65535", *empty[3:5], "1000", *empty[6:]]])[0]
     assert [each[:2] for each in largest] == [(65_535, 65_535)]
     config: Any = SimpleNamespace(cluster=SimpleNamespace(silence_ms=1_000))
     waits = [
-        node_failure_timeout_ms(config, peer)
-        for peer in (node, other, node._replace(db_id=DB_ID_OF_NODE_NOT_IN_TABLE))
+        node_failure_timeout_ms(config, peer) for peer in (node, other, node._replace(db_id=DB_ID_OF_NODE_NOT_IN_TABLE))
     ]
     assert waits == [2_000, 1_000, 1_000]
 
 
 @pytest.mark.parametrize(
     ("column", "value"),
-    [
-        (1, "0"),
-        (1, "65536"),
-        (2, "0"),
-        (2, "65536"),
-        (3, "10.0.0.3"),
-        (5, "0"),
-        (5, "1001"),
-        (9, None),
-    ],
+    [(1, "0"), (1, "65536"), (2, "0"), (2, "65536"), (3, "10.0.0.3"), (5, "0"), (5, "1001"), (9, None)],
 )
 def test_invalid_node_row_is_reported(column, value):
     row = [*ROW[:column], value, *ROW[column + 1 :]] if value else ROW[:column]

@@ -32,10 +32,7 @@ class Node:
     """Fake environment of one node's `AnycastForwarder`; its second worker owns the call."""
 
     def __init__(self, number: int, peer: int) -> None:
-        self.first, self.inbox = (
-            InterProcessQueue.create(None, 4096),
-            InterProcessQueue.create(None, 4096),
-        )
+        self.first, self.inbox = (InterProcessQueue.create(None, 4096), InterProcessQueue.create(None, 4096))
         self.slots = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         worker_table = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1])
@@ -54,9 +51,7 @@ class Node:
         self.wire = ClusterOutbox(settings, 1)
         self.handlers: dict[int, Any] = {}
         cluster: Any = SimpleNamespace(
-            link_by_peer={peer: self.link},
-            outbox=self.wire,
-            register_frame_handler=self.handlers.__setitem__,
+            link_by_peer={peer: self.link}, outbox=self.wire, register_frame_handler=self.handlers.__setitem__
         )
         self.messenger = AnycastForwarder(context, {1: cluster})
         self.messenger.register_frame_handlers(cluster)
@@ -80,19 +75,13 @@ def nodes():  # type: ignore[no-untyped-def]
 
 
 def message(listener: int = 0) -> bytes:
-    return (
-        bytes((ANYCAST_DATAGRAM_MESSAGE_TYPE,))
-        + b"\2\4"
-        + AnycastDatagram(listener, SENDER, OPTIONS).encode()
-    )
+    return bytes((ANYCAST_DATAGRAM_MESSAGE_TYPE,)) + b"\2\4" + AnycastDatagram(listener, SENDER, OPTIONS).encode()
 
 
 def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
     one, two = nodes
     one.messenger.relay_to_peers(message())
-    assert one.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)], (
-        "handled locally while that node is unreachable"
-    )
+    assert one.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)], "handled locally while that node is unreachable"
     one.link.next_hop_node_id = 2
     one.messenger.relay_to_peers(message())
     assert one.inbox.is_empty
@@ -121,11 +110,7 @@ def test_pending_invite_is_announced_to_all_workers(nodes):
     one.messenger.relay_to_peers(bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + invite)
     two.receive_frames(one)
     copy = bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,)) + b"\1\3" + invite
-    assert (
-        two.first.pop_batch(9)
-        == two.inbox.pop_batch(9)
-        == [(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, copy)]
-    )
+    assert two.first.pop_batch(9) == two.inbox.pop_batch(9) == [(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, copy)]
 
 
 def test_undeliverable_datagram_is_dropped(nodes):

@@ -99,9 +99,7 @@ def test_commit_that_loses_race_leaves_no_profile_member(pair):
     body = pair.a.body()
     assert body is not None
     other = Node(Path(pair.b.table.arena.path).parent, 3)
-    assert not other.adapter.write_merged_record(KEY, 77, None, body), (
-        "the record has changed meanwhile"
-    )
+    assert not other.adapter.write_merged_record(KEY, 77, None, body), "the record has changed meanwhile"
     assert other.profile_size() == 0
 
 
@@ -111,9 +109,7 @@ def test_undeclared_profile_is_ignored(pair):
     record.profiles = [(b"other", b""), (b"all", b"x"), (b"caller", b"alice")]
     record.version += 1
     assert pair.b.merge(KEY, encode_dialog_record(record))
-    assert [row[0] for row in pair.b.members.dialog_counts_by_key_prefix(b"", 0)] == [
-        b"caller\0alice"
-    ]
+    assert [row[0] for row in pair.b.members.dialog_counts_by_key_prefix(b"", 0)] == [b"caller\0alice"]
 
 
 def test_bye_on_one_node_ends_dialog_on_both(pair):
@@ -284,11 +280,7 @@ def test_cdr_is_finalized_once(pair):
     """The node that finalizes the CDR writes it; a peer's later view of the end is ignored."""
     dialog = pair.up()
     dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    late = replace(
-        decode_dialog_record(KEY, dialog.encoded_record),
-        version=dialog.record().version + 99,
-        owner_node=2,
-    )
+    late = replace(decode_dialog_record(KEY, dialog.encoded_record), version=dialog.record().version + 99, owner_node=2)
     pair.a.sweep_to_tombstone()
     assert not pair.a.merge(KEY, encode_dialog_record(late))
     assert pair.b.merge(KEY, encode_dialog_record(late))
@@ -302,20 +294,14 @@ def test_record_that_peer_would_reject_is_not_sent(pair):
     payload = encode_dialog_record(invalid)
     assert pair.a.table.commit(KEY, dialog.cas_token, payload, invalid.next_check_at, 0)
     assert pair.a.body() is None
-    assert (
-        pair.a.adapter.encode_record_for_peers(b"no key of a call", dialog.encoded_record) is None
-    )
+    assert pair.a.adapter.encode_record_for_peers(b"no key of a call", dialog.encoded_record) is None
     assert pair.a.process_table.counters(1).get(counter_ids.CORRUPT_SHM_RECORDS) == 2
 
 
 def test_corrupt_record_is_replaced(pair):
     assert pair.b.table.commit(KEY, 0, b"garbage", 0, 0)
-    body = encode_dialog_record(
-        DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")])
-    )
-    assert pair.b.adapter.write_merged_record(
-        KEY, pair.b.table.read_with_cas_token(KEY)[1], b"garbage", body
-    )
+    body = encode_dialog_record(DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")]))
+    assert pair.b.adapter.write_merged_record(KEY, pair.b.table.read_with_cas_token(KEY)[1], b"garbage", body)
     assert pair.b.profile_size() == 1
 
 
@@ -323,9 +309,7 @@ def test_profile_member_added_before_crash_counts_once(pair):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    did = dialog.encoded_record[
-        dialog_layout.DIALOG_ID_OFFSET : dialog_layout.OFFSET_AFTER_DIALOG_ID
-    ]
+    did = dialog.encoded_record[dialog_layout.DIALOG_ID_OFFSET : dialog_layout.OFFSET_AFTER_DIALOG_ID]
     pair.b.members.add_dialog_within_limit(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
     assert pair.b.replicate_from(pair.a)
     assert pair.b.profile_size() == 1
@@ -333,9 +317,7 @@ def test_profile_member_added_before_crash_counts_once(pair):
 
 def test_locked_profile_does_not_block_replication(pair):
     members = pair.b.members
-    stripe_at = (
-        layout.HEADER_BYTES + (members.hash_profile_key(ALL) & 255) * layout.CACHE_LINE_BYTES
-    )
+    stripe_at = layout.HEADER_BYTES + (members.hash_profile_key(ALL) & 255) * layout.CACHE_LINE_BYTES
     members.arena.lock(stripe_at)
     pair.up().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert (pair.b.profile_size(), pair.b.profile_size(b"caller\0alice")) == (0, 1)
@@ -357,23 +339,17 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    assert pair.b.replicate_from(pair.a), (
-        "the call is replicated, and the full profile table is counted"
-    )
+    assert pair.b.replicate_from(pair.a), "the call is replicated, and the full profile table is counted"
     assert pair.b.process_table.counters(1).get(counter_ids.DIALOG_PROFILE_TABLE_FULL_ERRORS) == 1
 
 
 def test_store_replicates_and_scans_both_tables(pair, tmp_path):
     phone = Binding(b"sip:a@192.0.2.1", b"call", 1)
     phone.replication_version, phone.origin_node = 1, 1
-    location = BindingsReplicationAdapter(
-        LocationTable.create(str(tmp_path / "location.table"), 64)
-    )
+    location = BindingsReplicationAdapter(LocationTable.create(str(tmp_path / "location.table"), 64))
     ring = ChangeLogRingBuffer.create(None, 1_024)
     store = ReplicatedTableStore(ring, [pair.a.adapter, location])
-    assert store.tables == (LOCATION_TABLE_ID, DIALOGS_TABLE_ID), (
-        "the order is the same on every node"
-    )
+    assert store.tables == (LOCATION_TABLE_ID, DIALOGS_TABLE_ID), "the order is the same on every node"
     for adapter in store.adapters.values():
         adapter.table.enable_change_log(ring, adapter.table_id)
     for number in range(40):
@@ -383,9 +359,7 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
     encoder.begin_change_batch(0)
     assert store.encode_unread_changes(1_000, 0, encoder) == encoder.change_count == 80
     for limit in (7, 1_000):
-        tables = [
-            table for batch in iter_batches(store.scan_records, limit) for table, _, _ in batch
-        ]
+        tables = [table for batch in iter_batches(store.scan_records, limit) for table, _, _ in batch]
         assert Counter(tables) == {LOCATION_TABLE_ID: 40, DIALOGS_TABLE_ID: 40}
     for excluded, expected in (
         ({LOCATION_TABLE_ID}, {DIALOGS_TABLE_ID: 40}),

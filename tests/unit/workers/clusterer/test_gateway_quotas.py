@@ -14,17 +14,8 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.cluster.gateway_states import (
-    RECORD_KIND_ADMIN_STATE,
-    RECORD_KIND_SITE_NAME_OF_NODE,
-    GatewayStateStore,
-)
-from proxy.dialog.profiles import (
-    GATEWAY_CALLS_PROFILE,
-    DialogProfiles,
-    gateway_quota,
-    gateway_quota_key,
-)
+from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, RECORD_KIND_SITE_NAME_OF_NODE, GatewayStateStore
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, DialogProfiles, gateway_quota, gateway_quota_key
 from proxy.features.gateways.registration import STATE_NOT_REGISTERED
 from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
@@ -50,11 +41,7 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.gateway_sets import LOCAL_NODE, MEMBERS, SETS, did
 from tests.support.workers.changed_settings import with_setting
-from workers.clusterer.gateway_quotas import (
-    UNLIMITED_QUOTA,
-    BackgroundGatewayCallCounter,
-    GatewayChannelCounters,
-)
+from workers.clusterer.gateway_quotas import UNLIMITED_QUOTA, BackgroundGatewayCallCounter, GatewayChannelCounters
 from workers.control.commands import CommandRegistry, gateways
 from workers.control.commands.command import CommandError
 from workers.runtime.child import ChildProcessContext
@@ -91,9 +78,7 @@ class Node:
         self.row = self.gateways.find_or_allocate_row(b"north", 1)
         self.profiles = DialogProfiles(self.members, (), (), True)
         context = copy.copy(context)
-        context.tables = replace(
-            context.tables, gateways=self.gateways, dialog_profiles=self.members
-        )
+        context.tables = replace(context.tables, gateways=self.gateways, dialog_profiles=self.members)
         context.config = context.config.model_copy(update={"gateways": SETS})
         assert context.config.node.id == LOCAL_NODE
         self.context = context
@@ -138,9 +123,7 @@ def test_quota_update_is_retried_after_lock_timeout(node):
     members, quota_key = node.members, gateway_quota_key(b"north")
     node.channel_counters.set_quota(b"north", 5)
     assert [node.enter(number) for number in range(2)] == [True, True]
-    stripe_at = (
-        layout.HEADER_BYTES + (members.hash_profile_key(quota_key) & 255) * layout.CACHE_LINE_BYTES
-    )
+    stripe_at = layout.HEADER_BYTES + (members.hash_profile_key(quota_key) & 255) * layout.CACHE_LINE_BYTES
     members.arena.lock(stripe_at)
     try:
         assert node.channel_counters.set_quota(b"north", 1) == 5
@@ -198,14 +181,9 @@ def test_load_balancer_resources_have_separate_quotas(node):
     assert {name: each.max_calls for name, each in trunks.items()} == entry.resource_limits
     assert [*entry.resource_limits.values()] == [4, 2]
     for number, name in enumerate((b"lb", b"lb", next(iter(entry.resource_limits)))):
-        assert node.members.add_dialog_within_limit(
-            GATEWAY_CALLS_PROFILE + b"\0" + name, did(number), 7, 0, NOW
-        )
+        assert node.members.add_dialog_within_limit(GATEWAY_CALLS_PROFILE + b"\0" + name, did(number), 7, 0, NOW)
     resources = gateways.GatewayCommands(node.context)._format_load_balancer_resources(entry)
-    assert {resource["name"]: resource["load"] for resource in resources} == {
-        "pstn": 2,
-        "transcoding": 1,
-    }
+    assert {resource["name"]: resource["load"] for resource in resources} == {"pstn": 2, "transcoding": 1}
 
 
 def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
@@ -213,11 +191,7 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
     calls = [did(number, 3 + number % 2) for number in range(8)]
     for call in calls:
         node.members.add_dialog_within_limit(KEY, call, 7, 0, NOW)
-    survey, north, left = (
-        BackgroundGatewayCallCounter(node.members, LOCAL_NODE),
-        frozenset({b"north"}),
-        [],
-    )
+    survey, north, left = (BackgroundGatewayCallCounter(node.members, LOCAL_NODE), frozenset({b"north"}), [])
     # so one pass covers 950 of 1,000 members
     monkeypatch.setattr(BackgroundGatewayCallCounter, "CALLS_PER_SCAN_BATCH", 19)
     for departed, is_known in (({3}, 0), ({3}, 1), ({4}, 0), ({3, 4}, 0), ({3, 4}, 1)):
@@ -240,9 +214,7 @@ def test_calls_from_previous_version_get_channels_for_a_minute(node):
 
 
 def test_node_without_limits_skips_call_scan(node):
-    assert BackgroundGatewayCallCounter(node.members, LOCAL_NODE).tick(
-        frozenset(), NO_DEPARTED_NODES, 0.0
-    )
+    assert BackgroundGatewayCallCounter(node.members, LOCAL_NODE).tick(frozenset(), NO_DEPARTED_NODES, 0.0)
 
 
 def test_leader_receives_limit_and_demand(node):
@@ -250,9 +222,7 @@ def test_leader_receives_limit_and_demand(node):
     node.channel_counters.set_quota(b"north", 5)
     trunks = node.channel_counters.active_calls_by_gateway(NO_DEPARTED_NODES)
     assert trunks is not None
-    assert trunks[b"north"].rejected_calls == 0, (
-        "rejections from before the first report are not counted"
-    )
+    assert trunks[b"north"].rejected_calls == 0, "rejections from before the first report are not counted"
     node.gateways.increment_counter(node.row, OVER_CALL_LIMIT_COUNTER, 4)
     node.gateways.write_u32(node.row, CALL_LIMIT_OVERRIDE_FIELD, 21)
     trunks = node.channel_counters.active_calls_by_gateway(NO_DEPARTED_NODES)
@@ -273,19 +243,14 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
     )
     trunks = node.channel_counters.active_calls_by_gateway(frozenset({3}))
     assert trunks is not None
-    assert (trunks[b"north"].active_calls, trunks[b"north"].active_calls_of_down_nodes) == (
-        3,
-        3,
-    )
+    assert (trunks[b"north"].active_calls, trunks[b"north"].active_calls_of_down_nodes) == (3, 3)
 
 
 # -- Gateway state shared within a site, and across restarts --------------------------------------
 
 
 WALL = 1_700_000_000_000
-KEPT = {
-    "carriers": GatewaySetSettings.model_validate({"members": {"north": {"uri": "sip:192.0.2.50"}}})
-}
+KEPT = {"carriers": GatewaySetSettings.model_validate({"members": {"north": {"uri": "sip:192.0.2.50"}}})}
 
 
 class Site:
@@ -308,9 +273,7 @@ class Site:
         return self.table.read_u32(self.table.find_row(b"north"), IS_DOWN_FIELD)
 
     def find(self, down: bool) -> None:
-        health.set_gateway_health(
-            self.table, self.table.find_row(b"north"), down, b"no answer", WALL
-        )
+        health.set_gateway_health(self.table, self.table.find_row(b"north"), down, b"no answer", WALL)
 
     def listed(self, name: str) -> object:
         return CommandRegistry(self.context).call("gateway_list", {})["Gateways"][0][name]
@@ -327,10 +290,7 @@ def test_health_check_result_applies_to_its_site(context, berlin):
     berlin.find(down=True)
     assert [site.tick() for site in (berlin, neighbour, munich)] == [1, 1, 0]
     assert neighbour.table.down_reason(neighbour.table.find_row(b"north")) == b"no answer"
-    assert (
-        neighbour.table.read_u64(neighbour.table.find_row(b"north"), STATE_CHANGED_AT_FIELD)
-        == WALL // 1_000 + 4
-    )
+    assert neighbour.table.read_u64(neighbour.table.find_row(b"north"), STATE_CHANGED_AT_FIELD) == WALL // 1_000 + 4
     assert [site.listed("other_sites") for site in (berlin, munich)] == [{}, {"berlin": "down"}]
     neighbour.find(down=False)
     assert [site.tick() for site in (neighbour, berlin, munich)] == [0, 0, 0]
@@ -341,9 +301,7 @@ def test_health_check_result_applies_to_its_site(context, berlin):
 
 
 def test_gateway_with_non_utf_8_reason_is_listed(berlin):
-    health.set_gateway_health(
-        berlin.table, berlin.table.find_row(b"north"), True, b"503 St\xf6rung", WALL
-    )
+    health.set_gateway_health(berlin.table, berlin.table.find_row(b"north"), True, b"503 St\xf6rung", WALL)
     assert berlin.listed("reason") == "503 St\N{REPLACEMENT CHARACTER}rung"
 
 
@@ -369,14 +327,10 @@ def test_timekeeper_publishes_site_with_wall_clock_version(context, berlin):
     os.eventfd_write(berlin.context.wakeup_fd, 1)  # a wakeup is pending as well
     before_s = int(time.time())
     assert timekeeper(berlin.context) == 0
-    (fact,) = GatewayStateStore(
-        context.tables.gateway_states, 9, HybridClock()
-    ).iter_states_of_type(RECORD_KIND_SITE_NAME_OF_NODE)
-    assert (
-        unix_time_to_record_version(before_s)
-        <= fact.version
-        < unix_time_to_record_version(before_s + 600)
+    (fact,) = GatewayStateStore(context.tables.gateway_states, 9, HybridClock()).iter_states_of_type(
+        RECORD_KIND_SITE_NAME_OF_NODE
     )
+    assert unix_time_to_record_version(before_s) <= fact.version < unix_time_to_record_version(before_s + 600)
     for fd in ended:
         os.close(fd)
 
@@ -387,9 +341,7 @@ def test_restarted_node_resumes_known_gateway_state(context, berlin, lines):
     berlin.tick()
     for node, source in ((1, "this node, before its restart"), (2, "another node")):
         assert Site(context, node, "berlin").tick() == 1
-        assert (
-            f'gateway is down gateway=north reason="no answer" found_by="{source}"' in lines.pop()
-        )
+        assert f'gateway is down gateway=north reason="no answer" found_by="{source}"' in lines.pop()
     other = Site(context, 2, "berlin")
     other.tick(), berlin.find(down=False), berlin.tick(), other.tick()
     assert "gateway is up again gateway=north" in lines[-1]
@@ -402,29 +354,22 @@ def test_gateway_state_change_is_recorded_in_history_once(context, berlin):
     for down in (True, False):
         berlin.find(down)
         berlin.tick(), berlin.tick()
-    match = CallAndRegistrationHistory.open_shared(
-        str(context.config.node.runtime_dir / EVENT_HISTORY_FILE)
-    ).search(b"north", 9)
-    assert [
-        (history_event.kind, history_event.at_ms, history_event.phrase) for history_event in match
-    ] == [
+    match = CallAndRegistrationHistory.open_shared(str(context.config.node.runtime_dir / EVENT_HISTORY_FILE)).search(
+        b"north", 9
+    )
+    assert [(history_event.kind, history_event.at_ms, history_event.phrase) for history_event in match] == [
         (EventKind.GATEWAY_UP, WALL, b""),
         (EventKind.GATEWAY_DOWN, WALL, b"no answer"),
     ]
 
 
 def test_first_live_node_of_site_or_tag_holder_sends_pings(context):
-    page, status = (
-        SharedClusterState.create(None, 2, ["vip"]),
-        SharedByteString.create(None, 1 << 16),
-    )
+    page, status = (SharedClusterState.create(None, 2, ["vip"]), SharedByteString.create(None, 1 << 16))
     context.tables = replace(context.tables, cluster_state=page, cluster_status=status)
     sites = [Site(context, *node) for node in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     results = []
     sites[1].tick()
-    assert sites[1].timekeeper._this_node_sends_pings, (
-        "pings until the clusterer has reported a state"
-    )
+    assert sites[1].timekeeper._this_node_sends_pings, "pings until the clusterer has reported a state"
     sites[1] = Site(context, 12, "berlin")
     for up in ((11, 12, 3), (11, 12, 3), (12, 3)):
         peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
@@ -435,10 +380,9 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(context):
             site.tick()
         results.append([site.timekeeper._this_node_sends_pings for site in sites])
         if len(results) == 2:
-            assert [site.timekeeper._ping_sequence_number > 0 for site in sites][1:] == [
-                False,
-                True,
-            ], "only the pinging node sends pings"
+            assert [site.timekeeper._ping_sequence_number > 0 for site in sites][1:] == [False, True], (
+                "only the pinging node sends pings"
+            )
     assert results[1:] == [[True, False, True], [True, True, True]]
     first = sites[0]
     first.context.config = with_setting(first.context.config, "dialog", "sharing_tag", "vip")
@@ -462,9 +406,7 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
     assert len(pings) == 1
     (group,) = berlin.timekeeper._gateway_definitions.gateway_sets.values()
     for enabled, queries in ((False, 1), (True, 2)):
-        override_gateway_admin_state(
-            group.members[0], enabled, berlin.timekeeper._gateway_state_store, WALL
-        )
+        override_gateway_admin_state(group.members[0], enabled, berlin.timekeeper._gateway_state_store, WALL)
         berlin.tick()
         assert len(pings) == queries
 
@@ -481,9 +423,7 @@ def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
 def test_each_gateway_with_a_row_is_pinged_and_published(context, monkeypatch):
     """Each ping has a unique Call-ID, across nodes and restarts."""
     pings: list[bytes] = []
-    monkeypatch.setattr(
-        module, "send_to_worker_owning_call", lambda *message: pings.append(message[-1]) or True
-    )
+    monkeypatch.setattr(module, "send_to_worker_owning_call", lambda *message: pings.append(message[-1]) or True)
     members = {"a": {"rowless": MEMBERS["south"], "north": MEMBERS["north"]}}
     members["b"] = {"south": MEMBERS["south"]}
     sets = {name: GatewaySetSettings(members=each) for name, each in members.items()}
@@ -504,9 +444,7 @@ def test_each_gateway_with_a_row_is_pinged_and_published(context, monkeypatch):
 def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
     wall_times = []
     monkeypatch.setattr(
-        RoutingScheduleEvaluator,
-        "update_active_time_conditions",
-        lambda _, _source, wall: wall_times.append(wall),
+        RoutingScheduleEvaluator, "update_active_time_conditions", lambda _, _source, wall: wall_times.append(wall)
     )
     for now in (2.0, 2.9, 3.0):
         berlin.timekeeper.tick(now, WALL + int(1_000 * now))
@@ -519,12 +457,8 @@ def test_pings_per_tick_are_limited(berlin, monkeypatch):
     monkeypatch.setattr(module, "MAX_PINGS_PER_TICK", 3)
     berlin.tick()
     ((name, group),) = berlin.timekeeper._gateway_definitions.gateway_sets.items()
-    berlin.timekeeper._gateway_definitions.gateway_sets = {
-        name: replace(group, members=[*group.members] * 5)
-    }
-    monkeypatch.setattr(
-        berlin.timekeeper._gateway_definitions, "reload_if_changed", lambda _sets: None
-    )
+    berlin.timekeeper._gateway_definitions.gateway_sets = {name: replace(group, members=[*group.members] * 5)}
+    monkeypatch.setattr(berlin.timekeeper._gateway_definitions, "reload_if_changed", lambda _sets: None)
     berlin.find(down=True)
     pings.clear()
     berlin.seconds += 60
@@ -563,22 +497,14 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     for flow.owner_process_state in (0, STREAMS_PROCESS_STATE_ACCEPTING, 0):
         berlin.seconds += 60
         berlin.tick()
-        pings.append(
-            (
-                berlin.timekeeper._ping_sequence_number,
-                berlin.table.read_u32(row, REGISTER_CSEQ_FIELD) > 0,
-            )
-        )
+        pings.append((berlin.timekeeper._ping_sequence_number, berlin.table.read_u32(row, REGISTER_CSEQ_FIELD) > 0))
     assert pings == [(0, False), (1, True), (2, True)]
     assert berlin.table.read_u64(row, REGISTERED_AT_FIELD) == WALL // 1_000 + 124
     berlin.context.tables.cluster_state = SharedClusterState.create(None, 1, ["vip"])
     berlin.context.config = with_setting(berlin.context.config, "dialog", "sharing_tag", "vip")
     berlin.seconds += 600
     berlin.tick()
-    results = (
-        berlin.timekeeper._ping_sequence_number,
-        berlin.table.read_u32(row, REGISTRATION_STATE_FIELD),
-    )
+    results = (berlin.timekeeper._ping_sequence_number, berlin.table.read_u32(row, REGISTRATION_STATE_FIELD))
     assert results == (2, STATE_NOT_REGISTERED), "a standby node sends nothing either"
 
 
@@ -607,22 +533,13 @@ def test_command_superseded_by_configuration_does_not_return(context):
     states = GatewayStateStore(context.tables.gateway_states, LOCAL_NODE, HybridClock())
     timekeeper, table, results = GatewayHealthMonitor(context), context.tables.gateways, []
     row = table.find_or_allocate_row(b"north", NOW)
-    steps = [
-        (True, False),
-        (False, None),
-        (True, None),
-        (True, False),
-        (False, None),
-        (False, True),
-    ]
+    steps = [(True, False), (False, None), (True, None), (True, False), (False, None), (False, True)]
     for index, (configured, command) in enumerate(steps):
         members = {"north": {"uri": "sip:192.0.2.50", "enabled": configured}}
         sets = {"a": GatewaySetSettings.model_validate({"probe": 0, "members": members})}
         context.config = context.config.model_copy(update={"gateways": sets})
         if command is not None:
-            override_gateway_admin_state(
-                GatewayEntry("north", "", configured), command, states, WALL
-            )
+            override_gateway_admin_state(GatewayEntry("north", "", configured), command, states, WALL)
         timekeeper.tick(60.0 * index, WALL)
         results.append(not table.is_disabled(row))
     assert results == [False, False, True, False, False, True]
@@ -635,18 +552,14 @@ def test_carrier_command_is_superseded_too_and_truncated_one_ignored(context):
     override_gateway_admin_state(GatewayEntry("#a", "", True), False, states, WALL)
     states.write_state(RECORD_KIND_ADMIN_STATE, b"#b", b"\1", WALL)
     assert [
-        record.gateway_or_node_key[-1]
-        for record in find_outdated_admin_state_overrides(source, states, set(), WALL)
+        record.gateway_or_node_key[-1] for record in find_outdated_admin_state_overrides(source, states, set(), WALL)
     ] == [b"#a"]
     assert [is_gateway_enabled(carrier, states) for carrier in source.carriers] == [False, False]
 
 
 def test_dispatcher_priorities_only_order_failover(node):
     entry = GatewayEntry("north", "sip:192.0.2.1")
-    groups = {
-        t: GatewaySetDefinition("weight", 30, False, t, 1, [entry])
-        for t in ("", "dr_gateways", "dispatcher")
-    }
+    groups = {t: GatewaySetDefinition("weight", 30, False, t, 1, [entry]) for t in ("", "dr_gateways", "dispatcher")}
     source: Any = SimpleNamespace(gateway_sets=groups, route_snapshot=None)
     sets = build_gateways(source, node.gateways, lambda: 0.0).sets
     assert [sets[table].balances_across_priorities for table in groups] == [False, False, True]
@@ -658,9 +571,7 @@ def test_rules_are_active_within_their_time_recurrence():
         is_time_window_active=is_active.__getitem__, set_time_window_active=is_active.__setitem__
     )
     daily = "UTC|20260101T120000||PT2H|DAILY"
-    source: Any = SimpleNamespace(
-        route_snapshot=None, data_from_database={"times": [daily, f"!({daily})"]}
-    )
+    source: Any = SimpleNamespace(route_snapshot=None, data_from_database={"times": [daily, f"!({daily})"]})
     timekeeper, results = RoutingScheduleEvaluator(), []
     timekeeper.update_active_time_conditions(source, NOW)
     assert is_active == {0: False, 1: True}
@@ -677,10 +588,7 @@ def test_rules_are_active_within_their_time_recurrence():
 @pytest.fixture
 def config(tmp_path: Path) -> Config:
     node = NodeSettings(id=7, domains=("example.com",), runtime_dir=tmp_path)
-    sections = {
-        "storage": {"urls": ["sqlite:///x.db"]},
-        "gateways": {"out": {"table": "dispatcher"}},
-    }
+    sections = {"storage": {"urls": ["sqlite:///x.db"]}, "gateways": {"out": {"table": "dispatcher"}}}
     return Config.model_validate({"node": node, "location": {"capacity": 1_000}, **sections})
 
 
@@ -749,13 +657,8 @@ SUSPECT_PING_TIMES = [*range(60), *range(69, 130, 10)]  # every second for a min
         ({"probing": PROBE_NEVER}, 60, 1, 0, []),
     ],
 )
-def test_gateway_is_pinged_when_no_traffic_shows_its_state(
-    node, entry, interval, down, last_response_s, expected
-):
-    timekeeper, north = (
-        GatewayHealthMonitor(node.context),
-        GatewayEntry("north", "sip:192.0.2.50", **entry),
-    )
+def test_gateway_is_pinged_when_no_traffic_shows_its_state(node, entry, interval, down, last_response_s, expected):
+    timekeeper, north = (GatewayHealthMonitor(node.context), GatewayEntry("north", "sip:192.0.2.50", **entry))
     node.gateways.write_u64(node.row, LAST_RESPONSE_AT_FIELD, last_response_s * 1_000)
 
     def play(down: int, started_at: float) -> list[int]:

@@ -40,21 +40,11 @@ def test_handover_that_no_peer_accepts_is_withdrawn_and_retried_later():
     decision = FailoverDecider()
     gave_up_at = FAILOVER_DELAY_MS + PEER_TAKEOVER_TIMEOUT_MS
     times = range(0, gave_up_at + FAILOVER_RETRY_DELAY_MS + 1, 1_000)
-    handing_over = [
-        now for now in times if decision.choose_failover_target_node(TOTAL, {2: NONE}, False, now)
-    ]
-    assert handing_over == [
-        *range(FAILOVER_DELAY_MS, gave_up_at, 1_000),
-        gave_up_at + FAILOVER_RETRY_DELAY_MS,
-    ]
+    handing_over = [now for now in times if decision.choose_failover_target_node(TOTAL, {2: NONE}, False, now)]
+    assert handing_over == [*range(FAILOVER_DELAY_MS, gave_up_at, 1_000), gave_up_at + FAILOVER_RETRY_DELAY_MS]
 
 
 def test_without_a_virtual_ip_the_handover_lasts():
     decision = FailoverDecider()
     decision.choose_failover_target_node(TOTAL, {2: PARTIAL, 3: NONE}, None, 0)
-    assert (
-        decision.choose_failover_target_node(
-            TOTAL, {2: PARTIAL, 3: NONE}, None, FAILOVER_RETRY_DELAY_MS // 2
-        )
-        == 3
-    )
+    assert decision.choose_failover_target_node(TOTAL, {2: PARTIAL, 3: NONE}, None, FAILOVER_RETRY_DELAY_MS // 2) == 3

@@ -46,10 +46,7 @@ def test_polls_never_exceed_burst_plus_one_per_millisecond(requested_at):
     times = poll_times(ReplicationThrottle(), requested_at)
     for begin, first in enumerate(times):
         for count, last in enumerate(times[begin:], 1):
-            assert (
-                count
-                <= (last - first + MAX_TICK_CREDIT_FROM_IDLE_TIME_MS) // MIN_TICK_INTERVAL_MS + 1
-            )
+            assert count <= (last - first + MAX_TICK_CREDIT_FROM_IDLE_TIME_MS) // MIN_TICK_INTERVAL_MS + 1
 
 
 def test_early_polls_do_not_postpone_next_poll_further():
@@ -80,9 +77,7 @@ def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, expect
     """Reading eight frames takes 5 ms."""
     frames, clock = iter([bytes(44)] * waiting), iter(range(1_005, 9_000, 5))
     monkeypatch.setattr("workers.clusterer.process.monotonic_ms", lambda: next(clock))
-    bus = SimpleNamespace(
-        receive=lambda limit, _: [*islice(frames, limit)], traffic_counters=Counter()
-    )
+    bus = SimpleNamespace(receive=lambda limit, _: [*islice(frames, limit)], traffic_counters=Counter())
     process: Any = SimpleNamespace(bus=bus, clusters_by_id={})
     received = ClustererProcess.receive_frames(process, 1_000, ())
     assert (received, bus.traffic_counters["bad_frames"]) == (expected > 0, expected)
@@ -92,33 +87,25 @@ def test_clusterer_naps_after_busy_iteration():
     pacing = ReplicationThrottle()
     assert (
         pacing.sleep_ms_before_next_batch(
-            MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1,
-            MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1,
-            1_000_000,
+            MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1, MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1, 1_000_000
         )
         == 0
     )
     assert (
         pacing.sleep_ms_before_next_batch(
-            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1,
-            MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
-            3_000_000,
+            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1, MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES, 3_000_000
         )
         == 2 * SLEEP_MS_PER_MS_OF_CPU_TIME
     )
     assert (
         pacing.sleep_ms_before_next_batch(
-            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
-            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
-            4_000_000,
+            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES, 2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES, 4_000_000
         )
         == MIN_SLEEP_BETWEEN_BATCHES_MS
     )
     assert (
         pacing.sleep_ms_before_next_batch(
-            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
-            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
-            4_000_000,
+            2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES, 2 * MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES, 4_000_000
         )
         == 0
     )

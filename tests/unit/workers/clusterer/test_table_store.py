@@ -41,12 +41,7 @@ def assert_converged(pair: Pair) -> None:
 
 def record(contact: bytes = URI_A, version: int = 5, flags: int = 0, expires: int = 0) -> bytes:
     binding = Binding(contact, b"c", 1)
-    binding.replication_version, binding.origin_node, binding.flags, binding.expires_at = (
-        version,
-        2,
-        flags,
-        expires,
-    )
+    binding.replication_version, binding.origin_node, binding.flags, binding.expires_at = (version, 2, flags, expires)
     return encode_bindings([binding])
 
 
@@ -259,9 +254,7 @@ def test_merge_is_retried_after_concurrent_commit(pair):
     class Overtaken(BindingsReplicationAdapter):
         times = 3
 
-        def write_merged_record(
-            self, key: bytes, cas_token: int, payload: bytes | None, body: bytes
-        ) -> bool:
+        def write_merged_record(self, key: bytes, cas_token: int, payload: bytes | None, body: bytes) -> bool:
             if self.times:
                 self.times -= 1
                 pair.register(1, b"alice", B)
@@ -281,16 +274,11 @@ def test_a_full_table_keeps_what_it_has(tmp_path):
     small = LocationTable.create(str(tmp_path / "small.table"), 16)
     store = ReplicatedTableStore(pair.nodes[1].ring, [BindingsReplicationAdapter(small)])
     for number in range(16):
-        assert store.merge_peer_record(
-            LOCATION_TABLE_ID, b"u%d@example.com" % number, record(), AT_ONCE
-        )
+        assert store.merge_peer_record(LOCATION_TABLE_ID, b"u%d@example.com" % number, record(), AT_ONCE)
     count = small.count
     with pytest.raises(TableFull):
         store.merge_peer_record(LOCATION_TABLE_ID, b"one more", record(), AT_ONCE)
-    assert (
-        store.merge_peer_record(LOCATION_TABLE_ID, b"u0@example.com", record(version=6), AT_ONCE)
-        is not None
-    )
+    assert store.merge_peer_record(LOCATION_TABLE_ID, b"u0@example.com", record(version=6), AT_ONCE) is not None
     assert small.count == count
     small.close()
     pair.close()
@@ -314,14 +302,10 @@ def test_corrupt_record_is_replaced(pair):
     table = pair.nodes[1].table
     table.commit(ALICE, 0, b"garbage", 0, 1)
     store = pair.nodes[1].store
-    assert (store.read_record(LOCATION_TABLE_ID, ALICE), store.scan_records(0, 9_000)[0]) == (
-        None,
-        [],
-    ), "a corrupt record is not replicated"
-    assert (
-        pair.nodes[1].store.merge_peer_record(LOCATION_TABLE_ID, ALICE, record(), AT_ONCE)
-        == record()
+    assert (store.read_record(LOCATION_TABLE_ID, ALICE), store.scan_records(0, 9_000)[0]) == (None, []), (
+        "a corrupt record is not replicated"
     )
+    assert pair.nodes[1].store.merge_peer_record(LOCATION_TABLE_ID, ALICE, record(), AT_ONCE) == record()
     assert (table.count_aors_and_bindings(), store.record_body_before_last_merge) == ((1, 1), None)
 
 
@@ -336,14 +320,10 @@ def test_change_from_peer_is_not_replicated_again(pair):
 
 def test_applied_record_sets_gauges_and_expiry(pair):
     node = pair.nodes[1]
-    node.store.merge_peer_record(
-        LOCATION_TABLE_ID, ALICE, record(expires=77), RecordExpiryCutoffs(1, 10, 0, 0)
-    )
+    node.store.merge_peer_record(LOCATION_TABLE_ID, ALICE, record(expires=77), RecordExpiryCutoffs(1, 10, 0, 0))
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((1, 1), 77)
     tombstone = record(version=600_000 << 16, flags=TOMBSTONE_FLAG, expires=1)
-    node.store.merge_peer_record(
-        LOCATION_TABLE_ID, ALICE, tombstone, RecordExpiryCutoffs(1, 10, 0, 0)
-    )
+    node.store.merge_peer_record(LOCATION_TABLE_ID, ALICE, tombstone, RecordExpiryCutoffs(1, 10, 0, 0))
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((0, 0), 1_200)
 
 

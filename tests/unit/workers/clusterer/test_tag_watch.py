@@ -16,11 +16,7 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.virtual_ip import VIP, FakeAddressWatcher
 from workers.clusterer import tag_watch as module
-from workers.clusterer.tag_watch import (
-    SharingTagManager,
-    decide_sharing_tag_state,
-    should_inherit_sharing_tags,
-)
+from workers.clusterer.tag_watch import SharingTagManager, decide_sharing_tag_state, should_inherit_sharing_tags
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.logs import Log
 from workers.settings.cluster import ClusterMembershipSettings
@@ -36,9 +32,7 @@ class Node:
         self.trio, self.number, self.log = trio, number, log
         self.page = SharedClusterState.create(None, number, ("vip",), (1, 2, 3))
         self.dialogs = SimpleNamespace(opensips_hash_size=0)
-        self.dialogs.set_opensips_hash_size = lambda size: setattr(
-            self.dialogs, "opensips_hash_size", size
-        )
+        self.dialogs.set_opensips_hash_size = lambda size: setattr(self.dialogs, "opensips_hash_size", size)
         self.config = Config.model_validate(
             {
                 "node": {"id": number},
@@ -53,9 +47,7 @@ class Node:
     def start(self, clusters: dict[int, Cluster] | None = None) -> None:
         """Start the clusterer's tag watch on the existing cluster page."""
         self.location = SimpleNamespace(total_item_count=0, capacity=1_000, count=0)
-        tables = SimpleNamespace(
-            cluster_state=self.page, location=self.location, dialogs=self.dialogs
-        )
+        tables = SimpleNamespace(cluster_state=self.page, location=self.location, dialogs=self.dialogs)
         context = SimpleNamespace(tables=tables, config=self.config, log=self.log)
         self.clusters = {1: self.trio.clusters[self.number]} if clusters is None else clusters
         self.watch = SharingTagManager(cast(ChildProcessContext, context), self.clusters)
@@ -132,10 +124,7 @@ def test_address_on_two_nodes_is_logged_once(trio, log, lines, address_watcher):
     trio.run(500)
     node.tick()
     assert lines == [], "the address is only on the other node"
-    assert (
-        node.page.version_of_sharing_tag(b"vip")
-        == trio.clusters[OTHER].sharing_tags.get("vip").activation_epoch
-    )
+    assert node.page.version_of_sharing_tag(b"vip") == trio.clusters[OTHER].sharing_tags.get("vip").activation_epoch
     address_watcher.local_addresses.add(VIP)
     node.tick()
     assert "two nodes" not in "".join(lines), "the address has moved"
@@ -190,9 +179,7 @@ def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
     ("says_so", "address", "takes_part"),
     [(True, "", True), (False, "", True), (True, str(VIP), True), (True, "", False)],
 )
-def test_a_node_that_stops_hands_its_tags_over(
-    says_so, address, takes_part, log, lines, address_watcher
-):
+def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log, lines, address_watcher):
     trio = ManualCluster(3)
     trio.run(3_000)
     nodes = {number: Node(number, trio, log, address) for number in (2, 3)}
@@ -223,12 +210,8 @@ def test_all_tags_of_all_clusters_are_watched(log, address_watcher):
     second = ManualCluster(tags=names)
     node = Node(LOCAL_NODE, second, log)
     node.page = SharedClusterState.create(None, LOCAL_NODE, names, (1, 2))
-    node.page.set_sharing_tag_state(
-        b"kept", WALL << 16 | LOCAL_NODE, True
-    )  # set by the previous clusterer
-    second_cluster = ClusterMembershipSettings.model_validate(
-        {"id": 2, "tags": {"near": {"address": str(VIP)}}}
-    )
+    node.page.set_sharing_tag_state(b"kept", WALL << 16 | LOCAL_NODE, True)  # set by the previous clusterer
+    second_cluster = ClusterMembershipSettings.model_validate({"id": 2, "tags": {"near": {"address": str(VIP)}}})
     settings = node.config.cluster.model_copy(update={"further": (second_cluster,)})
     node.config = node.config.model_copy(update={"cluster": settings})
     node.start({1: ManualCluster(tags=()).clusters[LOCAL_NODE], 2: second.clusters[LOCAL_NODE]})
@@ -237,11 +220,7 @@ def test_all_tags_of_all_clusters_are_watched(log, address_watcher):
     second.run(1_000, 50), second.leave(OTHER)
     assert not node.watch.are_all_tags_stable
     node.tick()
-    assert [name for name in names if node.page.is_sharing_tag_active_here(name.encode())] == [
-        "kept",
-        "near",
-        "vip",
-    ]
+    assert [name for name in names if node.page.is_sharing_tag_active_here(name.encode())] == ["kept", "near", "vip"]
 
 
 def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
@@ -251,9 +230,7 @@ def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
     successor.membership.mark_down(1)
     assert not should_inherit_sharing_tags(successor, 1, now)
     peer = successor.membership.peers[2]
-    successor.membership.on_heartbeat(
-        2, peer.last_heartbeat._replace(live_peers=()), now, trio.wall(3)
-    )
+    successor.membership.on_heartbeat(2, peer.last_heartbeat._replace(live_peers=()), now, trio.wall(3))
     assert should_inherit_sharing_tags(successor, 1, now)
 
 
@@ -299,9 +276,7 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, addre
 @pytest.mark.parametrize("holder", [LOCAL_NODE, OTHER, 0])
 def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, log):
     node = Node(LOCAL_NODE, trio, log)
-    epoch = trio.clusters[holder or LOCAL_NODE].activate_sharing_tag(
-        "vip", trio.now, WALL + trio.now
-    )
+    epoch = trio.clusters[holder or LOCAL_NODE].activate_sharing_tag("vip", trio.now, WALL + trio.now)
     if not holder:
         epoch = trio.clusters[LOCAL_NODE].deactivate_sharing_tag("vip", trio.now, WALL + trio.now)
     trio.run(500)
@@ -310,10 +285,7 @@ def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, l
     node.start()
     for _ in range(2):  # before and after it has received frames from its peer
         node.tick()
-        assert (node.is_active, node.page.version_of_sharing_tag(b"vip")) == (
-            holder == LOCAL_NODE,
-            epoch,
-        )
+        assert (node.is_active, node.page.version_of_sharing_tag(b"vip")) == (holder == LOCAL_NODE, epoch)
         assert trio.clusters[LOCAL_NODE].sharing_tags.get("vip").active_node == holder
         trio.run(3_000)
 
@@ -340,11 +312,7 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     assert node.page.clusterer_instance_id() == cluster.outbox.node_start_epoch
     assert node.page.is_synced(1) == cluster.anti_entropy.is_synced()
     cutoffs = cluster.replication.compute_expiry_cutoffs(wall)
-    assert node.page.expiry_cutoffs() == (
-        LOCAL_NODE,
-        cutoffs.replica_expiry_grace_s,
-        cutoffs.tombstone_cutoff_version,
-    )
+    assert node.page.expiry_cutoffs() == (LOCAL_NODE, cutoffs.replica_expiry_grace_s, cutoffs.tombstone_cutoff_version)
     assert node.page.replication_watermark() == cluster.replication.fully_replicated_version()
     trio.run(20_000, 50)
     node.tick()
@@ -381,10 +349,7 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
         expected[1].tombstone_cutoff_version,
     )
     assert node.page.replication_watermark() == new.fully_replicated_version()
-    node.location.total_item_count, node.location.count = (
-        251 * layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR,
-        251,
-    )
+    node.location.total_item_count, node.location.count = (251 * layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR, 251)
     trio.now += 1_000
     node.tick()
     assert (old.is_low_on_table_space, new.is_low_on_table_space) == (True, True)
@@ -396,10 +361,7 @@ def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
     trio.run(20_000, 50)
     node.tick()
     assert node.page.expiry_cutoffs()[2] < node.page.replication_watermark()
-    node.location.total_item_count, node.location.count = (
-        251 * layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR,
-        251,
-    )
+    node.location.total_item_count, node.location.count = (251 * layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR, 251)
     trio.run(1_000, 50)
     node.tick()
     assert (
@@ -423,11 +385,7 @@ def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
         True,
     )
     sizes = []
-    for link.supports_opensips_dialog_ids, link.next_hop_node_id in (
-        (True, OTHER),
-        (False, OTHER),
-        (False, 0),
-    ):
+    for link.supports_opensips_dialog_ids, link.next_hop_node_id in ((True, OTHER), (False, OTHER), (False, 0)):
         trio.now += 1_000
         node.tick()
         sizes.append(node.dialogs.opensips_hash_size)

@@ -100,9 +100,7 @@ class Pair:
         node.epoch += 1
         node.store = ReplicatedTableStore(node.ring, [BindingsReplicationAdapter(node.table)])
         peers = tuple(n for n in self.nodes if n != number)
-        settings = ClusterProtocolSettings(
-            number, peers, node.store.tables, is_seed_node=number == 1
-        )
+        settings = ClusterProtocolSettings(number, peers, node.store.tables, is_seed_node=number == 1)
         node.cluster = Cluster(settings, node.store, HybridClock(), node.epoch)
 
     def run(self, ms: int, step_ms: int = 10) -> None:
@@ -130,9 +128,7 @@ class Pair:
             self.nodes[target].cluster.on_frame(data, self.now, self.wall)
         return [decode_frame(data) for _, data in held]
 
-    def register(
-        self, number: int, user: bytes, contact: bytes, expires: int = 3_600
-    ) -> RegisterResult:
+    def register(self, number: int, user: bytes, contact: bytes, expires: int = 3_600) -> RegisterResult:
         """Process a REGISTER with a new CSeq at node `number`."""
         self.cseq += 1
         uri = b"sip:%b@%b" % (user, DOMAIN)
@@ -165,10 +161,7 @@ class Pair:
         return sum(expire_bindings(node.table, key, cutoffs) for key in keys)
 
     def roots(self) -> set[int]:
-        return {
-            node.cluster.replication.checksums_of_records.root_digest
-            for node in self.nodes.values()
-        }
+        return {node.cluster.replication.checksums_of_records.root_digest for node in self.nodes.values()}
 
     def users(self, number: int) -> dict[bytes, list[bytes]]:
         return self.nodes[number].users()

@@ -26,12 +26,7 @@ from tests.support.workers.changed_settings import with_setting
 from workers.control import process as control
 from workers.control.child_processes import MAX_FORKED_PROCESSES
 from workers.control.commands import CommandRegistry
-from workers.control.commands.command import (
-    CommandError,
-    CommandGroup,
-    invoke_command,
-    runs_in_control_process,
-)
+from workers.control.commands.command import CommandError, CommandGroup, invoke_command, runs_in_control_process
 from workers.control.metrics import MetricsEndpoint
 from workers.control.process import JsonRpcServer
 from workers.control.statistics import read_private_memory_stats
@@ -67,22 +62,18 @@ def test_ul_add_makes_this_node_the_contact_origin(commands, context):
 
 
 @pytest.mark.parametrize(
-    ("name", "params"),
-    [("ul_add", LEFT), ("ul_rm_contact", ADD), ("ul_rm", ["location", "alice"])],
+    ("name", "params"), [("ul_add", LEFT), ("ul_rm_contact", ADD), ("ul_rm", ["location", "alice"])]
 )
 def test_binding_changed_by_command_gets_current_version(context, name, params):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
-    context.config = context.config.model_copy(
-        update={"cluster": ClusterSettings.model_validate(pair)}
-    )
+    context.config = context.config.model_copy(update={"cluster": ClusterSettings.model_validate(pair)})
     began_ms, phone = wall_ms(), Binding(ADD["contact"].encode())
     context.tables.location.commit(b"alice@example.com", 0, encode_bindings([phone]), 2**31, 1)
     CommandRegistry(context).call(name, params)
     stored = decode_bindings(context.tables.location.read(b"alice@example.com"))
     assert max(version_timestamp_ms(binding.replication_version) for binding in stored) >= began_ms
     is_current = [
-        HistoryEvent.decode(data).at_ms >= began_ms
-        for *_, data in context.tables.history_event_inbox.pop_batch(9)
+        HistoryEvent.decode(data).at_ms >= began_ms for *_, data in context.tables.history_event_inbox.pop_batch(9)
     ]
     assert is_current == [True] * (name != "ul_add")
 
@@ -140,9 +131,7 @@ def test_non_numeric_parameter_is_rejected(argument):
 
 def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, context):
     for name, limit in ((b"calm", 90), (b"strict", 50)):
-        context.tables.rate_limits.check_request(
-            name, limit, ALGORITHM_CPU_FEEDBACK, monotonic_ms()
-        )
+        context.tables.rate_limits.check_request(name, limit, ALGORITHM_CPU_FEEDBACK, monotonic_ms())
     for _ in range(2):
         SystemLoadSampler(context).update_feedback_rate_limits(0.6, monotonic_ms())
     assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
@@ -156,9 +145,7 @@ def test_corrupt_aor_is_listed_without_contacts(commands, context):
 
 
 def test_ps_shows_no_draining_calls_for_new_worker(commands, context):
-    context.tables.process_table.claim_row(
-        FIRST_WORKER_PROCESS_TABLE_ROW, 50, "udp worker 1", 1_001
-    )
+    context.tables.process_table.claim_row(FIRST_WORKER_PROCESS_TABLE_ROW, 50, "udp worker 1", 1_001)
     context.tables.worker_table.init_slot(0, 2, WorkerCommand.SERVE)
     worker = commands.call("ps", [])["Processes"][-1]
     assert (worker["Generation"], "Calls" in worker) == (2, False)
@@ -166,23 +153,14 @@ def test_ps_shows_no_draining_calls_for_new_worker(commands, context):
 
 def test_trace_parameters_are_limited_to_256_characters(commands):
     for size, parameter in ((256, "filter"), (257, "id")):
-        assert (
-            f": {parameter} "
-            in command_error(commands, "trace_start", ["x" * size, "page", "a=b"])[1]
-        )
-    assert (
-        ": caller "
-        in command_error(commands, "trace_start", ["x", "page", f"caller=a@{'x' * 255}"])[1]
-    )
+        assert f": {parameter} " in command_error(commands, "trace_start", ["x" * size, "page", "a=b"])[1]
+    assert ": caller " in command_error(commands, "trace_start", ["x", "page", f"caller=a@{'x' * 255}"])[1]
 
 
 def test_commands_fail_until_process_has_published_status(commands, context):
     assert command_error(commands, "db_status", []) == (500, "No database is in use")
     page = context.tables.cluster_status = SharedByteString.create(None, 1 << 16)
-    assert command_error(commands, "clusterer_list", []) == (
-        500,
-        "The clusterer process is not responding",
-    )
+    assert command_error(commands, "clusterer_list", []) == (500, "The clusterer process is not responding")
     page.write(orjson.dumps({"at": wall_ms() + 10**9, "clusters": [{"tags": [1]}, {"tags": [2]}]}))
     assert commands.call("clusterer_list_shtags", []) == [1, 2]
 
@@ -195,9 +173,7 @@ def test_waiting_for_another_process_does_not_spin(context):
 
 def test_all_statistics_are_numbers(commands):
     statistics = commands.call("get_statistics", ["all"])
-    assert (
-        set(counters.COUNTER_NAMES) < set(statistics) == set(commands.call("list_statistics", []))
-    )
+    assert set(counters.COUNTER_NAMES) < set(statistics) == set(commands.call("list_statistics", []))
     assert all(type(value) is int for value in statistics.values())
     groups = [group for group, _ in groupby(name.partition(":")[0] for name in statistics)]
     assert len(groups) == len({*groups}), "statistics are listed by group"
@@ -209,10 +185,7 @@ def test_pkmem_statistics_report_process_memory(commands):
     statistics = commands.call("get_statistics", ["pkmem:"])
     total, used, reserved, peak, free, pieces = (
         statistics[f"pkmem:0-{name}"]
-        for name in (
-            *("total_size", "used_size", "real_used_size", "max_used_size", "free_size"),
-            "fragments",
-        )
+        for name in (*("total_size", "used_size", "real_used_size", "max_used_size", "free_size"), "fragments")
     )
     assert 0 < used
     assert {size % 4_096 for size in (used, reserved, peak)} == {0}, "whole pages"
@@ -237,16 +210,9 @@ def test_exited_process_reports_no_memory():
 def test_slow_messages_is_derived_from_latency_histogram(commands, context):
     row = context.tables.process_table.counters(3)
     for kind, step, count in ((0, 9, 1), (0, 10, 2), (4, 13, 4)):  # up to 0.1 s, 0.25 s, beyond 1 s
-        row.add(
-            measures.BASE_COLUMN_OF_PROCESSING_TIMES
-            + kind * measures.SHM_COLUMNS_PER_HISTOGRAM
-            + step,
-            count,
-        )
+        row.add(measures.BASE_COLUMN_OF_PROCESSING_TIMES + kind * measures.SHM_COLUMNS_PER_HISTOGRAM + step, count)
     assert commands.call("get_statistics", ["slow_messages"]) == {"core:slow_messages": 6}
-    assert commands.call("list_statistics", ["slow_messages"]) == {
-        "core:slow_messages": "incremental"
-    }
+    assert commands.call("list_statistics", ["slow_messages"]) == {"core:slow_messages": "incremental"}
 
 
 def test_every_command_has_help(commands):
@@ -287,9 +253,7 @@ def test_log_level_applies_to_processes_started_later(commands, context):
 
 
 def test_command_stops_waiting_when_server_shuts_down(context, monkeypatch):
-    monkeypatch.setattr(
-        ChildProcessContext, "heartbeat", lambda _: context.tables.worker_table.set_stopping()
-    )
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: context.tables.worker_table.set_stopping())
     polls: list[int] = []
     assert CommandGroup(context)._poll_until(lambda: polls.append(1), 60.0) is None
     assert polls == [1]
@@ -332,20 +296,14 @@ def test_json_rpc_single_and_batch_requests(context):
     assert "ul_dump" in response["result"]
     assert orjson.loads(handle_line(endpoint, orjson.dumps({**REQUEST, "id": None})))["result"]
     largest_batch = handle_line(endpoint, orjson.dumps([REQUEST] * control.MAX_BATCH_REQUESTS))
-    assert (len(orjson.loads(largest_batch)), largest_batch.count(b"\n")) == (
-        control.MAX_BATCH_REQUESTS,
-        1,
-    )
+    assert (len(orjson.loads(largest_batch)), largest_batch.count(b"\n")) == (control.MAX_BATCH_REQUESTS, 1)
     assert handle_line(endpoint, b"\n") == b""
     for shape in (b"%b", b"[%b]"):
         for name in (b"which", b"ul_dump"):  # ul_dump runs in a forked process
             notification = b'{"jsonrpc":"2.0","method":"%b"}' % name
             assert handle_line(endpoint, shape % notification) == b""
     batch = handle_line(endpoint, orjson.dumps([REQUEST, 3, {"jsonrpc": "2.0", "method": "which"}]))
-    assert [("result" in load, load["id"]) for load in orjson.loads(batch)] == [
-        (True, 1),
-        (False, None),
-    ]
+    assert [("result" in load, load["id"]) for load in orjson.loads(batch)] == [(True, 1), (False, None)]
 
 
 def test_after_a_reload_commands_know_the_new_domains(context):
@@ -355,18 +313,14 @@ def test_after_a_reload_commands_know_the_new_domains(context):
     context.config = with_setting(context.config, "node", "domains", ("example.com", "new.example"))
     context.reload_prepare_callback(context)()
     result = endpoint.commands.call("ul_show_contact", params)
-    assert result["AOR"] == "alice@example.com", (
-        "without authentication, all domains are equivalent"
-    )
+    assert result["AOR"] == "alice@example.com", "without authentication, all domains are equivalent"
 
 
 def test_command_wakes_change_ring_readers(context):
     reader, changes = os.eventfd(0, os.EFD_NONBLOCK), context.tables.change_ring
     context.waker_for_table_change_readers = ChangeLogNotifier(changes, [reader])
     assert changes.request_reader_wakeup(0, changes.head_position)
-    handle_line(
-        JsonRpcServer(context), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT})
-    )
+    handle_line(JsonRpcServer(context), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
     assert os.eventfd_read(reader) == 1
     os.close(reader)
 
@@ -401,9 +355,7 @@ def test_commands_that_scan_tables_run_in_a_fork(commands):
     inline = {name for name in commands._commands if commands.can_run_without_subprocess(name)}
     assert {"version", "uptime", "get_statistics", "ul_show_contact"} <= inline
     for name in commands._commands.keys() & inline:
-        assert not re.search("dump|find|history|reload|sync$|gateway|dlg_|profile|phone", name), (
-            name
-        )
+        assert not re.search("dump|find|history|reload|sync$|gateway|dlg_|profile|phone", name), name
     assert not commands.can_run_without_subprocess("nope")
 
 
@@ -436,9 +388,7 @@ def test_slow_command_does_not_block_others(context, monkeypatch):
         assert waits == []
 
     asyncio.run(scenario())
-    assert (
-        context.tables.process_table.read_row(context.process_table_row).last_heartbeat_at == beaten
-    )
+    assert context.tables.process_table.read_row(context.process_table_row).last_heartbeat_at == beaten
     for fd in (read, write):
         os.close(fd)
 
@@ -458,29 +408,20 @@ def test_killed_fork_returns_internal_error(context):
 def test_fork_is_killed_if_pidfd_open_fails(context, monkeypatch):
     endpoint, pids = JsonRpcServer(context), []
     monkeypatch.setattr(os, "pidfd_open", lambda pid: pids.append(pid) or os.dup(-1))
-    assert (
-        orjson.loads(handle_line(endpoint, rpc_request("ul_dump", 1)))["error"]["code"] == -32_603
-    )
+    assert orjson.loads(handle_line(endpoint, rpc_request("ul_dump", 1)))["error"]["code"] == -32_603
     with pytest.raises(ChildProcessError):
         os.waitpid(pids[0], os.WNOHANG)
 
 
 def test_fork_runs_niced_and_leaks_nothing(context, lines, monkeypatch):
     endpoint, descriptors = JsonRpcServer(context), os.listdir("/proc/self/fd")
-    endpoint.commands._commands |= {
-        "who": lambda: [os.getpid(), os.nice(0)],
-        "hang": lambda: signal.pause(),
-    }
+    endpoint.commands._commands |= {"who": lambda: [os.getpid(), os.nice(0)], "hang": lambda: signal.pause()}
     pid, niceness = orjson.loads(handle_line(endpoint, rpc_request("who", 1)))["result"]
     assert niceness == min(19, os.nice(0) + 5)
     with pytest.raises(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
     endpoint.commands._commands["pid"] = runs_in_control_process(lambda: os.getpid())
-    requests = (
-        rpc_request("pid", 1),
-        rpc_request("pid", 1) + b" " * 4_096,
-        b"[%b]" % rpc_request("pid", 1),
-    )
+    requests = (rpc_request("pid", 1), rpc_request("pid", 1) + b" " * 4_096, b"[%b]" % rpc_request("pid", 1))
     is_inline = [b":%d," % os.getpid() in handle_line(endpoint, line) for line in requests]
     assert is_inline == [True, False, False], "a long or batched request is handled in a fork"
     monkeypatch.setattr("workers.control.child_processes.FORKED_PROCESS_TIMEOUT_S", 0.0)
@@ -496,11 +437,7 @@ def test_fork_runs_niced_and_leaks_nothing(context, lines, monkeypatch):
 def test_pending_command_is_answered_during_shutdown(context, monkeypatch):
     path = context.config.node.runtime_dir / "control.sock"
     path.touch()  # stale socket of a killed process
-    context.stop_fd, context.supervisor_liveness_fd, mask = (
-        os.eventfd(0),
-        os.eventfd(0),
-        os.umask(0o22),
-    )
+    context.stop_fd, context.supervisor_liveness_fd, mask = (os.eventfd(0), os.eventfd(0), os.umask(0o22))
 
     def beat(_: ChildProcessContext) -> None:
         assert (path.stat().st_mode & 0o777, os.umask(mask)) == (0o660, 0o22)
@@ -531,20 +468,11 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(context, monk
             clients.append(stack.enter_context(socket.create_connection(listener.getsockname())))
             clients[-1].sendall(request)
         monkeypatch.setattr("workers.control.http_endpoint._listen", lambda at: listeners[at.port])
-        context.config = with_setting(
-            context.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090")
-        )
-        context.config = with_setting(
-            context.config, "control", "http", parse_endpoint("127.0.0.1:8888")
-        )
+        context.config = with_setting(context.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090"))
+        context.config = with_setting(context.config, "control", "http", parse_endpoint("127.0.0.1:8888"))
         context.stop_fd, context.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
-        wakeups = [
-            context.stop_fd,
-            context.wakeup_fd,
-        ]  # signalled on the second and the first heartbeat
-        monkeypatch.setattr(
-            ChildProcessContext, "heartbeat", lambda _: os.eventfd_write(wakeups.pop(), 1)
-        )
+        wakeups = [context.stop_fd, context.wakeup_fd]  # signalled on the second and the first heartbeat
+        monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: os.eventfd_write(wakeups.pop(), 1))
         monkeypatch.setattr(ChildProcessContext, "max_idle_between_heartbeats_s", 3_600.0)
         monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
         assert control.run(context) == 0

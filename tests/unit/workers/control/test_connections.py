@@ -111,15 +111,9 @@ def test_command_fork_closes_inherited_connections(echo_server, context):
 
     async def scenario() -> None:
         assert await send_line(echo_server.client(), b"hello\n") == b"hello\n"
-        sockets = [
-            echo_server.listener,
-            *(stream.connection for stream in echo_server.connections._tasks_by_stream),
-        ]
+        sockets = [echo_server.listener, *(stream.connection for stream in echo_server.connections._tasks_by_stream)]
         paths = [Path(f"/proc/self/fd/{sock.fileno()}") for sock in sockets]
-        assert (
-            bytes(await forks.run_in_child_process(lambda: bytes(map(Path.is_socket, paths))))
-            == b"\0\0"
-        )
+        assert bytes(await forks.run_in_child_process(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
         assert all(map(Path.is_socket, paths))
 
     echo_server.open(scenario)
@@ -144,11 +138,7 @@ def test_failing_connection_handler_is_closed_and_logged(echo_server, lines):
     async def scenario() -> None:
         client, other = echo_server.client(), echo_server.client()
         assert await send_line(other, b"hello\n") == b"hello\n"
-        assert (
-            await send_line(client, b"fail\n")
-            == await send_line(echo_server.client(), b"late\n")
-            == b""
-        )
+        assert await send_line(client, b"fail\n") == await send_line(echo_server.client(), b"late\n") == b""
         assert await send_line(echo_server.client(), b"gone\n") == b""
         assert await send_line(echo_server.client(), b"\n") == b"\n"
         assert await send_line(other, b"still here\n") == b"still here\n", (
@@ -189,10 +179,7 @@ class LeakingListener(socket.socket):
 def test_memory_error_in_accept_leaks_no_descriptor(echo_server):
     client = echo_server.client()
     before = os.listdir("/proc/self/fd")
-    with (
-        LeakingListener(fileno=os.dup(echo_server.listener.fileno())) as listener,
-        pytest.raises(MemoryError),
-    ):
+    with LeakingListener(fileno=os.dup(echo_server.listener.fileno())) as listener, pytest.raises(MemoryError):
         accept_without_fd_leak(listener)
     client.setblocking(True)
     client.settimeout(10.0)
@@ -239,9 +226,7 @@ def test_connection_with_failed_authentication_is_evicted_first(echo_server):
         clients = [echo_server.client() for _ in range(MAX_CONNECTIONS)]
         for client in clients:
             assert await send_line(client, b"hello\n") == b"hello\n"
-        echo_server.connections.mark_connection_to_evict_first(
-            [*echo_server.connections._tasks_by_stream][-1]
-        )
+        echo_server.connections.mark_connection_to_evict_first([*echo_server.connections._tasks_by_stream][-1])
         for client in (echo_server.client(), clients[0]):
             assert await send_line(client, b"hello\n") == b"hello\n"
         assert await send_line(clients[-1], b"hello\n") == b""
@@ -293,9 +278,7 @@ def test_finish_times_out_on_client_that_does_not_read(echo_server):
     echo_server.open(lambda: echo_server.connections.shutdown_gracefully(0.0))
 
 
-def test_idle_client_is_closed_and_half_closed_client_is_answered(
-    echo_server, context, monkeypatch
-):
+def test_idle_client_is_closed_and_half_closed_client_is_answered(echo_server, context, monkeypatch):
     echo_server.connections = JsonRpcServer(context).connections
 
     async def scenario() -> None:
@@ -323,9 +306,7 @@ def test_active_client_is_kept_unless_it_stops_reading(echo_server, context, mon
         assert await send_line(echo_server.client(), b"x\n")
         assert await send_line(second, b"x\n") == b""
         monkeypatch.setattr("workers.control.process.CONNECTION_IDLE_TIMEOUT_S", 0.0)
-        assert b"xxx" in await send_line(
-            first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n'
-        )
+        assert b"xxx" in await send_line(first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n')
         while len(echo_server.connections._tasks_by_stream) > 1:
             await asyncio.sleep(0)
 
@@ -334,13 +315,8 @@ def test_active_client_is_kept_unless_it_stops_reading(echo_server, context, mon
 
 def test_pipelining_client_does_not_starve_others(echo_server, context):
     endpoint, received = JsonRpcServer(context), []
-    endpoint.commands._commands["say"] = runs_in_control_process(
-        lambda: received.append(1) or len(received)
-    )
-    echo_server.connections, line = (
-        endpoint.connections,
-        b'{"jsonrpc":"2.0","id":1,"method":"say"}\n',
-    )
+    endpoint.commands._commands["say"] = runs_in_control_process(lambda: received.append(1) or len(received))
+    echo_server.connections, line = (endpoint.connections, b'{"jsonrpc":"2.0","id":1,"method":"say"}\n')
 
     async def scenario() -> None:
         echo_server.client().sendall(line * 30)
@@ -372,14 +348,10 @@ def test_failed_callback_closes_waiting_connections(echo_server, context, lines)
         loop.set_exception_handler(endpoint.on_callback_error)
         client = echo_server.client()
         assert b"Parse error" in await send_line(client, b"x" * MAX_JSON_RPC_LINE_BYTES + b"\n")
-        assert b"too long" in await send_line(
-            echo_server.client(), b"x" * MAX_JSON_RPC_LINE_BYTES + b"x\n"
-        )
+        assert b"too long" in await send_line(echo_server.client(), b"x" * MAX_JSON_RPC_LINE_BYTES + b"x\n")
         assert await loop.sock_recv(echo_server.clients[-1], 1) == b""
         reader, writer = os.pipe()
-        command = loop.create_task(
-            endpoint.child_process_runner.run_in_child_process(lambda: os.read(reader, 9))
-        )
+        command = loop.create_task(endpoint.child_process_runner.run_in_child_process(lambda: os.read(reader, 9)))
         await asyncio.sleep(0)  # the fork now exists and must hold no connection open
         loop.call_soon(lambda: 1 / 0)
         assert await loop.sock_recv(client, 1) == b""
@@ -402,9 +374,7 @@ def test_failed_callback_closes_waiting_connections(echo_server, context, lines)
         (None, "no response within 0 s"),
     ],
 )
-def test_client_waits_for_control_socket_and_complete_response(
-    tmp_path, log, monkeypatch, response, message
-):
+def test_client_waits_for_control_socket_and_complete_response(tmp_path, log, monkeypatch, response, message):
     async def reply(stream: BufferedSocketStream) -> None:
         request = await stream.read_until(b"\n", LIMIT)
         assert request == b'{"jsonrpc": "2.0", "id": 1, "method": "ps", "params": ["x"]}\n'
@@ -415,9 +385,7 @@ def test_client_waits_for_control_socket_and_complete_response(
 
     async def scenario() -> None:
         try:
-            result = await asyncio.to_thread(
-                send_command, tmp_path, "ps", ["x"], 60.0 * (response is not None)
-            )
+            result = await asyncio.to_thread(send_command, tmp_path, "ps", ["x"], 60.0 * (response is not None))
         except SipherdError as error:
             result = str(error).removesuffix(".")
         assert result == message
@@ -444,9 +412,7 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
             await stream.send(b"1]\n")
 
     async def scenario() -> None:
-        with (
-            nullcontext() if reads else pytest.raises(SipherdError, match="before the response was")
-        ):
+        with nullcontext() if reads else pytest.raises(SipherdError, match="before the response was"):
             assert await asyncio.to_thread(send_command, tmp_path, "ps", []) == [1]
 
     checks: list[Path] = []
@@ -463,9 +429,7 @@ def test_long_request_is_sent_completely_to_a_slow_server(tmp_path, log, monkeyp
 
     async def reply(stream: BufferedSocketStream) -> None:
         await asyncio.sleep(0.05)
-        await stream.send(
-            b"[%d]\n" % (await stream.read_until(b"\n", MAX_JSON_RPC_LINE_BYTES)).count(b"x")
-        )
+        await stream.send(b"[%d]\n" % (await stream.read_until(b"\n", MAX_JSON_RPC_LINE_BYTES)).count(b"x"))
 
     async def scenario() -> None:
         assert await asyncio.to_thread(send_command, tmp_path, "ps", ["x" * 900_000]) == [900_000]
@@ -547,9 +511,7 @@ def test_overlong_line_is_rejected_immediately(text):
 
 def test_connections_of_banned_source_are_closed(context):
     """New connections are admitted with the settings of the last reload."""
-    sources = FloodSourceTable.create(
-        None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
-    )
+    sources = FloodSourceTable.create(None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7)
     with (
         harness() as server,
         server.connect() as phone,
@@ -577,28 +539,18 @@ def test_connections_of_banned_source_are_closed(context):
             context.config = with_setting(context.config, "streams", name, value)
         process.prepare_reload(context)()
         assert server.loop.connection_limiter.limits.max_connections_per_source == 3
-        assert server.loop.connection_handshaker.allowed_websocket_origins == (
-            "https://phone.test",
-        )
+        assert server.loop.connection_handshaker.allowed_websocket_origins == ("https://phone.test",)
 
 
 def test_exiting_streams_process_invalidates_its_flows(context):
     with harness() as server:
         process = StreamTransportProcess.__new__(StreamTransportProcess)
-        process.process_context, process.loop, process.flow_table = (
-            context,
-            server.loop,
-            server.flows,
-        )
+        process.process_context, process.loop, process.flow_table = (context, server.loop, server.flows)
         process.dispatcher_to_workers = WorkerDispatcher(context)
         context.supervisor_liveness_fd, context.stop_fd = os.eventfd(0), os.eventfd(1)
-        assert (process.serve(), server.flows.owner_process_state) == (
-            0,
-            STREAMS_PROCESS_STATE_STOPPED,
-        )
+        assert (process.serve(), server.flows.owner_process_state) == (0, STREAMS_PROCESS_STATE_STOPPED)
         assert (
-            process.dispatcher_to_workers.seen_worker_table_version
-            == context.tables.worker_table.latest_command_number
+            process.dispatcher_to_workers.seen_worker_table_version == context.tables.worker_table.latest_command_number
         ), "it has read the current worker table"
         for fd in (context.supervisor_liveness_fd, context.stop_fd):
             os.close(fd)

@@ -64,9 +64,7 @@ class Storage:
 @pytest.fixture
 def process(context: Any, monkeypatch: pytest.MonkeyPatch) -> Storage:
     fake = Storage(context)
-    monkeypatch.setattr(
-        storage, "mailbox_for_storage_queries", lambda _: SimpleNamespace(put=fake.put)
-    )
+    monkeypatch.setattr(storage, "mailbox_for_storage_queries", lambda _: SimpleNamespace(put=fake.put))
     return fake
 
 
@@ -107,12 +105,7 @@ def test_dlg_db_sync_fails_when_dialogs_are_not_stored(context, process):
 MATCHING_SETTINGS: dict[str, dict[str, Any]] = {
     "storage": {"mode": "single-instance-sql-write-through"},
     "registrar": {"max_contacts": 3, "min_expires": 50, "short_expires": "raise"},
-    "dialog": {
-        "enabled": True,
-        "db_mode": "realtime",
-        "profiles": ("caller",),
-        "profiles_no_value": ("all",),
-    },
+    "dialog": {"enabled": True, "db_mode": "realtime", "profiles": ("caller",), "profiles_no_value": ("all",)},
     "listen": {"udp": ("192.0.2.8:5060", "192.0.2.1:5060")},
     "auth": {"calculate_ha1": True},
 }
@@ -132,9 +125,7 @@ def used_by_opensips(directory: Path) -> str:
             )
         users = "('bob', 'secret'), ('ann', '')"
         plain.execute(f"INSERT INTO subscriber (username, password) VALUES {users}")
-        call_id = next(
-            f"c{n}" for n in range(99) if 1_023 < opensips_hash(b"c%d" % n) & 4_095 < 2_048
-        )
+        call_id = next(f"c{n}" for n in range(99) if 1_023 < opensips_hash(b"c%d" % n) & 4_095 < 2_048)
         row = opensips_row(1, 5060) | {
             "callid": call_id,
             "dlg_id": ((opensips_hash(call_id.encode()) & 4_095) << 32) + 7,
@@ -151,58 +142,24 @@ def used_by_opensips(directory: Path) -> str:
     [
         ("storage", {}, None),
         ("storage", {"mode": "single-instance-no-db"}, "3 contacts are not loaded with [storage]"),
-        (
-            "storage",
-            {"use_domain": False},
-            "3 contacts have a domain: set [storage] use_domain = true",
-        ),
-        (
-            "registrar",
-            {"max_contacts": 2},
-            "a user has 3 contacts: set [registrar] max_contacts = 3",
-        ),
-        (
-            "registrar",
-            {"short_expires": "refuse"},
-            "2 phones register for less than 50 s and would get",
-        ),
+        ("storage", {"use_domain": False}, "3 contacts have a domain: set [storage] use_domain = true"),
+        ("registrar", {"max_contacts": 2}, "a user has 3 contacts: set [registrar] max_contacts = 3"),
+        ("registrar", {"short_expires": "refuse"}, "2 phones register for less than 50 s and would get"),
         (
             "dialog",
             {"db_mode": "none", "profiles": ()},
             "1 established calls would not be tracked: set [dialog] enabled = true",
         ),
-        (
-            "dialog",
-            {"hash_size": 1_024},
-            "OpenSIPS uses a different dialog hash size: set [dialog] hash_size = 4096",
-        ),
-        (
-            "dialog",
-            {"profiles": ()},
-            "calls are in the profile caller: set [dialog] profiles = [...,",
-        ),
-        (
-            "dialog",
-            {"profiles_no_value": ()},
-            "calls are in the profile all: set [dialog] profiles_n",
-        ),
-        (
-            "listen",
-            {"udp": ("192.0.2.2:5060",)},
-            "calls came in at udp:192.0.2.1:5060: set [listen]",
-        ),
-        (
-            "auth",
-            {"calculate_ha1": False},
-            "1 users have only a plain-text password: set [auth] calculat",
-        ),
+        ("dialog", {"hash_size": 1_024}, "OpenSIPS uses a different dialog hash size: set [dialog] hash_size = 4096"),
+        ("dialog", {"profiles": ()}, "calls are in the profile caller: set [dialog] profiles = [...,"),
+        ("dialog", {"profiles_no_value": ()}, "calls are in the profile all: set [dialog] profiles_n"),
+        ("listen", {"udp": ("192.0.2.2:5060",)}, "calls came in at udp:192.0.2.1:5060: set [listen]"),
+        ("auth", {"calculate_ha1": False}, "1 users have only a plain-text password: set [auth] calculat"),
     ],
 )
 def test_each_setting_that_differs_from_opensips_is_reported(tmp_path, section, changed, sentence):
     url = used_by_opensips(tmp_path)
-    config = Config.model_validate(
-        MATCHING_SETTINGS | {section: MATCHING_SETTINGS[section] | changed}
-    )
+    config = Config.model_validate(MATCHING_SETTINGS | {section: MATCHING_SETTINGS[section] | changed})
     differences = list_incompatibilities_with_opensips(url, config)
     assert len(differences) == (sentence is not None), differences
     assert sentence is None or differences[0].startswith(sentence)
@@ -237,9 +194,7 @@ ANOTHER_CALL = (
         ("UPDATE dialog SET profiles = CAST(profiles AS BLOB)", {}, []),
         (
             f"{ANOTHER_CALL}; UPDATE dialog SET caller_sock = 'udp:192.0.2.3:' || (dlg_id & 9)",
-            {
-                "dialog": MATCHING_SETTINGS["dialog"] | {"hash_size": 1_024}
-            },  # no size fits both calls
+            {"dialog": MATCHING_SETTINGS["dialog"] | {"hash_size": 1_024}},  # no size fits both calls
             ["calls came in at udp:192.0.2.3:1", "calls came in at udp:192.0.2.3:8"],
         ),
         ("UPDATE dialog SET dlg_id = 1 << 62, caller_sock = 'tcp:192.0.2.9:5060'", {}, []),
@@ -251,12 +206,8 @@ def test_only_rows_that_would_behave_differently_are_counted(tmp_path, change, s
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         for statement in change.split("; "):
             plain.execute(statement, {"ours": KV_STORE_PREFIX})
-    differences = list_incompatibilities_with_opensips(
-        url, Config.model_validate(MATCHING_SETTINGS | settings)
-    )
-    assert [
-        each[: len(expected)] for each, expected in zip(differences, sentences, strict=True)
-    ] == sentences
+    differences = list_incompatibilities_with_opensips(url, Config.model_validate(MATCHING_SETTINGS | settings))
+    assert [each[: len(expected)] for each, expected in zip(differences, sentences, strict=True)] == sentences
 
 
 def test_smallest_matching_dialog_hash_size_is_suggested(tmp_path):
@@ -265,9 +216,7 @@ def test_smallest_matching_dialog_hash_size_is_suggested(tmp_path):
     call = name.decode(), opensips_hash(name) & 8_191  # the hash is the same for a size of 32,768
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE dialog SET callid = ?, dlg_id = ? << 32", call)
-    (difference,) = list_incompatibilities_with_opensips(
-        url, Config.model_validate(MATCHING_SETTINGS)
-    )
+    (difference,) = list_incompatibilities_with_opensips(url, Config.model_validate(MATCHING_SETTINGS))
     assert difference.endswith("[dialog] hash_size = 8192")
 
 
@@ -276,9 +225,7 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE location SET domain = NULL")
         plain.execute("DROP TABLE dialog")  # not every server tracks dialogs
-    (difference,) = list_incompatibilities_with_opensips(
-        url, Config.model_validate(MATCHING_SETTINGS)
-    )
+    (difference,) = list_incompatibilities_with_opensips(url, Config.model_validate(MATCHING_SETTINGS))
     assert difference.startswith("3 contacts have no domain: set [storage] use_domain = false")
     without = MATCHING_SETTINGS | {"storage": MATCHING_SETTINGS["storage"] | {"use_domain": False}}
     assert list_incompatibilities_with_opensips(url, Config.model_validate(without)) == []
@@ -320,9 +267,7 @@ def test_redis_eviction_policy_and_cluster_mode_are_reported():
         == find_unsafe_redis_settings({"maxmemory_policy": "noeviction", "cluster_enabled": 0})
         == []
     )
-    dropping, clustered = find_unsafe_redis_settings(
-        {"maxmemory_policy": "volatile-ttl", "cluster_enabled": 1}
-    )
+    dropping, clustered = find_unsafe_redis_settings({"maxmemory_policy": "volatile-ttl", "cluster_enabled": 1})
     assert ("is volatile-ttl" in dropping, "Redis Cluster" in clustered) == (True, True)
 
 
@@ -331,10 +276,7 @@ def test_unreachable_server_error_hides_password(tmp_path):
         check_database(f"mysql+mysqldb://us:secret@localhost/x?unix_socket={tmp_path}/none")
 
 
-OPTIONAL_TABLES = [
-    "dialplan",
-    *(f"dr_{each}" for each in ("carriers", "gateways", "groups", "rules")),
-]
+OPTIONAL_TABLES = ["dialplan", *(f"dr_{each}" for each in ("carriers", "gateways", "groups", "rules"))]
 OPTIONAL_TABLES += ["registrant", "rtpengine"]  # optional tables
 
 

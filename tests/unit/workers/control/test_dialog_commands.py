@@ -9,12 +9,7 @@ import pytest
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog import layout
-from proxy.dialog.bridge import (
-    CallPartyReference,
-    TransferState,
-    mark_party_as_having_left,
-    read_bridge_state,
-)
+from proxy.dialog.bridge import CallPartyReference, TransferState, mark_party_as_having_left, read_bridge_state
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key, packed_early_and_active_count
@@ -69,14 +64,8 @@ class DialogCommands:
         tag: bytes = b"",
         ago_ms: int = 5,
     ) -> None:
-        record = DialogRecord(
-            dialog_key(b"call-" + name, tag or b"tag-" + name), 7, 16, number, state
-        )
-        record.owner_node, record.timeout_at, record.next_check_at = (
-            owner,
-            ANSWERED + 60 * number,
-            2**31,
-        )
+        record = DialogRecord(dialog_key(b"call-" + name, tag or b"tag-" + name), 7, 16, number, state)
+        record.owner_node, record.timeout_at, record.next_check_at = (owner, ANSWERED + 60 * number, 2**31)
         record.created_ms, record.answered_ms = ANSWERED * 1_000 - ago_ms, ANSWERED * 1_000
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
         record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
@@ -121,9 +110,7 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(control):
     # in case the worker misses the notification
     assert abs(record.next_check_at - time.time()) < 60
     assert record.variables == {b"end_headers": b"X: y\r\nReason: Q.850\r\n"}
-    assert control.internal_messages() == [
-        bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + record.key
-    ]
+    assert control.internal_messages() == [bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + record.key]
 
 
 def joined(record: DialogRecord, endpoint: CallPartyReference, peer: CallPartyReference) -> bool:
@@ -163,9 +150,7 @@ def test_older_of_two_bridged_calls_is_first_entity(control, dialog_id, flag, le
     bridge(control, b"anna", b"ben")
     (listed,) = control.call("b2b_list")["Tuples"]
     anna, ben = "call-anna;tag-anna;bob", "call-ben;tag-ben;bob"
-    sides = [
-        (entity["key"], entity["peer"], entity["type"]) for entity in listed["BRIDGE_ENTITIES"]
-    ]
+    sides = [(entity["key"], entity["peer"], entity["type"]) for entity in listed["BRIDGE_ENTITIES"]]
     assert (listed["state"], sides) == (
         SESSION_STATE_BRIDGED,
         [(anna, ben, LEG_TYPE_SERVER), (ben, anna, LEG_TYPE_SERVER)],
@@ -179,9 +164,7 @@ def test_older_of_two_bridged_calls_is_first_entity(control, dialog_id, flag, le
     assert abs(moved.next_check_at - time.time()) < 60
     assert control.call("b2b_list")["Tuples"][0]["state"] == SESSION_STATE_BRIDGING
     for again in (0, 1):
-        assert control.error_of("b2b_bridge", **call, flag=again)[0] == 409, (
-            "only one bridge operation at a time"
-        )
+        assert control.error_of("b2b_bridge", **call, flag=again)[0] == 409, "only one bridge operation at a time"
 
 
 @pytest.mark.parametrize(
@@ -200,9 +183,9 @@ def test_early_dialog_is_ended_by_node_that_has_its_invite(control, state, owner
     assert record.flags & layout.FLAG_END_REQUESTED
     assert abs(record.next_check_at - time.time()) < 60
     assert (record.owner_node, record.version > 0) == (owner if owner_is_kept else 7, True)
-    assert control.internal_messages() == [
-        bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + record.key
-    ] * (not owner_is_kept)
+    assert control.internal_messages() == [bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + record.key] * (
+        not owner_is_kept
+    )
 
 
 def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(control):
@@ -210,11 +193,7 @@ def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(control):
     call = control.record(b"dora")
     call.version = HybridClock().next_version(int(time.time() + 30) * 1_000, 0)
     assert control.table.commit(
-        call.key,
-        control.table.read_with_cas_token(call.key)[1],
-        encode_dialog_record(call),
-        2**31,
-        0,
+        call.key, control.table.read_with_cas_token(call.key)[1], encode_dialog_record(call), 2**31, 0
     )
     assert control.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
     assert control.record(b"dora").version > call.version
@@ -227,11 +206,7 @@ def test_dlg_end_dlg_retries_after_concurrent_change(control, monkeypatch):
     def overtaken(record: DialogRecord, now: int) -> bool:
         monkeypatch.setattr(dialog_base, "mark_dialog_for_termination", want_end)
         assert control.table.commit(
-            call.key,
-            control.table.read_with_cas_token(call.key)[1],
-            encode_dialog_record(call),
-            2**31,
-            0,
+            call.key, control.table.read_with_cas_token(call.key)[1], encode_dialog_record(call), 2**31, 0
         )
         return want_end(record, now)
 
@@ -253,10 +228,7 @@ def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(control, monkeypa
 
 def test_dialog_counters_go_to_row_of_acting_process(control):
     call = create_dialog_tracker(control.context, HybridClock()).create(invite(1), b"s:1")
-    rows = [
-        control.context.tables.process_table.counters(slot)
-        for slot in (0, control.context.process_table_row)
-    ]
+    rows = [control.context.tables.process_table.counters(slot) for slot in (0, control.context.process_table_row)]
     assert (call is not None, [row.get(CREATED_DIALOGS) for row in rows]) == (True, [0, 1])
 
 
@@ -297,18 +269,14 @@ def test_bridged_party_renegotiates_if_configured(context, renegotiates):
     (call,) = (each for each in control.call("dlg_list")["Dialogs"] if "b2b" in each["callid"])
     key = dialog_key(call["callid"].encode(), call["caller_tag"].encode())
     plan = TransferState.decode(
-        (
-            record := decode_dialog_record(key, control.table.read_with_cas_token(key)[0])
-        ).transfer_state
+        (record := decode_dialog_record(key, control.table.read_with_cas_token(key)[0])).transfer_state
     )
-    assert (
-        plan.needs_transferee_offer,
-        plan.suppress_notify,
-        abs(record.next_check_at - time.time()) < 60,
-    ) == (renegotiates, 1, True)
-    assert (
-        b'\r\nMax-Forwards: 70\r\nFrom: "Doe, Ann" <sip:b@example.com>;tag=' in plan.refer_request
+    assert (plan.needs_transferee_offer, plan.suppress_notify, abs(record.next_check_at - time.time()) < 60) == (
+        renegotiates,
+        1,
+        True,
     )
+    assert b'\r\nMax-Forwards: 70\r\nFrom: "Doe, Ann" <sip:b@example.com>;tag=' in plan.refer_request
     assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer_request
     assert b";branch=z9hG4bK" in plan.refer_request
     assert record.flags & layout.FLAG_HAS_BRIDGE_STATE
@@ -318,15 +286,11 @@ def test_bridged_party_renegotiates_if_configured(context, renegotiates):
         *[b"b2b_trigger_scenario"] * 2,
         1,
     )
-    assert b'To: "Ben" <sip:a@example.com>' in follow_up.refer_request, (
-        "the identity that the party sees as its caller"
-    )
+    assert b'To: "Ben" <sip:a@example.com>' in follow_up.refer_request, "the identity that the party sees as its caller"
     assert follow_up.target_call_key != key, "each party has its own dialog"
 
 
-@pytest.mark.parametrize(
-    ("content", "expected"), [("dialogs", "yes"), ("profiles", "yes"), ("limits", "no")]
-)
+@pytest.mark.parametrize(("content", "expected"), [("dialogs", "yes"), ("profiles", "yes"), ("limits", "no")])
 def test_profile_is_shown_as_replicated_if_peers_share_it(control, content, expected):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": [content]}
     cluster = ClusterSettings.model_validate(pair)
@@ -336,10 +300,7 @@ def test_profile_is_shown_as_replicated_if_peers_share_it(control, content, expe
 
 @pytest.mark.parametrize("display_name", ['Anna"', "Anna\\", "An\nna"])
 def test_display_name_that_breaks_quoting_is_rejected(display_name):
-    assert (
-        parse_click_to_dial_party("client1", "1,sip:ben@example.com,Anna").build_from_header(b"")
-        == b'"Anna" <>'
-    )
+    assert parse_click_to_dial_party("client1", "1,sip:ben@example.com,Anna").build_from_header(b"") == b'"Anna" <>'
     with pytest.raises(CommandError, match="Bad format for client1"):
         parse_click_to_dial_party("client1", f"1,sip:ben@example.com,{display_name}")
 
@@ -373,9 +334,7 @@ def test_profile_end_dlgs_sends_heartbeat_after_each_call(control, monkeypatch):
     for name in ("anna", "ben", "carl"):
         control.call("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
     ended = []
-    monkeypatch.setattr(
-        ChildProcessContext, "heartbeat", lambda _: ended.append(len(control.internal_messages()))
-    )
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: ended.append(len(control.internal_messages())))
     assert control.call("profile_end_dlgs", profile="all") == "OK"
     assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "heartbeats are also sent during the search"
 
@@ -383,22 +342,10 @@ def test_profile_end_dlgs_sends_heartbeat_after_each_call(control, monkeypatch):
 def test_oversized_variable_or_headers_are_rejected_without_change(control):
     long = "x" * 70_000
     variable = {"dlg_val_name": "a", "dlg_val_value": long, "DID": "call-anna"}
-    assert control.error_of("dlg_push_var", **variable) == (
-        -32_602,
-        "The variable does not fit into the dialog",
-    )
+    assert control.error_of("dlg_push_var", **variable) == (-32_602, "The variable does not fit into the dialog")
     headers = {"dialog_id": "call-anna", "extra_hdrs": f"X: {long}"}
-    assert control.error_of("dlg_end_dlg", **headers) == (
-        -32_602,
-        "The extra headers do not fit into the dialog",
-    )
-    assert (
-        control.record(b"anna").flags & layout.FLAG_END_REQUESTED,
-        control.internal_messages(),
-    ) == (
-        0,
-        [],
-    )
+    assert control.error_of("dlg_end_dlg", **headers) == (-32_602, "The extra headers do not fit into the dialog")
+    assert (control.record(b"anna").flags & layout.FLAG_END_REQUESTED, control.internal_messages()) == (0, [])
 
 
 def test_gateway_profile_is_not_listed_without_gateways(control):
@@ -416,23 +363,14 @@ def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(control):
     for dialog_id in ("call-anna", "call-ben;tag-ben;bob"):
         assert control.call("b2b_bridge", dialog_id=dialog_id, new_uri="sip:d@example.com") == "OK"
     assert control.call("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
-    plans = [
-        TransferState.decode(control.record(name).transfer_state)
-        for name in (b"anna", b"ben", b"carl")
-    ]
-    assert [plan.transferor_is_caller for plan in plans] == [0, 0, 1], (
-        "identifies the leg that is released"
-    )
+    plans = [TransferState.decode(control.record(name).transfer_state) for name in (b"anna", b"ben", b"carl")]
+    assert [plan.transferor_is_caller for plan in plans] == [0, 0, 1], "identifies the leg that is released"
 
 
 def test_b2bua_call_is_listed_as_b2b_session(control):
     call = control.record(b"ben")
     call.topology_hiding = encode_pairs([(b"", FLAG_B2BUA)])
     assert control.table.commit(
-        call.key,
-        control.table.read_with_cas_token(call.key)[1],
-        encode_dialog_record(call),
-        2**31,
-        0,
+        call.key, control.table.read_with_cas_token(call.key)[1], encode_dialog_record(call), 2**31, 0
     )
     assert [session["key"] for session in control.call("b2b_list")["Tuples"]] == ["7.10.2"]

@@ -50,11 +50,7 @@ from workers.control.health import (
 from workers.control.http_endpoint import MAX_AUTH_DELAYS_PER_SOURCE
 from workers.control.metrics import MetricsEndpoint, NodePrometheusCollector, to_prometheus_name
 from workers.control.reload import reload_server
-from workers.control.statistics import (
-    COMPUTED_STATISTICS,
-    NodeStatistics,
-    read_private_memory_stats,
-)
+from workers.control.statistics import COMPUTED_STATISTICS, NodeStatistics, read_private_memory_stats
 from workers.control.stop import stop_server
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW as ROW_OF_THE_FIRST
@@ -103,9 +99,7 @@ def test_a_server_serves_once_a_worker_does(context, pages):
     assert status_and_reason(pages) == (0, "serving")
     for index in (0, 1):
         pages.worker_table.reset_lifecycle_phase(index)
-        pages.process_table.claim_row(
-            FIRST_WORKER_PROCESS_TABLE_ROW + index, 60 + index, "udp worker", 1_001
-        )
+        pages.process_table.claim_row(FIRST_WORKER_PROCESS_TABLE_ROW + index, 60 + index, "udp worker", 1_001)
         pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW)
     assert status_and_reason(pages) == (1, "not serving: the server is starting")
     pages.worker_table.set_stopping()
@@ -115,31 +109,19 @@ def test_a_server_serves_once_a_worker_does(context, pages):
 def test_missing_heartbeats_are_reported(pages):
     # a draining worker gets no new traffic, so its state is irrelevant
     leaving = FIRST_WORKER_PROCESS_TABLE_ROW + 2
-    (
-        pages.worker_table.init_slot(2, 1, WorkerCommand.DRAIN),
-        pages.worker_table.report_phase(2, WorkerPhase.SERVING),
-    )
+    (pages.worker_table.init_slot(2, 1, WorkerCommand.DRAIN), pages.worker_table.report_phase(2, WorkerPhase.SERVING))
     (
         pages.process_table.claim_row(leaving, 52, "udp worker 3", 1_001),
         pages.process_table.record_heartbeat(leaving, 1),
     )
     assert status_and_reason(pages, 599)[0] == 0
-    assert status_and_reason(pages, 600) == (
-        1,
-        "not serving: no heartbeat from any process for 0.7 s",
-    )
+    assert status_and_reason(pages, 600) == (1, "not serving: no heartbeat from any process for 0.7 s")
     pages.process_table.record_heartbeat(0, NOW + 400)  # so only the workers are busy
     assert status_and_reason(pages, 800)[0] == 0
-    assert status_and_reason(pages, 1_000) == (
-        1,
-        "not serving: no heartbeat from any process for 1.1 s",
-    )
+    assert status_and_reason(pages, 1_000) == (1, "not serving: no heartbeat from any process for 1.1 s")
     pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW, NOW + 1_900)
     assert status_and_reason(pages, 1_899)[0] == 0
-    assert status_and_reason(pages, 1_900) == (
-        1,
-        "not serving: no heartbeat from udp worker 2 for 2.0 s",
-    )
+    assert status_and_reason(pages, 1_900) == (1, "not serving: no heartbeat from udp worker 2 for 2.0 s")
     for index in (0, 1):
         pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW + 10_400)
     assert status_and_reason(pages, 10_399)[0] == 0
@@ -175,11 +157,7 @@ def database(state: str, loaded: bool) -> bytes:
     ("page", "status", "reason"),
     [
         (b"", 1, "not serving: the data has not been loaded from the database yet"),
-        (
-            database("up", False),
-            1,
-            "not serving: the data has not been loaded from the database yet",
-        ),
+        (database("up", False), 1, "not serving: the data has not been loaded from the database yet"),
         (database("down", False), 2, "serving, but not synchronised: no database is reachable"),
         (database("down", True), 2, "serving, but not synchronised: no database is reachable"),
         (database("up", True), 0, "serving"),
@@ -188,9 +166,7 @@ def database(state: str, loaded: bool) -> bytes:
 def test_health_depends_on_database_load_state(context, pages, page, status, reason):
     if page:
         pages.storage_status.write(page)
-    assert status_and_reason(pages) == (0, "serving"), (
-        "without a database, the status is left over from an earlier run"
-    )
+    assert status_and_reason(pages) == (0, "serving"), "without a database, the status is left over from an earlier run"
     pages.process_table.claim_row(1, 40, "storage", 1_001)
     assert status_and_reason(pages) == (status, reason)
     assert evaluate_health(pages, NOW, WALL).is_serving == (status != 1)
@@ -264,13 +240,8 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
     try:
         result = health.check_health(tmp_path)
         assert (result.status, result.is_serving) == (HealthStatus.UNKNOWN, False)
-        for send_request in (
-            partial(send_command, tmp_path, "ps", []),
-            partial(reload_server, tmp_path),
-        ):
-            with pytest.raises(
-                SipherdError, match="belongs to another user: run this command as root"
-            ) as refused:
+        for send_request in (partial(send_command, tmp_path, "ps", []), partial(reload_server, tmp_path)):
+            with pytest.raises(SipherdError, match="belongs to another user: run this command as root") as refused:
                 send_request()
             assert refused.value.exit_status is ExitStatus.PERMISSION_DENIED
     finally:
@@ -287,9 +258,7 @@ class Waiter:
         monkeypatch.setattr(time, "sleep", self.sleep)
         monkeypatch.setattr(time, "monotonic", lambda: self.slept / 8)
         monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
-        monkeypatch.setattr(
-            os, "kill", lambda *arguments: self.signals.append((self.slept, *arguments))
-        )
+        monkeypatch.setattr(os, "kill", lambda *arguments: self.signals.append((self.slept, *arguments)))
 
     def sleep(self, _: float) -> None:
         self.slept += 1
@@ -301,9 +270,7 @@ class Waiter:
 
 
 @pytest.fixture
-def waiter(
-    context: ChildProcessContext, pages: HealthCheckInputs, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Waiter]:
+def waiter(context: ChildProcessContext, pages: HealthCheckInputs, monkeypatch: pytest.MonkeyPatch) -> Iterator[Waiter]:
     yield (fake := Waiter(context, monkeypatch))
     os.close(fake.lock)
 
@@ -323,10 +290,7 @@ def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
     for index in (0, 1) if state in ("slow", "frozen") else ():
         pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, 1)
     if state == "frozen":
-        (
-            pages.process_table.claim_row(0, UNUSED_PID, "supervisor", 1_001),
-            pages.process_table.record_heartbeat(0, 1),
-        )
+        (pages.process_table.claim_row(0, UNUSED_PID, "supervisor", 1_001), pages.process_table.record_heartbeat(0, 1))
     if state != "frozen":  # the lock file is briefly empty
         write = (waiter.directory / LOCK_FILE).write_text
         waiter.actions_by_sleep = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
@@ -341,10 +305,7 @@ def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
         raise ProcessLookupError
 
     monkeypatch.setattr(os, "kill", no_such_process)
-    waiter.actions_by_sleep = {
-        1: partial((waiter.directory / LOCK_FILE).write_text, "4242"),
-        3: waiter.end,
-    }
+    waiter.actions_by_sleep = {1: partial((waiter.directory / LOCK_FILE).write_text, "4242"), 3: waiter.end}
     stop_server(waiter.directory)
     assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
 
@@ -401,11 +362,7 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     assert (next(watch).status, waiter.slept) == (HealthStatus.SERVING, 1)
     waiter.slept = 0
     (file := waiter.directory / "s.toml").write_text('node.runtime_dir = "."')
-    waiter.actions_by_sleep = {
-        1: partial(beat, 1),
-        7: partial(beat, NOW),
-        9: pages.worker_table.set_stopping,
-    }
+    waiter.actions_by_sleep = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.worker_table.set_stopping}
     waiter.actions_by_sleep[40] = lambda: 1 / 0  # ends the watch
     with open(waiter.directory / "heard", "w") as watch, redirect_stdout(watch):
         assert quick_commands.print_supervisor_pid(file) == 0
@@ -415,9 +372,7 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     assert output == f"{os.getpid()}\n0 serving\n1 not serving: the server is stopping\n"
     started_at = waiter.slept
     assert health.check_health(waiter.directory).status is HealthStatus.NOT_SERVING
-    assert waiter.slept - started_at == 8, (
-        "one second in total, even if a busy machine allows fewer checks"
-    )
+    assert waiter.slept - started_at == 8, "one second in total, even if a busy machine allows fewer checks"
 
 
 # -- Prometheus metrics and the metrics HTTP endpoint ---------------------------------------------
@@ -459,13 +414,7 @@ def full_node(tmp_path: Path, log: Log) -> Iterator[ChildProcessContext]:
     tables.storage_status.write(orjson.dumps(STORAGE))
     assert tables.cluster_status is not None
     tables.cluster_status.write(orjson.dumps({**CLUSTER, "at": wall_ms() - 60_000}))
-    names = {
-        "role": "control",
-        "index": 0,
-        "is_first_process_of_role": True,
-        "process_table_row": 2,
-        "log": log,
-    }
+    names = {"role": "control", "index": 0, "is_first_process_of_role": True, "process_table_row": 2, "log": log}
     more = {
         "log_levels": SharedLogLevels(),
         "config_reload_state": ConfigReloadCoordinator(),
@@ -480,9 +429,7 @@ def samples(context: ChildProcessContext) -> dict[str, float]:
     """Scrape the metrics and return the values by name and labels."""
     text = NodePrometheusCollector(context).render_text().decode()
     return {
-        sample.name + "".join(f" {key}={value}" for key, value in sorted(sample.labels.items())): (
-            sample.value
-        )
+        sample.name + "".join(f" {key}={value}" for key, value in sorted(sample.labels.items())): (sample.value)
         for family in text_string_to_metric_families(text)
         for sample in family.samples
     }
@@ -497,9 +444,7 @@ def test_every_statistic_has_a_metric_of_its_own(full_node):
         assert name in counters.SHM_COLUMN_BY_COUNTER_NAME or name in COMPUTED_STATISTICS, name
         suffix = "_total" if kind == "incremental" else ""
         assert to_prometheus_name(name) + suffix in values or name.startswith("pkmem:"), name
-    assert (
-        len({to_prometheus_name(name) for name in counters.COUNTER_NAMES}) == counters.COUNTER_COUNT
-    )
+    assert len({to_prometheus_name(name) for name in counters.COUNTER_NAMES}) == counters.COUNTER_COUNT
     assert values["sipherd_core_rcv_requests_total"] == 5
     assert values["sipherd_tm_inuse_transactions"] == 2
     assert values["sipherd_usrloc_location_expires_total"] == 0
@@ -515,18 +460,13 @@ def test_every_statistic_has_a_metric_of_its_own(full_node):
 def test_metrics_include_peer_calls_and_omit_unknown_values(full_node, monkeypatch):
     reserved = {"real_used_size": 5_000}
     monkeypatch.setattr(
-        metrics,
-        "read_private_memory_stats",
-        lambda _: read_private_memory_stats(os.getpid()) | reserved,
+        metrics, "read_private_memory_stats", lambda _: read_private_memory_stats(os.getpid()) | reserved
     )
     table = full_node.tables.dialog_profiles
     for number, value in enumerate((b"a", b"a", b"b")):
         assert table.add_dialog_within_limit(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
     assert table.store_peer_dialog_count(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
-    (
-        full_node.config_reload_state.set_active_revision(3, 7),
-        full_node.config_reload_state.set_active_revision(0, 6),
-    )
+    (full_node.config_reload_state.set_active_revision(3, 7), full_node.config_reload_state.set_active_revision(0, 6))
     values = samples(full_node)
     assert values["sipherd_profile_dialogs profile=trunk"] == 3 + 4
     assert values["sipherd_process_edition process=udp worker 1"] == 7
@@ -544,10 +484,7 @@ def test_metrics_include_peer_calls_and_omit_unknown_values(full_node, monkeypat
 def test_gateways_have_metrics_without_dialog_tracking(context):
     members = {name: {"uri": "sip:192.0.2.8", "calls": 5} for name in ("north", "south", "new")}
     sets = {"c": GatewaySetSettings.model_validate({"members": members})}
-    context.config, table = (
-        context.config.model_copy(update={"gateways": sets}),
-        context.tables.gateways,
-    )
+    context.config, table = (context.config.model_copy(update={"gateways": sets}), context.tables.gateways)
     table.find_or_allocate_row(b"north", 1)
     table.write_u32(table.find_or_allocate_row(b"south", 1), IS_DISABLED_FIELD, 1)
     table.write_u32(table.find_row(b"south"), CALL_LIMIT_OVERRIDE_FIELD, 0 + 1)
@@ -618,12 +555,8 @@ def test_derived_statistics_are_read_from_tables(full_node):
     }.items() <= values.items()
     assert 0 < values["shmem:used_size"] < values["shmem:total_size"]
     assert values["sipherd:inbox_used_bytes"] >= 600
-    assert started_at - 1_000 <= values["core:timestamp"] < started_at, (
-        "the time of the server's start"
-    )
-    assert statistics.metric_type_by_statistic(["dns_total_queries"]) == {
-        "dns:dns_total_queries": "incremental"
-    }
+    assert started_at - 1_000 <= values["core:timestamp"] < started_at, "the time of the server's start"
+    assert statistics.metric_type_by_statistic(["dns_total_queries"]) == {"dns:dns_total_queries": "incremental"}
 
 
 def test_metrics_and_health_endpoint_agree(context, pages, monkeypatch):
@@ -670,9 +603,7 @@ def test_impairment_reaches_health_endpoints_and_metrics(
 
 def test_message_counters_and_latency_histograms(full_node):
     row = full_node.tables.process_table.counters(3)
-    row.add(
-        measures.BASE_COLUMN_OF_REQUESTS_RECEIVED + measures.COUNTED_SIP_METHODS.index("BYE"), 4
-    )
+    row.add(measures.BASE_COLUMN_OF_REQUESTS_RECEIVED + measures.COUNTED_SIP_METHODS.index("BYE"), 4)
     row.add(measures.BASE_COLUMN_OF_REQUESTS_SENT + measures.COUNTED_SIP_METHODS.index("INVITE"), 2)
     row.add(measures.BASE_COLUMN_OF_RESPONSES_SENT + 503 - measures.LOWEST_SIP_STATUS_CODE, 6)
     row.add(measures.BASE_COLUMN_OF_RESPONSES_RECEIVED + 486 - measures.LOWEST_SIP_STATUS_CODE, 7)
@@ -685,9 +616,7 @@ def test_message_counters_and_latency_histograms(full_node):
     assert values["sipherd_requests_received_total method=BYE"] == 4
     assert values["sipherd_requests_received_total method=other"] == 0
     assert values["sipherd_requests_sent_total method=INVITE"] == 2
-    response_counts = {
-        name: count for name, count in values.items() if name.startswith("sipherd_responses")
-    }
+    response_counts = {name: count for name, count in values.items() if name.startswith("sipherd_responses")}
     assert response_counts == {
         "sipherd_responses_received_total code=486": 7,
         "sipherd_responses_received_total code=699": 1,
@@ -725,12 +654,7 @@ def test_disabled_features_have_no_metrics(context):
     context.tables.storage_status.write(orjson.dumps(STORAGE))  # left by an earlier run
     values = samples(context)
     assert "sipherd_usrloc_registered_users" in values
-    optional = (
-        "sipherd_database_",
-        "sipherd_peer_",
-        "sipherd_profile_dialogs",
-        "sipherd_dialog_capacity",
-    )
+    optional = ("sipherd_database_", "sipherd_peer_", "sipherd_profile_dialogs", "sipherd_dialog_capacity")
     assert not [name for name in values if name.startswith(optional)]
 
 
@@ -743,9 +667,7 @@ def exported(context: ChildProcessContext) -> set[str]:
 
 def test_the_dashboard_names_only_what_is_exported(full_node):
     dashboard = json.loads((ROOT / "conf" / "grafana.json").read_text())
-    queries = [
-        target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())
-    ]
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())]
     queries += [str(variable["query"]) for variable in dashboard["templating"]["list"]]
     metric_names = {name for text in queries for name in re.findall(r"\bsipherd_\w+", text)}
     assert len(metric_names) > 40
@@ -760,9 +682,7 @@ def test_manual_and_alert_rules_name_only_exported_metrics(full_node, file):
     assert metric_names <= exported(full_node)
 
 
-@pytest.mark.parametrize(
-    "host", [b"Host: SIP.Example.com:9090\r\n", b"", b"Accept: */*\r\nhost:\r\n"]
-)
+@pytest.mark.parametrize("host", [b"Host: SIP.Example.com:9090\r\n", b"", b"Accept: */*\r\nhost:\r\n"])
 @pytest.mark.parametrize(
     ("line", "status"),
     [
@@ -787,8 +707,7 @@ def test_manual_and_alert_rules_name_only_exported_metrics(full_node, file):
 )
 def test_status_code_for_each_request(context, line, host, status):
     response = raw_http_response(
-        MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)),
-        line + b"\r\n" + host + b"\r\n",
+        MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)), line + b"\r\n" + host + b"\r\n"
     )
     head, _, body = response.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 %d " % status)
@@ -819,10 +738,7 @@ def test_foreign_host_header_gets_no_metrics(context, monkeypatch, path, name, s
     monkeypatch.setattr(socket, "gethostname", lambda: name)
     request = b"GET %b HTTP/1.1\r\nHost: page.example\r\n\r\n" % path
     assert (
-        raw_http_response(
-            MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)), request
-        ).split()[1]
-        == status
+        raw_http_response(MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)), request).split()[1] == status
     )
 
 
@@ -860,19 +776,13 @@ def test_cache_lifetime_starts_when_response_is_ready(context):
     times = [11.5, 11.0, 10.0]
     endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context), times.pop)
     first = asyncio.run(endpoint.handle_request(b"/metrics"))
-    assert (asyncio.run(endpoint.handle_request(b"/metrics")).body is first.body, times) == (
-        True,
-        [],
-    )
+    assert (asyncio.run(endpoint.handle_request(b"/metrics")).body is first.body, times) == (True, [])
 
 
 def test_internal_error_returns_500_and_is_logged(full_node, lines):
     full_node.tables.storage_status.write(b"no JSON")
     endpoint = MetricsEndpoint(full_node, ADDRESS, ForkedProcessRunner(full_node), lambda: 10.0)
-    assert [asyncio.run(endpoint.handle_request(b"/metrics")).status for _ in range(2)] == [
-        500,
-        500,
-    ]
+    assert [asyncio.run(endpoint.handle_request(b"/metrics")).status for _ in range(2)] == [500, 500]
     assert any("metrics failed error=" in line for line in lines)
 
 
@@ -880,11 +790,7 @@ def test_password_guessing_throttles_only_requests_with_credentials(context):
     endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
     endpoint._auth_delays_by_source[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS_PER_SOURCE
     credentials, results = b"Authorization: Basic eDp5\r\n", []
-    for source, header in (
-        ("192.0.2.1", b""),
-        ("192.0.2.1", credentials),
-        ("192.0.2.2", credentials),
-    ):
+    for source, header in (("192.0.2.1", b""), ("192.0.2.1", credentials), ("192.0.2.2", credentials)):
         request = b"GET /metrics HTTP/1.1\r\n" + header + b"\r\n"
         results.append(raw_http_response(endpoint, request, source))
     assert [result.split()[1] for result in results] == [b"200", b"429", b"200"]

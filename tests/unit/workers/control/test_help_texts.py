@@ -10,11 +10,7 @@ from proxy.cluster import status
 from proxy.shm.history import HistoryEvent
 from workers.cli.readable_values import humanize_command_result
 from workers.control.commands import command_help, commands_by_topic, history
-from workers.control.commands.help_texts import (
-    describe_parameters,
-    describe_result_fields,
-    load_help,
-)
+from workers.control.commands.help_texts import describe_parameters, describe_result_fields, load_help
 
 COMMANDS = {name: method for each in commands_by_topic().values() for name, method in each.items()}
 # Keys of dict literals that only wrap a list or another object, or that belong to no result.
@@ -53,26 +49,17 @@ def test_every_field_that_a_command_module_writes_is_described():
         by_file.setdefault(inspect.getfile(method), set()).update(describe_result_fields(name))
     del by_file[inspect.getfile(COMMANDS["help"])]
     by_file[status.__file__] = by_file[inspect.getfile(COMMANDS["cluster_status"])]
-    ignored = {part.strip() for part in NOT_FIELDS.split(",")} | set(
-        history.OUTPUT_NAME_BY_EVENT_FIELD
-    )
+    ignored = {part.strip() for part in NOT_FIELDS.split(",")} | set(history.OUTPUT_NAME_BY_EVENT_FIELD)
     for path, documented in by_file.items():
         assert literal_keys(path) - documented - ignored == set(), path
-    output_fields = {
-        history.OUTPUT_NAME_BY_EVENT_FIELD.get(name, name) for name in HistoryEvent._fields
-    }
+    output_fields = {history.OUTPUT_NAME_BY_EVENT_FIELD.get(name, name) for name in HistoryEvent._fields}
     assert output_fields <= set(describe_result_fields("history"))
 
 
 def test_help_for_a_command_lists_its_parameters_and_fields():
     texts = command_help("table_get")
     assert texts["Parameters"] == "table key"
-    assert [name for name in texts if name[0] == " "] == [
-        "  table",
-        "  key",
-        "  .value",
-        "  .seconds",
-    ]
+    assert [name for name in texts if name[0] == " "] == ["  table", "  key", "  .value", "  .seconds"]
 
 
 def test_terminal_output_has_local_times_and_method_names():

@@ -40,9 +40,7 @@ def http_request(
 
     control = ControlSettings.model_validate(settings)
     context.config = context.config.model_copy(update={"control": control})
-    endpoint = HttpCommandEndpoint(
-        context, ADDRESS, run, CommandRegistry(context), ForkedProcessRunner(context)
-    )
+    endpoint = HttpCommandEndpoint(context, ADDRESS, run, CommandRegistry(context), ForkedProcessRunner(context))
     lines = [f"{first} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     head = "\r\n".join([*lines, f"Content-Length: {len(body)}", "\r\n"])
     status, _, rest = raw_http_response(endpoint, head.encode() + body).partition(b"\r\n")  # type: ignore[arg-type]
@@ -62,9 +60,7 @@ def http_request(
     ],
 )
 @pytest.mark.parametrize("first", ["POST /mi", "GET /"])
-def test_commands_require_correct_password(
-    context, monkeypatch, lines, first, authorization, status
-):
+def test_commands_require_correct_password(context, monkeypatch, lines, first, authorization, status):
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
     headers = {"Host": LOCAL} | ({"Authorization": authorization} if authorization else {})
     actual, body = http_request(context, first, headers, b"{}", username="noc", password="nighté")
@@ -115,21 +111,14 @@ def test_cross_origin_requests_are_rejected(context, monkeypatch, first, headers
         ("GET /mi HTTP/1.1", "Allow: POST"),
         ("POST / HTTP/1.1", "Allow: GET"),
         ("GET / HTTP/1.1", 'WWW-Authenticate: Basic realm="sipherd"'),
-        (
-            f"GET / HTTP/1.1\r\nAuthorization: {basic_auth('noc:ni:ght')}",
-            "WWW-Authenticate: Basic ",
-        ),
+        (f"GET / HTTP/1.1\r\nAuthorization: {basic_auth('noc:ni:ght')}", "WWW-Authenticate: Basic "),
     ],
 )
-def test_rejection_has_header_that_says_what_is_accepted(
-    context, lines, monkeypatch, request_, header
-):
+def test_rejection_has_header_that_says_what_is_accepted(context, lines, monkeypatch, request_, header):
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
     context.config = with_setting(context.config, "control", "password", "night")
     endpoint = HttpCommandEndpoint(context, ADDRESS, None, None, None)
-    assert f"\r\n{header}".encode() in raw_http_response(
-        endpoint, f"{request_}\r\n\r\n".encode(), "192.0.2.1"
-    )
+    assert f"\r\n{header}".encode() in raw_http_response(endpoint, f"{request_}\r\n\r\n".encode(), "192.0.2.1")
     assert all('source=192.0.2.1 user=noc reason="wrong password"' in line for line in lines)
 
 
@@ -177,13 +166,10 @@ def test_listen_address_and_listen_failure_are_logged_once(context, lines, monke
             )  # type: ignore[arg-type]
             task = asyncio.create_task(endpoint.serve())
             assert (
-                f'management interface cannot listen address={address} reason="Address already'
-                in await next_log_line()
+                f'management interface cannot listen address={address} reason="Address already' in await next_log_line()
             )
             monkeypatch.setattr(socket, "create_server", lambda *_, **__: bytes(1 << 62))
-            assert "reason=MemoryError()" in await next_log_line(), (
-                "a different reason is logged again"
-            )
+            assert "reason=MemoryError()" in await next_log_line(), "a different reason is logged again"
             monkeypatch.setattr(socket, "create_server", create_server)
         assert f"management interface listening address={address}" in await next_log_line()
         monkeypatch.setattr(http_endpoint, "BIND_RETRY_DELAY_S", 600.0)
@@ -206,19 +192,12 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(context):
         return b"ran " + line
 
     async def exchange() -> bytes:
-        endpoint, loop = (
-            HttpCommandEndpoint(context, ADDRESS, run, None, None),
-            asyncio.get_running_loop(),
-        )
+        endpoint, loop = (HttpCommandEndpoint(context, ADDRESS, run, None, None), asyncio.get_running_loop())
         server_end, client_end = socket.socketpair()
         with server_end, client_end:
             client_end.setblocking(False)
-            talking = asyncio.create_task(
-                endpoint.handle_connection(BufferedSocketStream(server_end))
-            )
-            client_end.sendall(
-                b"POST /mi HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
-            )
+            talking = asyncio.create_task(endpoint.handle_connection(BufferedSocketStream(server_end)))
+            client_end.sendall(b"POST /mi HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n")
             going_on = await asyncio.wait_for(loop.sock_recv(client_end, 999), 20)
             assert going_on.startswith(b"HTTP/1.1 100 ")
             for piece in (b"{", b"}"):
@@ -233,18 +212,14 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(context):
 
 
 def test_form_post_redirects_back_and_page_failure_is_reported(context, monkeypatch):
-    endpoint = HttpCommandEndpoint(
-        context, ADDRESS, None, CommandRegistry(context), ForkedProcessRunner(context)
-    )
+    endpoint = HttpCommandEndpoint(context, ADDRESS, None, CommandRegistry(context), ForkedProcessRunner(context))
     pressed = asyncio.run(endpoint.handle_request(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
     assert asyncio.run(endpoint.handle_request(b"/", b"q=\xff")).status == 303
     assert b"<h2>Phones</h2>" in http_request(context, "GET /?phones=", {})[1]
     assert b"<title>who?</title>" in http_request(context, "GET /?q=who?", {})[1]
     assert http_request(context, "HEAD /?" + "a&" * 20, {}) == (400, b"")
-    refused = http_request(
-        context, "POST /", {"Host": "a", "Origin": "http://a"}, b"gateway=x", changes=True
-    )
+    refused = http_request(context, "POST /", {"Host": "a", "Origin": "http://a"}, b"gateway=x", changes=True)
     assert refused[0] == 409
     assert refused[1] not in (b"\n", b"Conflict\n"), "the body has the command's error"
     assert http_request(context, "POST /mi", {}, b" \n")[0] == 400
@@ -256,10 +231,7 @@ def test_form_post_redirects_back_and_page_failure_is_reported(context, monkeypa
     )
     monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: signal.pause())
     monkeypatch.setattr("workers.control.child_processes.FORKED_PROCESS_TIMEOUT_S", 0.0)
-    assert http_request(context, "GET /", {}) == (
-        500,
-        b"The status page is unavailable: timed out.\n",
-    )
+    assert http_request(context, "GET /", {}) == (500, b"The status page is unavailable: timed out.\n")
 
 
 def test_failed_login_is_delayed_and_counted_even_if_evicted(context, monkeypatch):
@@ -278,10 +250,7 @@ def test_failed_login_is_delayed_and_counted_even_if_evicted(context, monkeypatc
             for _ in range(9):
                 await asyncio.sleep(0)
         assert not is_readable(clients[0]), "an innocent client keeps its connection"
-        assert [client.recv(12, socket.MSG_DONTWAIT) for client in clients[1:]] == [
-            *(b"", b""),
-            b"HTTP/1.1 429",
-        ]
+        assert [client.recv(12, socket.MSG_DONTWAIT) for client in clients[1:]] == [*(b"", b""), b"HTTP/1.1 429"]
 
     with ExitStack() as stack:
         listener, *clients = (stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(5))
@@ -304,9 +273,7 @@ CHUNKED = b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
         (b"\x16\x03\x01", b"400"),  # a TLS handshake, which has no line ends
     ],
 )
-def test_body_size_is_limited_and_notification_gets_no_content(
-    context, monkeypatch, request_, status
-):
+def test_body_size_is_limited_and_notification_gets_no_content(context, monkeypatch, request_, status):
     monkeypatch.setattr(http_endpoint, "MAX_BODY_BYTES", 8)
     monkeypatch.setattr(http_endpoint, "MAX_BODY_CHUNKS", 3)
     endpoint = HttpCommandEndpoint(context, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
@@ -315,10 +282,7 @@ def test_body_size_is_limited_and_notification_gets_no_content(
 
 def test_oversized_header_is_rejected_immediately(context):
     endpoint = HttpCommandEndpoint(context, ADDRESS, None, None, None)
-    assert (
-        raw_http_response(endpoint, b"GET /" + b"x" * http_endpoint.MAX_HEADER_BYTES).split()[1]
-        == b"431"
-    )
+    assert raw_http_response(endpoint, b"GET /" + b"x" * http_endpoint.MAX_HEADER_BYTES).split()[1] == b"431"
 
 
 def test_client_that_disconnects_before_request_gets_no_response(context):
@@ -334,9 +298,7 @@ def test_client_that_disconnects_before_request_gets_no_response(context):
 
 
 def test_client_that_does_not_read_response_times_out(context):
-    endpoint = HttpCommandEndpoint(
-        context, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None
-    )
+    endpoint = HttpCommandEndpoint(context, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None)
     endpoint.response_timeout_s = 0.0
     with pytest.raises(TimeoutError):
         raw_http_response(endpoint, CHUNKED % b"1\r\nx\r\n")

@@ -85,11 +85,7 @@ from workers.storage.gateway_tables import GatewayTableLoader, configured_gatewa
 from workers.storage.setup import create_tables
 from workers.system.version import VERSION
 from workers.tables.streams import StreamListenersAndQueues
-from workers.tables.users import (
-    ADDRESS_CACHED_TABLE_ID,
-    DIALPLAN_CACHED_TABLE_ID,
-    DOMAIN_CACHED_TABLE_ID,
-)
+from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 from workers.timekeeper.history import EventHistoryWriter
 from workers.tracer.process import Tracer
 from workers.tracer.trace_store import TracedMessageRecorder
@@ -239,11 +235,7 @@ def config(config: Config, clock: None, title: str) -> Config:
 
 def make_calls(context: ChildProcessContext) -> None:
     """Create calls: Anna talks to Bob, Ben and Carl are parked, Dora's rings, two have ended."""
-    states = {
-        b"dora": DialogState.EARLY,
-        b"emil": DialogState.DELETED,
-        b"fritz": DialogState.DELETED,
-    }
+    states = {b"dora": DialogState.EARLY, b"emil": DialogState.DELETED, b"fritz": DialogState.DELETED}
     slot_by_user = {b"carl": b"701@example.com", b"ben": b"702@example.com", b"dora": b""}
     for number, name in enumerate((b"anna", b"ben", b"carl", *states), 1):
         state = states.get(name, DialogState.CONFIRMED)
@@ -273,9 +265,7 @@ def make_calls(context: ChildProcessContext) -> None:
 def make_gateways(context: ChildProcessContext) -> None:
     """Create gateway state (north has traffic, south is down, west is new) and limiting pipes."""
     table, pipes, now_ms = context.tables.gateways, context.tables.rate_limits, 10**9
-    north, south, west = (
-        table.find_or_allocate_row(name, 1) for name in (b"north", b"south", b"west")
-    )
+    north, south, west = (table.find_or_allocate_row(name, 1) for name in (b"north", b"south", b"west"))
     counts = {
         "CALLS_ATTEMPTED_COUNTER": 40,
         "CALLS_ANSWERED_COUNTER": 39,
@@ -284,17 +274,13 @@ def make_gateways(context: ChildProcessContext) -> None:
         "RESPONSE_TIMEOUTS_COUNTER": 5,
         "OVER_CALL_LIMIT_COUNTER": 6,
     }
-    for column, number in (
-        counts | {"OVER_CPS_LIMIT_COUNTER": 7, "OTHER_STATUS_FAILURES_COUNTER": 8}
-    ).items():
+    for column, number in (counts | {"OVER_CPS_LIMIT_COUNTER": 7, "OTHER_STATUS_FAILURES_COUNTER": 8}).items():
         table.increment_counter(north, getattr(gateway_table, column), number)
     for code in (503, 486, 404):
         table.count_failure(north, code)
     table.write_u64(south, gateway_table.PAUSED_UNTIL_FIELD, NOW * 1_000 + 12_500)
     for row, down in ((south, True), (west, True), (west, False)):
-        health.set_gateway_health(
-            table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000
-        )
+        health.set_gateway_health(table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000)
     table.write_u32(south, gateway_table.REGISTRATION_STATE_FIELD, STATE_REGISTERED)
     for column, at in (("REGISTERED_AT_FIELD", NOW - 9), ("REGISTERED_UNTIL_FIELD", NOW + 291)):
         table.write_u64(south, getattr(gateway_table, column), at)
@@ -306,12 +292,8 @@ def make_gateways(context: ChildProcessContext) -> None:
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
         assert create_ban_manager(context).ban(host, 60)
     # Two nodes have started the same counter, each with its own expiry.
-    parts = tuple(
-        script_record.NodeShareOfTableValue((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3)
-    )
-    counted = script_record.encode_script_table_record(
-        script_record.ScriptTableRecord(node_values=parts)
-    )
+    parts = tuple(script_record.NodeShareOfTableValue((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
+    counted = script_record.encode_script_table_record(script_record.ScriptTableRecord(node_values=parts))
     context.tables.script_tables["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
 
 
@@ -331,17 +313,11 @@ def make_users(context: ChildProcessContext) -> None:
     lost.is_unresponsive = asleep.is_unresponsive = True
     asleep.optional_fields = {PUSH_TOKEN_FIELD: b"apns x y"}
     tombstone = make_binding_tombstone(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
-    phones = (
-        (b"carol", [lost, tombstone, phone]),
-        (b"dave", [lost, asleep]),
-        (b"erna", [tombstone]),
-    )
+    phones = ((b"carol", [lost, tombstone, phone]), (b"dave", [lost, asleep]), (b"erna", [tombstone]))
     for name, contacts in phones:
         commit_bindings(context.tables.location, name + b"@example.com", 0, contacts)
     tables = context.tables.access_control_tables
-    user_cache = UserCache(
-        tables.query_cache, ttl=100, negative_ttl=10, max_age_while_db_down_s=1_000
-    )
+    user_cache = UserCache(tables.query_cache, ttl=100, negative_ttl=10, max_age_while_db_down_s=1_000)
     record = subscriber.pack_ha1s((None, *compute_all_ha1s(b"alice", b"example.com", b"x")[1:]))
     user_cache.store_result(b"sexample.com\0alice", RESULT_FOUND, record, NOW - 5)
     user_cache.store_result(b"aexample.com\0sales", RESULT_FOUND, b"alice\0example.com", NOW)
@@ -359,15 +335,9 @@ def make_users(context: ChildProcessContext) -> None:
         [b"2", b"no address", b"24", b"0", b"any", None, None],
     ]
     for number, rows in (
-        (
-            DOMAIN_CACHED_TABLE_ID,
-            [[b"a.example", b"x=1", b"2"], [b"b.example", None, b"0"], [None] * 3],
-        ),
+        (DOMAIN_CACHED_TABLE_ID, [[b"a.example", b"x=1", b"2"], [b"b.example", None, b"0"], [None] * 3]),
         (ADDRESS_CACHED_TABLE_ID, addresses),
-        (
-            DIALPLAN_CACHED_TABLE_ID,
-            [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]],
-        ),
+        (DIALPLAN_CACHED_TABLE_ID, [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]]),
     ):
         page, index = tables.locate_cached_database_table(number)
         page.publish_rows(index, rows)
@@ -378,17 +348,10 @@ def make_subscriptions(context: ChildProcessContext) -> None:
     """Create a damaged record and three subscriptions, one of them expired."""
     context.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
     subscriptions = create_subscription_store(context, HybridClock())
-    for name, left, subscriptions.node_id in (
-        (b"104", 600, 7),
-        (b"105", 7_200, 2),
-        (b"106", -1, 7),
-    ):
+    for name, left, subscriptions.node_id in ((b"104", 600, 7), (b"105", 7_200, 2), (b"106", -1, 7)):
         watcher = Binding(b"sip:%b@192.0.2.4" % name, name, 1)
         watcher.instance, watcher.expires_at = subscription_id(name, b"t"), NOW + left
-        watcher.optional_fields = {
-            WATCHER_URI_FIELD: b"sip:%b@example.com" % name,
-            EVENT_FIELD: b"dialog",
-        }
+        watcher.optional_fields = {WATCHER_URI_FIELD: b"sip:%b@example.com" % name, EVENT_FIELD: b"dialog"}
         assert subscriptions.save_subscription(b"103@example.com", watcher, 1_000)
 
 
@@ -417,28 +380,17 @@ def make_history(context: ChildProcessContext) -> None:
     call = HistoryEvent(EventKind.CALL, (NOW - 600) * 1_000, b"4930@a.example", b"4940@a.example")
     call = call._replace(source=b"203.0.113.8:5060", call_id=b"c@x", gateways=b"west north")
     timekeeper.record_event(call._replace(code=200, duration_ms=65_000))
-    refused = call._replace(
-        code=403, rejected_by=b"gateway north", gateways=b"north", phrase=b"<No>"
-    )
+    refused = call._replace(code=403, rejected_by=b"gateway north", gateways=b"north", phrase=b"<No>")
     for number in range(3):
         user = b"%d@a.example" % (4_930 + number // 2)
-        timekeeper.record_event(
-            refused._replace(at_ms=call.at_ms + 9_000, call_id=b"%d@x" % number, user=user)
-        )
+        timekeeper.record_event(refused._replace(at_ms=call.at_ms + 9_000, call_id=b"%d@x" % number, user=user))
     for number, user in enumerate((b"gone@a.example", b"x@a.example", b"carol@example.com")):
-        event = HistoryEvent(
-            EventKind.EXPIRED, NOW * 1_000 - 9 + number, user, source=b"203.0.113.9:5060"
-        )
+        event = HistoryEvent(EventKind.EXPIRED, NOW * 1_000 - 9 + number, user, source=b"203.0.113.9:5060")
         timekeeper.record_event(event._replace(phrase=b"Snom"))
         if number:
-            wrong = event._replace(
-                kind=EventKind.REFUSED, rejected_by=REJECTED_BY_AUTHENTICATION, phrase=b"No"
-            )
+            wrong = event._replace(kind=EventKind.REFUSED, rejected_by=REJECTED_BY_AUTHENTICATION, phrase=b"No")
             timekeeper.record_event(wrong._replace(at_ms=NOW * 1_000))
-    memory, invite = (
-        TracedMessageRecorder(context),
-        b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n",
-    )
+    memory, invite = (TracedMessageRecorder(context), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n")
     caller, proxy, callee = (
         parse_address(host, 5060).sockaddr for host in (b"203.0.113.8", b"192.0.2.10", b"192.0.2.8")
     )
@@ -469,9 +421,7 @@ class Clusterer:
             self.commands.append(f"AUTH_DROP {orjson.loads(message[1:])[:3]}")  # without the time
             return True
         command = orjson.loads(message[1:])
-        self.commands.append(
-            f"{InternalMessage(message[0]).name} {command['name']} {command['arguments']}"
-        )
+        self.commands.append(f"{InternalMessage(message[0]).name} {command['name']} {command['arguments']}")
         error = "Node not found" if 9 in command["arguments"].values() else ""
         if command["arguments"] == {"cluster": 1, "node": 7}:
             error = "This node cannot remove itself"
@@ -483,11 +433,7 @@ class OtherProcesses:
     """Simulation of the other processes while a command waits for them."""
 
     def __init__(self, context: ChildProcessContext) -> None:
-        self.page, self.access, self.flushes = (
-            context.tables.storage_status,
-            context.tables.access_control_tables,
-            0,
-        )
+        self.page, self.access, self.flushes = (context.tables.storage_status, context.tables.access_control_tables, 0)
         self.read_rows: Callable[[], None] = lambda: None
         self.beat()
         self.tracer = Tracer(context)
@@ -508,9 +454,7 @@ class OtherProcesses:
         self.flushes += 1
         self.page.write(orjson.dumps(tomllib.loads(DATABASES) | {"flushes": self.flushes}))
         for number in (
-            (DOMAIN_CACHED_TABLE_ID, ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID)
-            if self.flushes > 1
-            else ()
+            (DOMAIN_CACHED_TABLE_ID, ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID) if self.flushes > 1 else ()
         ):
             page, index = self.access.locate_cached_database_table(number)
             page.publish_rows(index, page.read_rows(index)[1])
@@ -531,9 +475,7 @@ def fill(context: ChildProcessContext) -> None:
             FIRST_WORKER_PROCESS_TABLE_ROW + index, 50 + index, f"udp worker {index + 1}", 1_001
         )
         tables.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, 10**9)
-        tables.process_table.counters(FIRST_WORKER_PROCESS_TABLE_ROW + index).add(
-            counters.REQUESTS_RECEIVED, 5 + index
-        )
+        tables.process_table.counters(FIRST_WORKER_PROCESS_TABLE_ROW + index).add(counters.REQUESTS_RECEIVED, 5 + index)
         tables.worker_table.init_slot(index, 4, command)
         phase = (WorkerPhase.SERVING, WorkerPhase.DRAINING)[index]
         tables.worker_table.report_phase(index, phase, 2 + index)
@@ -552,9 +494,7 @@ def hang_other_processes(context: ChildProcessContext, monkeypatch: pytest.Monke
     monkeypatch.setattr(time, "monotonic", lambda: len(passed))
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
     context.clusterer_mailbox.put = lambda _: True
-    context.tables.worker_by_call_id_shard.distribute_shards(
-        [1]
-    )  # the first worker no longer serves
+    context.tables.worker_by_call_id_shard.distribute_shards([1])  # the first worker no longer serves
     # one generation ahead of the address list
     context.tables.domain_and_address_rows.publish_rows(DOMAIN_CACHED_TABLE_ID, [])
 
@@ -582,12 +522,8 @@ def fields(reply: Any, name: str) -> Iterator[Any]:
 def metrics_text(context: ChildProcessContext, group: str) -> str:
     """Return the metrics of `group` as text, without families that are zero."""
     lines = []
-    for family in text_string_to_metric_families(
-        NodePrometheusCollector(context).render_text().decode()
-    ):
-        samples = [
-            f"{'/'.join(sample.labels.values())}={sample.value:g}" for sample in family.samples
-        ]
+    for family in text_string_to_metric_families(NodePrometheusCollector(context).render_text().decode()):
+        samples = [f"{'/'.join(sample.labels.values())}={sample.value:g}" for sample in family.samples]
         if family.name.startswith(f"sipherd_{group}") and samples != ["=0"]:
             lines.append(f"{family.name[8:]} {' '.join(samples)}")
     return "; ".join(lines)
@@ -615,9 +551,7 @@ def page(context: ChildProcessContext, commands: CommandRegistry, query: str) ->
     """Return the status page as text, with links in [brackets] and their target if it differs."""
     params = dict(parse_qsl(query, keep_blank_values=True))
     text = (
-        StatusPage(
-            context, commands, evaluate_current_health(collect_health_check_inputs(context.tables))
-        )
+        StatusPage(context, commands, evaluate_current_health(collect_health_check_inputs(context.tables)))
         .render(params)
         .decode()
     )
@@ -646,9 +580,7 @@ def changes_and_messages(context: ChildProcessContext, since: int) -> Iterator[s
     for *_, data in tables.history_event_inbox.pop_batch(99):
         event = HistoryEvent.decode(data)
         yield f"history: {EventKind(event.kind).name} {event.user.decode()} {event.phrase.decode()}"
-    for number, mailbox in enumerate(
-        context.stream_tables.outgoing_message_queues if context.stream_tables else ()
-    ):
+    for number, mailbox in enumerate(context.stream_tables.outgoing_message_queues if context.stream_tables else ()):
         for *_, data in mailbox.inbox.pop_batch(99):
             yield f"streams {number + 1}: {int.from_bytes(data, 'little'):x}"
     if is_readable(context.wakeup_fd) and os.eventfd_read(context.wakeup_fd):
@@ -663,9 +595,7 @@ def run_command(context: ChildProcessContext, commands: CommandRegistry, line: s
     name, *params = shlex.split(command_text)
     if name == "GET":
         path, _, query = params[0].partition("?")
-        return (
-            metrics_text(context, query) if path == "/metrics" else page(context, commands, query)
-        )
+        return metrics_text(context, query) if path == "/metrics" else page(context, commands, query)
     if name == "LATER":  # run the command that many seconds later
         with pytest.MonkeyPatch.context() as later:
             later.setattr(time, "time", lambda: NOW + int(params[0]))
@@ -685,10 +615,7 @@ def play_section(context: ChildProcessContext, lines: str) -> Iterator[str]:
     commands = CommandRegistry(context)
     for line in lines.splitlines():
         if line.startswith("$ "):
-            command, since = (
-                line.partition(INLINE_RESULT_MARKER)[0],
-                context.tables.change_ring.head_position,
-            )
+            command, since = (line.partition(INLINE_RESULT_MARKER)[0], context.tables.change_ring.head_position)
             reply = run_command(context, commands, command[2:])
             effects = "; ".join(dict.fromkeys(changes_and_messages(context, since)))
             rows = [*format_result(f"{reply} -> {effects}" if effects else reply)]
@@ -703,11 +630,7 @@ SECTIONS = sections(REPLIES)
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_command_results_match_transcript(
-    title: str,
-    text: str,
-    context: ChildProcessContext,
-    monkeypatch: pytest.MonkeyPatch,
-    request: Any,
+    title: str, text: str, context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch, request: Any
 ) -> None:
     others = None
     if "nothing" not in title:
@@ -716,16 +639,12 @@ def test_command_results_match_transcript(
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: others.beat())
         if "are busy" in title:
             monkeypatch.setattr(IpcMailbox, "put", lambda *_: False)
-            monkeypatch.setattr(
-                internal_messages, "enqueue_message_and_wake_reader", lambda *_: False
-            )
+            monkeypatch.setattr(internal_messages, "enqueue_message_and_wake_reader", lambda *_: False)
             context.clusterer_mailbox.put = lambda _: False
         monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
         if title in {"gateways", "calls in profiles"}:  # counts reported by a departed node
             for group in (b"caller\0x", b"gateway\0north"):
-                assert context.tables.dialog_profiles.store_peer_dialog_count(
-                    group, 2, 1, 50, NOW - 1, NOW - 9
-                )
+                assert context.tables.dialog_profiles.store_peer_dialog_count(group, 2, 1, 50, NOW - 1, NOW - 9)
         if "not synchronised" in title:
             context.tables.cluster_status.write(b"")
         if "rows" in title:

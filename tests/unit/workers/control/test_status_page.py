@@ -17,11 +17,7 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from tests.support.workers.changed_settings import with_setting
 from workers.control.commands import CommandRegistry
-from workers.control.event_text import (
-    format_clock_time,
-    format_event_sentence,
-    format_rejection_sentence,
-)
+from workers.control.event_text import format_clock_time, format_event_sentence, format_rejection_sentence
 from workers.control.health import HealthCheckResult, HealthStatus
 from workers.control.markup import (
     HTML_FORMATTER,
@@ -43,14 +39,8 @@ from workers.timekeeper.history import EventHistoryWriter
 NOW = int(time.time())
 ALICE, BOB = b"4930555100@example.com", b"4930111222@example.com"
 CALL = HistoryEvent(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060", b"c1@x")
-NORTH = {
-    "rejected_by": rejection_sources.REJECTED_BY_GATEWAY + b"north",
-    "gateways": b"north",
-    "code": 403,
-}
-GATEWAYS = {
-    "c": {"members": {"north": {"uri": "sip:192.0.2.8"}, "south": {"uri": "sip:192.0.2.9"}}}
-}
+NORTH = {"rejected_by": rejection_sources.REJECTED_BY_GATEWAY + b"north", "gateways": b"north", "code": 403}
+GATEWAYS = {"c": {"members": {"north": {"uri": "sip:192.0.2.8"}, "south": {"uri": "sip:192.0.2.9"}}}}
 
 
 @pytest.fixture
@@ -70,9 +60,7 @@ def timekeeper(context):
 
 def page(context, **fields: str) -> str:
     return (
-        StatusPage(
-            context, CommandRegistry(context), HealthCheckResult(HealthStatus.SERVING, "serving")
-        )
+        StatusPage(context, CommandRegistry(context), HealthCheckResult(HealthStatus.SERVING, "serving"))
         .render(fields)
         .decode()
     )
@@ -81,11 +69,7 @@ def page(context, **fields: str) -> str:
 def page_with_results(context, query: str = "", **results: object) -> str:
     """Render the status page with commands stubbed to return `results`."""
     commands = SimpleNamespace(call=lambda name, _: results.get(name, {}))
-    return (
-        StatusPage(context, commands, HealthCheckResult(HealthStatus.SERVING, ""))
-        .render({"q": query})
-        .decode()
-    )
+    return StatusPage(context, commands, HealthCheckResult(HealthStatus.SERVING, "")).render({"q": query}).decode()
 
 
 def visible_text(text: str) -> str:
@@ -121,44 +105,32 @@ def test_number_matches_in_common_notations(written, name, matches):
     assert matches_phone_number(name.encode(), digits) == matches
 
 
-@pytest.mark.parametrize(
-    "written", ["192.0.2.1", "alice", "12", "2001:db8::1", "c1@x", "555100@x", ""]
-)
+@pytest.mark.parametrize("written", ["192.0.2.1", "alice", "12", "2001:db8::1", "c1@x", "555100@x", ""])
 def test_non_numbers_have_no_digits(written):
     assert normalize_phone_number(written) == ""
 
 
 def test_phone_is_found_by_any_notation_of_its_number(context, timekeeper):
-    timekeeper.record_event(
-        CALL._replace(code=486, rejected_by=rejection_sources.REJECTED_BY_PHONE)
-    )
+    timekeeper.record_event(CALL._replace(code=486, rejected_by=rejection_sources.REJECTED_BY_PHONE))
     for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
         text = visible_text(page(context, q=written))
         assert "4930555100" in text
         assert f"called {BOB.decode()}" in text
         assert CommandRegistry(context).call("history", [written])["events"]
-    timekeeper.record_event(
-        CALL._replace(user=b"4940555100@example.com", call_id=b"c2@x", code=486)
-    )
+    timekeeper.record_event(CALL._replace(user=b"4940555100@example.com", call_id=b"c2@x", code=486))
     assert "Multiple matches" in page(context, q="555100")
     assert CommandRegistry(context).call("history", ["555100"])["events"] == []
     timekeeper.record_event(CALL._replace(user=b"555100@example.com", call_id=b"c3@x", code=486))
     assert "Multiple matches" not in page(context, q="555100"), "an exact match takes precedence"
 
 
-@pytest.mark.parametrize(
-    "field", [name for name, value in CALL._asdict().items() if isinstance(value, bytes)]
-)
+@pytest.mark.parametrize("field", [name for name, value in CALL._asdict().items() if isinstance(value, bytes)])
 def test_untrusted_text_is_escaped(field, context, timekeeper):
     """This holds for every event field, on every page that shows it."""
     evil = '"><i>\u202ex'.encode()  # includes a right-to-left override
-    event = CALL._replace(
-        code=403, rejected_by=rejection_sources.REJECTED_BY_GATEWAY + b"north", gateways=b"north"
-    )
+    event = CALL._replace(code=403, rejected_by=rejection_sources.REJECTED_BY_GATEWAY + b"north", gateways=b"north")
     timekeeper.record_event(event._replace(**{field: evil}))
-    history_event = CALL._replace(
-        code=403, phrase=evil, call_id=evil, user=evil, callee_aor=evil, source=evil
-    )
+    history_event = CALL._replace(code=403, phrase=evil, call_id=evil, user=evil, callee_aor=evil, source=evil)
     for kind in EventKind:
         timekeeper.record_event(history_event._replace(kind=kind, at_ms=CALL.at_ms + kind))
     phone = Binding(b"sip:" + evil)
@@ -166,32 +138,21 @@ def test_untrusted_text_is_escaped(field, context, timekeeper):
     commit_bindings(context.tables.location, evil, 0, [phone])
     for query in ("", ALICE.decode(), evil.decode(), "c1@x", "north"):
         assert not re.search("<i>|\u202e", page(context, q=query))
-    assert not re.search(
-        "<i>|\u202e", page(context, phones="") + page(context, phones=evil.decode())
-    )
+    assert not re.search("<i>|\u202e", page(context, phones="") + page(context, phones=evil.decode()))
     assert "<i>" not in page(context, gateway=evil.decode())
 
 
 def test_links_are_escaped_and_made_only_for_searchable_names():
-    assert (
-        render_search_link('+1&"', "<") == '<a title="+1&amp;&quot;" href="/?q=%2B1%26%22">&lt;</a>'
-    )
+    assert render_search_link('+1&"', "<") == '<a title="+1&amp;&quot;" href="/?q=%2B1%26%22">&lt;</a>'
     assert (HTML_FORMATTER.format_search_term(b""), render_colored_state("<", False)) == (
         "?",
         "<span class=bad>&lt;</span>",
     )
-    assert HTML_FORMATTER.format_address(b"192.0.2.1:7") == render_search_link(
-        "192.0.2.1", "192.0.2.1:7"
-    )
-    assert render_search_link("c@x") in format_event_sentence(
-        CALL._replace(transferred_by=b"c@x"), b"", HTML_FORMATTER
-    )
-    assert "<i>" not in format_event_sentence(
-        CALL._replace(transferred_by=b"b2b_<i>"), b"", HTML_FORMATTER
-    )
+    assert HTML_FORMATTER.format_address(b"192.0.2.1:7") == render_search_link("192.0.2.1", "192.0.2.1:7")
+    assert render_search_link("c@x") in format_event_sentence(CALL._replace(transferred_by=b"c@x"), b"", HTML_FORMATTER)
+    assert "<i>" not in format_event_sentence(CALL._replace(transferred_by=b"b2b_<i>"), b"", HTML_FORMATTER)
     assert "<a" not in format_rejection_sentence(
-        CALL._replace(rejected_by=rejection_sources.REJECTED_BY_CALL_LIMIT + b"trunk"),
-        HTML_FORMATTER,
+        CALL._replace(rejected_by=rejection_sources.REJECTED_BY_CALL_LIMIT + b"trunk"), HTML_FORMATTER
     )
 
 
@@ -207,17 +168,11 @@ def test_ladder_diagram_escapes_messages_including_self_addressed():
 
 def test_headline_lists_every_problem(context, timekeeper):
     health.set_gateway_health(
-        context.tables.gateways,
-        context.tables.gateways.find_or_allocate_row(b"south", 1),
-        True,
-        b"No",
-        0,
+        context.tables.gateways, context.tables.gateways.find_or_allocate_row(b"south", 1), True, b"No", 0
     )
     for number in range(3):
         timekeeper.record_event(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
-    text = StatusPage(
-        context, CommandRegistry(context), HealthCheckResult(HealthStatus.NOT_SYNCED, "apart")
-    ).render({})
+    text = StatusPage(context, CommandRegistry(context), HealthCheckResult(HealthStatus.NOT_SYNCED, "apart")).render({})
     assert (
         r"Apart. Gateway north rejected the last 3 calls: 403 \xe4. Gateway south is down: No. Find"
     ) in visible_text(text.decode())
@@ -226,13 +181,9 @@ def test_headline_lists_every_problem(context, timekeeper):
 
 def test_repeated_event_is_ordered_by_last_occurrence(context, timekeeper):
     started_at = int(time.time()) - DAY_S - 60
-    often = CALL._replace(
-        at_ms=started_at * 1_000, occurrences=3, repeat_span_s=DAY_S - 120, **NORTH
-    )
+    often = CALL._replace(at_ms=started_at * 1_000, occurrences=3, repeat_span_s=DAY_S - 120, **NORTH)
     timekeeper.record_event(often)
-    timekeeper.record_event(
-        often._replace(at_ms=(started_at + 600) * 1_000, repeat_span_s=0, code=404, call_id=b"2")
-    )
+    timekeeper.record_event(often._replace(at_ms=(started_at + 600) * 1_000, repeat_span_s=0, code=404, call_id=b"2"))
     for query in ("", "north"):
         text = visible_text(page(context, q=query))
         assert re.findall(r"rejected by gateway \w+ ?: (\d+)", text) == ["403", "404"]
@@ -245,26 +196,19 @@ def test_gateway_has_own_history_and_is_listed_first_when_rejecting(context, tim
     for number, name in enumerate((b"south", b"south", b"south", b"southern")):
         refused = CALL._replace(code=500 + number, call_id=b"%d" % number, gateways=name)
         timekeeper.record_event(
-            refused._replace(
-                at_ms=CALL.at_ms + number, rejected_by=rejection_sources.REJECTED_BY_GATEWAY + name
-            )
+            refused._replace(at_ms=CALL.at_ms + number, rejected_by=rejection_sources.REJECTED_BY_GATEWAY + name)
         )
     text = visible_text(page(context, q="south"))
     assert re.findall(r"rejected by gateway south ?: \d+|up again", text) == [
         *(f"rejected by gateway south : {code}" for code in (502, 501, 500)),
         "up again",
     ]
-    assert re.findall(r"(\w+) \w+ 0 of unlimited", visible_text(page(context))) == [
-        "south",
-        "north",
-    ]
+    assert re.findall(r"(\w+) \w+ 0 of unlimited", visible_text(page(context))) == ["south", "north"]
 
 
 def test_user_agent_is_escaped(context):
     contact = {"Contact": "sip:a@192.0.2.1", "Cflags": "", "User-agent": "<i>"}
-    assert "&lt;i&gt;" in page_with_results(
-        context, "alice", ul_show_contact={"Contacts": [contact]}
-    )
+    assert "&lt;i&gt;" in page_with_results(context, "alice", ul_show_contact={"Contacts": [contact]})
 
 
 def test_phone_is_shown_with_full_aor_and_bare_address(context):
@@ -279,16 +223,12 @@ def test_calls_of_phone_are_found_by_any_notation_of_its_number(context, timekee
     timekeeper.record_event(CALL._replace(code=486))
     queries = {}
     commands = SimpleNamespace(call=lambda name, params: queries.update({name: params}) or {})
-    StatusPage(context, commands, HealthCheckResult(HealthStatus.SERVING, "")).render(
-        {"q": "030 555100"}
-    )
+    StatusPage(context, commands, HealthCheckResult(HealthStatus.SERVING, "")).render({"q": "030 555100"})
     assert queries["dlg_find"] == queries["ul_show_contact"][1:] != ["030 555100"]
 
 
 def test_international_number_finds_history_of_national_form(context, timekeeper):
-    timekeeper.record_event(
-        CALL._replace(user=b"030555100@example.com", callee_aor=b"040555100@x", code=486)
-    )
+    timekeeper.record_event(CALL._replace(user=b"030555100@example.com", callee_aor=b"040555100@x", code=486))
     (entry,) = CommandRegistry(context).call("history", ["+49 30 555100"])["events"]
     assert entry["event"] == "called 040555100@x: ended with 486"
 
@@ -298,12 +238,7 @@ def test_failures_are_grouped_by_cause_with_newest_first(context, timekeeper, mo
     credentials = call._replace(kind=EventKind.REFUSED, callee_aor=b"")
     others = {"code": 404, "rejected_by": rejection_sources.REJECTED_BY_PHONE, "phrase": b"Never"}
     events = [call._replace(**{name: value}) for name, value in others.items()]
-    events += [
-        call,
-        credentials,
-        credentials._replace(user=BOB),
-        call._replace(user=BOB, callee_aor=ALICE),
-    ]
+    events += [call, credentials, credentials._replace(user=BOB), call._replace(user=BOB, callee_aor=ALICE)]
     for number, event in enumerate(events):
         timekeeper.record_event(event._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number))
 
@@ -342,16 +277,9 @@ def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(context, 
 def test_rejected_register_does_not_hide_when_phone_expired(context, timekeeper):
     timekeeper.record_event(HistoryEvent(EventKind.EXPIRED, 86_400_000 * 19_000, BOB))
     timekeeper.record_event(
-        HistoryEvent(
-            EventKind.REFUSED,
-            CALL.at_ms - 1,
-            BOB,
-            rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION,
-        )
+        HistoryEvent(EventKind.REFUSED, CALL.at_ms - 1, BOB, rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION)
     )
-    timekeeper.record_event(
-        CALL._replace(code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE)
-    )
+    timekeeper.record_event(CALL._replace(code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE))
     assert "no phone is registered since 2022-01-0" in visible_text(page(context, q="c1@x"))
 
 
@@ -362,17 +290,10 @@ def test_history_is_limited_to_newest_events(context, timekeeper, monkeypatch):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, **NORTH)
         timekeeper.record_event(call._replace(code=500 + number))
     for query in ("north", ALICE.decode()):
-        assert re.findall(
-            r"rejected by gateway \w+ ?: (\d+)", visible_text(page(context, q=query))
-        ) == [
-            "502",
-            "501",
-        ]
+        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", visible_text(page(context, q=query))) == ["502", "501"]
     assert len(CommandRegistry(context).call("history", [ALICE.decode(), 9])["events"]) == 2
     for group in range(3):
-        timekeeper.record_event(
-            CALL._replace(user=b"4%d777888@x" % group, call_id=b"t%d" % group, code=486)
-        )
+        timekeeper.record_event(CALL._replace(user=b"4%d777888@x" % group, call_id=b"t%d" % group, code=486))
     assert visible_text(page(context, q="777888")).count("777888@x") == 2
 
 
@@ -392,9 +313,7 @@ def test_read_only_page_has_no_buttons(context):
 def test_page_lists_failures_of_last_24_hours(context, timekeeper):
     for hours in (23, 25):
         at_ms = (NOW - 3_600 * hours) * 1_000
-        timekeeper.record_event(
-            CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours)
-        )
+        timekeeper.record_event(CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours))
     assert timekeeper.daily_metrics_sampler.failure_events_since_update == 2
     text = visible_text(page(context))
     assert ("23 hours ago" in text, "25 hours ago" in text) == (True, False)
@@ -403,9 +322,7 @@ def test_page_lists_failures_of_last_24_hours(context, timekeeper):
 def test_gateway_is_not_blamed_for_rejections_by_others(context, timekeeper, monkeypatch):
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, gateways=b"north")
-        timekeeper.record_event(
-            call._replace(code=500, rejected_by=rejection_sources.REJECTED_BY_PHONE)
-        )
+        timekeeper.record_event(call._replace(code=500, rejected_by=rejection_sources.REJECTED_BY_PHONE))
     assert "No problems detected." in page(context)
     for number in range(3):  # one caller who keeps retrying
         timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
@@ -419,9 +336,7 @@ def test_gateway_is_not_blamed_for_rejections_by_others(context, timekeeper, mon
 
 
 @pytest.mark.parametrize(("minutes", "is_blamed"), [(30, True), (70, False)])
-def test_rejections_between_successful_calls_count_for_an_hour(
-    context, timekeeper, monkeypatch, minutes, is_blamed
-):
+def test_rejections_between_successful_calls_count_for_an_hour(context, timekeeper, monkeypatch, minutes, is_blamed):
     monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SCANNED", 2)
     now_ms = int(time.time()) * 1_000
     for ago in (90, 1):
@@ -449,21 +364,15 @@ def test_gateway_is_flagged_when_its_calls_fail_over(context, timekeeper):
         assert "No problems detected." in page(context)
         gateways = b"north south" if number else b"north"
         timekeeper.record_event(
-            CALL._replace(
-                at_ms=CALL.at_ms + number, code=200, call_id=b"%d" % number, gateways=gateways
-            )
+            CALL._replace(at_ms=CALL.at_ms + number, code=200, call_id=b"%d" % number, gateways=gateways)
         )
-    timekeeper.record_event(
-        CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south")
-    )
+    timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south"))
     assert "Gateway north rejected the last 3 calls." in page(context)
     assert "north rejecting 0 of unlimited" in visible_text(page(context))
     for to, is_blamed in (("0", False), ("1", True)):
         assert CommandRegistry(context).call("dr_gw_status", ["north", to]) == "OK"
         assert ("No problems detected." in page(context)) != is_blamed
-    timekeeper.record_event(
-        CALL._replace(at_ms=CALL.at_ms + 4, code=200, call_id=b"4", gateways=b"north")
-    )
+    timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + 4, code=200, call_id=b"4", gateways=b"north"))
     assert "No problems detected." in page(context)
 
 
@@ -484,9 +393,7 @@ def test_long_lists_show_worst_entries_and_remaining_count(context, monkeypatch)
     for name in ("MAX_GATEWAYS_SHOWN", "MAX_PHONES_SHOWN"):
         monkeypatch.setattr(f"workers.control.status_page.{name}", 1)
     assert commands.call("dr_gw_status", ["south", "0"]) == "OK"
-    health.set_gateway_health(
-        context.tables.gateways, context.tables.gateways.find_row(b"south"), True, b"x", 1
-    )
+    health.set_gateway_health(context.tables.gateways, context.tables.gateways.find_row(b"south"), True, b"x", 1)
     assert "No problems detected." in page(context), "a disabled gateway is no problem"
     for phone in ("alice", "bob"):
         commands.call("ul_add", ["location", phone, "sip:x@192.0.2.1", 60])
@@ -503,21 +410,12 @@ def test_day_view_has_three_graphs(context, timekeeper):
             day.failure_events_since_update += step % 2
             day.tick(now - (400 - step) * METRIC_SAMPLE_INTERVAL_S + second)
     assert len(load_metric_samples(path)) == DAY_S // METRIC_SAMPLE_INTERVAL_S
-    assert DailyMetricsSampler(context)._samples == load_metric_samples(path), (
-        "the samples survive a restart"
-    )
+    assert DailyMetricsSampler(context)._samples == load_metric_samples(path), "the samples survive a restart"
     html = page(context)
     assert html.count("<svg") == 3
     half = DAY_S // 2
-    points = [
-        (0, 0),
-        (half, 5),
-        (half + MAX_CHART_SAMPLE_GAP_S, 10),
-        (half + 2 * MAX_CHART_SAMPLE_GAP_S + 1, 0),
-    ]
-    assert render_svg_path(points, 10) == (
-        "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
-    )
+    points = [(0, 0), (half, 5), (half + MAX_CHART_SAMPLE_GAP_S, 10), (half + 2 * MAX_CHART_SAMPLE_GAP_S + 1, 0)]
+    assert render_svg_path(points, 10) == ("M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0")
     assert "Failures 432 in 24 hours" in visible_text(html)
     samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4_000]]
     charts = render_charts([*samples, [now + 1, 9, 9, 9]], now)
@@ -525,9 +423,7 @@ def test_day_view_has_three_graphs(context, timekeeper):
     assert visible_text(f"<body>{charts}") == expected
     assert render_svg_path([(0, 2), (DAY_S, 8)], 8) in charts
     path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")
-    assert load_metric_samples(path) == [[1, 2, 3, 4]], (
-        "samples written by an older and a newer version"
-    )
+    assert load_metric_samples(path) == [[1, 2, 3, 4]], "samples written by an older and a newer version"
     path.write_text("[1, null]")
     assert load_metric_samples(path) == []
     path.write_text('{"no": "samples"}')

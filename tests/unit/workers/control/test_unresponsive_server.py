@@ -19,18 +19,14 @@ def test_server_is_not_frozen_while_supervisor_is_alive(context, monkeypatch):
         pages.process_table.claim_row(0, pid, "supervisor", 1_001)
         pages.process_table.record_heartbeat(0, NOW - silent_ms)
         for index in (0, 1):
-            pages.process_table.record_heartbeat(
-                FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW - workers_ms
-            )
+            pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW - workers_ms)
         return health.is_server_frozen(context.config.node.runtime_dir)
 
     pages = collect_health_check_inputs(context.tables)
     for index in (0, 1):
         pages.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
         pages.worker_table.report_phase(index, WorkerPhase.SERVING)
-        pages.process_table.claim_row(
-            FIRST_WORKER_PROCESS_TABLE_ROW + index, UNUSED_PID, "udp worker", 1_001
-        )
+        pages.process_table.claim_row(FIRST_WORKER_PROCESS_TABLE_ROW + index, UNUSED_PID, "udp worker", 1_001)
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
     assert not is_frozen(os.getpid(), 60_000)  # a running process
     assert [is_frozen(UNUSED_PID, now_ms) for now_ms in (0, 9_999, 10_000)] == [False, False, True]

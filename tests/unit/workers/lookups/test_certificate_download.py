@@ -23,12 +23,7 @@ from tests.support.streams.pki import certificate
 from workers.lookups import certificate_cache
 from workers.lookups.certificate_cache import CertificateCache
 from workers.lookups.certificate_download import CertificateRepositoryClient, download_certificate
-from workers.lookups.certificate_urls import (
-    CertificateUrl,
-    FetchError,
-    is_public_address,
-    parse_certificate_url,
-)
+from workers.lookups.certificate_urls import CertificateUrl, FetchError, is_public_address, parse_certificate_url
 from workers.settings.file import load_config
 from workers.testing.fake_worker import RecordingLog
 
@@ -123,9 +118,7 @@ def test_listed_repository_is_exempt(repository):
 
 def get_from(repository: CertificateRepository, path: str, scheme: str = "http") -> bytes:
     """Fetch a path from a test server with the real client, under a name that is not in DNS."""
-    url = parse_certificate_url(
-        f"{scheme}://cr.test:{repository.server_port}{path}", repositories=["cr.test"]
-    )
+    url = parse_certificate_url(f"{scheme}://cr.test:{repository.server_port}{path}", repositories=["cr.test"])
 
     async def get() -> bytes:
         client = CertificateRepositoryClient()
@@ -146,9 +139,7 @@ def test_client_uses_the_given_address_and_accepts_only_a_small_200():
             with pytest.raises(FetchError, match=cause):
                 get_from(repository, path)
         host = f"cr.test:{repository.server_port}"
-        assert repository.requested_hosts_and_paths == [
-            (host, p) for p in ("/a%20b", "/moved", "/missing", "/large")
-        ]
+        assert repository.requested_hosts_and_paths == [(host, p) for p in ("/a%20b", "/moved", "/missing", "/large")]
 
 
 @pytest.mark.parametrize(
@@ -246,9 +237,7 @@ def test_slow_downloads_are_limited_and_do_not_delay_cached_certificates(cached,
     monkeypatch.setattr(certificate_cache, "MAX_CONCURRENT_DOWNLOADS", 1)
     monkeypatch.setattr(certificate_cache, "DOWNLOAD_TIMEOUT_S", 0.2)
     cached.get("valid")
-    details = [
-        result.detail.rpartition(": ")[2] for result in cached.get("slow1", "slow2", "valid")
-    ]
+    details = [result.detail.rpartition(": ")[2] for result in cached.get("slow1", "slow2", "valid")]
     assert details == ["too many downloads are in progress", "", "the download timed out"]
 
 

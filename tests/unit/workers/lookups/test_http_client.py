@@ -49,11 +49,7 @@ def test_response_is_complete_with_its_last_byte(response, status, body, is_reus
     parser = HttpResponseParser(MAX_BODY)
     done = [parser.feed(response[at : at + piece]) for at in range(0, len(response), piece)]
     assert done == [False] * (len(done) - 1) + [True]
-    assert (parser.status, parser.body, parser.is_connection_reusable) == (
-        status,
-        body,
-        is_reusable,
-    )
+    assert (parser.status, parser.body, parser.is_connection_reusable) == (status, body, is_reusable)
 
 
 @pytest.mark.parametrize(
@@ -106,9 +102,7 @@ def test_credentials_in_the_url_become_basic_authentication():
     assert request.endswith(b"\r\nContent-Type: text/x\r\nContent-Length: 2\r\n\r\n{}")
 
 
-@pytest.mark.parametrize(
-    "url", ["ftp://h/", "http:///a", "http://h:x/", "http://a\r\nb/", "http://a..b"]
-)
+@pytest.mark.parametrize("url", ["ftp://h/", "http:///a", "http://h:x/", "http://a\r\nb/", "http://a..b"])
 def test_invalid_url_is_rejected(url):
     with pytest.raises(ValueError, match=r"."):
         build_request(url, None, "")
@@ -154,11 +148,7 @@ def run_scripted_server(
 
 
 async def fetch(
-    client: HttpClient,
-    url: str,
-    seconds: float = 30.0,
-    may_repeat: bool = False,
-    body: bytes | None = None,
+    client: HttpClient, url: str, seconds: float = 30.0, may_repeat: bool = False, body: bytes | None = None
 ) -> bytes | type:
     """Send one request, and return the response's body or the class of the error."""
     done: asyncio.Queue[tuple] = asyncio.Queue()
@@ -209,9 +199,7 @@ def test_closing_ends_only_a_body_without_length():
 
 
 def test_server_certificate_is_verified(tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        certificates, "OPENSSL_COMMAND", OPENSSL_COMMAND.replace("sip.test", "localhost")
-    )
+    monkeypatch.setattr(certificates, "OPENSSL_COMMAND", OPENSSL_COMMAND.replace("sip.test", "localhost"))
     certificates.generate_certificate(tmp_path)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
@@ -241,9 +229,7 @@ def test_each_request_times_out_at_its_own_deadline():
         client = HttpClient(MAX_BODY)
         expired: asyncio.Queue[float] = asyncio.Queue()
         for seconds in (600, 0.04, 0.001):
-            client.request(
-                url, None, "", seconds, lambda *_, s=seconds: expired.put_nowait(s), False
-            )
+            client.request(url, None, "", seconds, lambda *_, s=seconds: expired.put_nowait(s), False)
         results = [await expired.get(), await expired.get()]
         await client.close()
         assert expired.empty()

@@ -106,19 +106,13 @@ def test_pushes_and_lookups_have_separate_concurrency_limits(play):
         started_at = time.monotonic()
         for number in range(1, 5):
             requester.start_query(HttpLookupRequest(number, 1, 40, f"{url}0"))
-            requester.start_query(
-                HttpLookupRequest(10 + number, 1, 40, PUSH_NOTIFICATION_URL_MARKER, "", PUSH)
-            )
+            requester.start_query(HttpLookupRequest(10 + number, 1, 40, PUSH_NOTIFICATION_URL_MARKER, "", PUSH))
         assert (requester.active_lookup_count, len(requester.push_tasks)) == (2, 3)
         await finish_queries(requester)
         assert time.monotonic() - started_at > 0.039, "each request got its full timeout"
 
     results = play(ask)
-    assert results[:3] == [
-        (3, 0, LOOKUP_LIMIT_EXCEEDED),
-        (4, 0, LOOKUP_LIMIT_EXCEEDED),
-        (14, 0, LOOKUP_LIMIT_EXCEEDED),
-    ]
+    assert results[:3] == [(3, 0, LOOKUP_LIMIT_EXCEEDED), (4, 0, LOOKUP_LIMIT_EXCEEDED), (14, 0, LOOKUP_LIMIT_EXCEEDED)]
     assert sorted(results[3:]) == [(number, 0, LOOKUP_TIMED_OUT) for number in (1, 2, 11, 12, 13)]
 
 
@@ -155,20 +149,13 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
     monkeypatch.setattr("workers.lookups.process.HEARTBEAT_INTERVAL_S", 0.001)
 
     async def ask(requester: HttpLookupService, url: str) -> None:
-        requester.process_context.stop_fd = requester.process_context.supervisor_liveness_fd = (
-            stop
-        ) = os.eventfd(0)
+        requester.process_context.stop_fd = requester.process_context.supervisor_liveness_fd = stop = os.eventfd(0)
         requester.query_queue.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
         serving = asyncio.create_task(requester.serve())
         while len(beats) < 2 or requester.active_lookup_count:
             await asyncio.sleep(0)
-        assert (
-            asyncio.get_running_loop().get_exception_handler()
-            == requester.process_context.log.on_asyncio_exception
-        )
-        assert asyncio.get_running_loop().remove_reader(requester.query_queue.eventfd), (
-            "the mailbox eventfd is watched"
-        )
+        assert asyncio.get_running_loop().get_exception_handler() == requester.process_context.log.on_asyncio_exception
+        assert asyncio.get_running_loop().remove_reader(requester.query_queue.eventfd), "the mailbox eventfd is watched"
         requester.push_tasks.add(push := asyncio.create_task(asyncio.Event().wait()))
         os.eventfd_write(stop, 1)
         assert (await serving, push.cancelled()) == (0, True)
@@ -183,9 +170,7 @@ def test_results_for_busy_worker_are_delivered_later(play):
     async def ask(requester: HttpLookupService, url: str) -> None:
         while not requester.result_sender.pending_messages:
             sent.append(len(sent))
-            requester.send_result(
-                HttpLookupRequest(sent[-1], 1, 1, url), 200, LOOKUP_OK, bytes(300)
-            )
+            requester.send_result(HttpLookupRequest(sent[-1], 1, 1, url), 200, LOOKUP_OK, bytes(300))
         inbox = requester.process_context.tables.inbox(1)
         early = [unpack_from("<Q", data, 1)[0] for *_, data in inbox.pop_batch(100_000)]
         assert early == sent[:-1]
@@ -215,9 +200,7 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
             query = HttpLookupRequest(number, 1, 30_000, where, "text/x", body)
             requester.start_query(query)
             await finish_queries(requester)
-        with_password = HttpLookupRequest(
-            9, 1, 30_000, f"{url}posted?password=secret", "text/x\r\nA: b", b"x"
-        )
+        with_password = HttpLookupRequest(9, 1, 30_000, f"{url}posted?password=secret", "text/x\r\nA: b", b"x")
         requester.start_query(with_password)
 
     assert [result[1:] for result in play(ask)] == [*expected.values(), (0, LOOKUP_UNREACHABLE)]
@@ -233,9 +216,7 @@ def test_push_response_status_is_mapped_for_worker(play):
     async def ask(requester: HttpLookupService, url: str) -> None:
         for path in status_by_path:
             push = {"push": PushSettings(url=f"{url}{path}")}
-            requester.process_context.config = requester.process_context.config.model_copy(
-                update=push
-            )
+            requester.process_context.config = requester.process_context.config.model_copy(update=push)
             await requester.send_push_and_report_result(
                 HttpLookupRequest(1, 1, 30_000, PUSH_NOTIFICATION_URL_MARKER, "", PUSH)
             )
@@ -257,20 +238,12 @@ def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
             ("fcm", 500, 20.0),
         ):
             silent = requester.next_warning_at_by_push_service
-            requester.next_warning_at_by_push_service = {
-                name: at - later_s for name, at in silent.items()
-            }
+            requester.next_warning_at_by_push_service = {name: at - later_s for name, at in silent.items()}
             push = json.dumps({"provider": provider}).encode()
-            requester.send_result(
-                HttpLookupRequest(1, 1, 1, PUSH_NOTIFICATION_URL_MARKER, "", push),
-                status,
-                LOOKUP_OK,
-            )
+            requester.send_result(HttpLookupRequest(1, 1, 1, PUSH_NOTIFICATION_URL_MARKER, "", push), status, LOOKUP_OK)
             logged.append(sum("push failed" in line for line in lines))
         requester.send_result(
-            HttpLookupRequest(1, 1, 1, PUSH_NOTIFICATION_URL_MARKER, "", b'{"provider":"own"}'),
-            0,
-            LOOKUP_TIMED_OUT,
+            HttpLookupRequest(1, 1, 1, PUSH_NOTIFICATION_URL_MARKER, "", b'{"provider":"own"}'), 0, LOOKUP_TIMED_OUT
         )
 
     play(ask)

@@ -24,12 +24,7 @@ from h2.events import DataReceived, RequestReceived, StreamEnded
 from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookupRequest
 from workers.lookups import push_services
 from workers.lookups.process import HttpLookupService
-from workers.lookups.push_services import (
-    AUTH_TOKEN_LIFETIME_S,
-    PUSH_SERVICE_URLS,
-    PushAuthToken,
-    PushServiceClient,
-)
+from workers.lookups.push_services import AUTH_TOKEN_LIFETIME_S, PUSH_SERVICE_URLS, PushAuthToken, PushServiceClient
 from workers.runtime.mailbox import IpcMailbox
 from workers.settings.push import PushSettings
 
@@ -132,9 +127,7 @@ def test_apns_push_for_call(play, keys):
         (head, body), (again, _) = fake.requests
         assert head[":path"] == "/3/device/00fc13ad"
         assert (head["apns-topic"], head["apns-push-type"]) == ("org.example.phone.voip", "voip")
-        assert (head["apns-priority"], head["apns-expiration"]) == ("10", "0"), (
-            "deliver at once or discard"
-        )
+        assert (head["apns-priority"], head["apns-expiration"]) == ("10", "0"), "deliver at once or discard"
         payload = json.loads(body)
         assert payload.pop("aps") == {"call-id": "c1", "loc-key": "IC_MSG", "loc-args": ["Alice"]}
         assert payload == PAYLOAD_FIELDS
@@ -159,9 +152,7 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(context, 
         )
         requester.push_client = services
         assert (
-            await requester.send_push(
-                HttpLookupRequest(1, 1, 9, PUSH_NOTIFICATION_URL_MARKER, "", text.encode())
-            )
+            await requester.send_push(HttpLookupRequest(1, 1, 9, PUSH_NOTIFICATION_URL_MARKER, "", text.encode()))
             == 405
         )
         assert fake.requests == []
@@ -188,11 +179,7 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(context, 
         (APPLE, 404, b'{"reason":"BadPath"}', 404),
         (GOOGLE, 404, b'{"error":{"details":[{"errorCode":"UNREGISTERED"}]}}', 410),
         (GOOGLE, 404, b'{"error":{"message":"Requested entity was not found."}}', 404),
-        (
-            *(GOOGLE, 400),
-            b'{"error":{"message":"The registration token is not a valid FCM registration token"}}',
-            410,
-        ),
+        (*(GOOGLE, 400), b'{"error":{"message":"The registration token is not a valid FCM registration token"}}', 410),
         (GOOGLE, 400, b'{"error":{"message":"Invalid value at message.android.ttl"}}', 400),
     ],
 )
@@ -206,8 +193,7 @@ def test_service_response_is_mapped_to_token_status(play, push, status, body, to
 
 
 @pytest.mark.parametrize(
-    ("push", "rejection"),
-    [(APPLE, (403, b'{"reason":"ExpiredProviderToken"}')), (GOOGLE, (401, b"{}"))],
+    ("push", "rejection"), [(APPLE, (403, b'{"reason":"ExpiredProviderToken"}')), (GOOGLE, (401, b"{}"))]
 )
 def test_rejected_auth_token_is_renewed(play, push, rejection):
     async def ask(services, fake):
@@ -253,17 +239,13 @@ def test_auth_token_lifetime_meets_apple_limits():
         assert (asyncio.run(credentials.get()) != "old") == is_new
     assert credentials.renewal_backoff_s == 0, "no token was rejected"
     credentials.token, credentials.created_at = "new", time.time() - 60
-    assert asyncio.run(credentials.get(rejected_token="old")) == "new", (
-        "a late rejection of the previous token"
-    )
+    assert asyncio.run(credentials.get(rejected_token="old")) == "new", "a late rejection of the previous token"
 
 
 def test_apple_team_may_be_configured(tmp_path, keys):
     (key := tmp_path / "AuthKey_ABC123DEFG.p8").write_text(pem(keys[0]))
     services = PushServiceClient(PushSettings(apple_key=key, apple_team="TEAM654321"))
-    supported = [
-        services.supports_provider(provider) for provider in ("apns", "apns.dev", "fcm", "other")
-    ]
+    supported = [services.supports_provider(provider) for provider in ("apns", "apns.dev", "fcm", "other")]
     assert supported == [True, True, False, False]
     token = asyncio.run(services.apns_auth_token.get()).removeprefix("bearer ")
     assert jwt.decode(token, keys[0].public_key(), ["ES256"])["iss"] == "TEAM654321"
@@ -280,16 +262,11 @@ def test_one_key_enables_only_its_service(context, tmp_path, setting, name, prov
     context.config = context.config.model_copy(update={"push": push})
     # stopped by the supervisor; otherwise by the supervisor's exit
     is_signalled = setting == "apple_key"
-    context.stop_fd, context.supervisor_liveness_fd = (
-        os.eventfd(is_signalled),
-        os.eventfd(not is_signalled),
-    )
+    context.stop_fd, context.supervisor_liveness_fd = (os.eventfd(is_signalled), os.eventfd(not is_signalled))
     requester = HttpLookupService(context, IpcMailbox.open(4_096))
     assert asyncio.run(requester.serve()) == 0
     assert requester.push_client is not None
-    assert [
-        url for url in PUSH_SERVICE_URLS if requester.push_client.supports_provider(url)
-    ] == providers
+    assert [url for url in PUSH_SERVICE_URLS if requester.push_client.supports_provider(url)] == providers
     assert requester.push_client.client.is_closed
     os.close(context.stop_fd), os.close(context.supervisor_liveness_fd)
 
@@ -366,10 +343,7 @@ def test_malformed_device_token_does_not_affect_other_pushes(play):
     async def ask(services, fake):
         services.apple_team_id = "TEAM123456"
         malformed = {**APPLE, "param": "TEAM123456.org.example\r\nx: y.voip"}
-        sent = [
-            services.send(push)
-            for push in (APPLE, malformed, {**APPLE, "prid": "a/../b\n?"}, APPLE)
-        ]
+        sent = [services.send(push) for push in (APPLE, malformed, {**APPLE, "prid": "a/../b\n?"}, APPLE)]
         assert await asyncio.gather(*sent) == [200, 410, 200, 200]
         assert "/3/device/a%2F..%2Fb%0A%3F" in {head[":path"] for head, _ in fake.requests}
 
@@ -387,9 +361,7 @@ def test_fcm_push_for_call(play, keys):
         assert claims["iss"] == "us@example"
         assert claims["exp"] - claims["iat"] == 3_600, "the longest lifetime that Google accepts"
         android = json.loads(body)["message"]["android"]
-        assert android == {"priority": "high", "ttl": "30s"}, (
-            "at normal priority a sleeping phone gets the push late"
-        )
+        assert android == {"priority": "high", "ttl": "30s"}, "at normal priority a sleeping phone gets the push late"
         assert head[":path"] == "/v1/projects/example/messages:send"
         assert head["authorization"] == "Bearer abc"
         message = json.loads(body)["message"]
@@ -399,10 +371,7 @@ def test_fcm_push_for_call(play, keys):
         data = json.loads(fake.requests[-1][1])["message"]["data"]  # FCM accepts only string values
         assert data == {"event": "cancel", "call-id": "c1", "from-uri": "", "display-name": ""}
         services.apns_signing_key = ""
-        assert [services.supports_provider(provider) for provider in ("fcm", "apns")] == [
-            True,
-            False,
-        ]
+        assert [services.supports_provider(provider) for provider in ("fcm", "apns")] == [True, False]
 
     play(ask)
 

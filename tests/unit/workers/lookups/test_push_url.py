@@ -51,9 +51,7 @@ def push(context, tmp_path) -> Callable[[PushServer, int], list[int]]:
         requester = HttpLookupService(context, IpcMailbox.open(4_096))
         # serves other providers only
         requester.push_client = PushServiceClient(PushSettings(google_account=account))
-        request = HttpLookupRequest(
-            1, 0, 5_000, PUSH_NOTIFICATION_URL_MARKER, "application/json", PUSH
-        )
+        request = HttpLookupRequest(1, 0, 5_000, PUSH_NOTIFICATION_URL_MARKER, "application/json", PUSH)
         statuses = [await requester.send_push(request) for _ in range(times)]
         await requester.client.close()
         await asyncio.sleep(0.01)  # for both ends to close their sockets

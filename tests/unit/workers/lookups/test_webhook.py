@@ -97,21 +97,13 @@ def test_one_rejected_event_does_not_block_others(context, outbox, receiver, sen
     add(outbox, range(1, 41))
     outbox.add(b"%032x" % 41, b'{"type":"poison"}')
     add(outbox, range(42, 61))
-    receiver.status_for = lambda events: (
-        status if any(e["type"] == "poison" for e in events) else 200
-    )
+    receiver.status_for = lambda events: status if any(e["type"] == "poison" for e in events) else 200
     send(MAX_ATTEMPTS)
     assert sorted(set(receiver.accepted)) == [number for number in range(1, 61) if number != 41]
     assert outbox.pending_event_count == 0
     # the batch size grows again
     assert [count for _, _, count in receiver.requests[-4:]] == [2, 4, 8, 4]
-    assert (
-        counter_value(context, WEBHOOK_EVENTS_DELIVERED),
-        counter_value(context, WEBHOOK_EVENTS_DROPPED),
-    ) == (
-        59,
-        1,
-    )
+    assert (counter_value(context, WEBHOOK_EVENTS_DELIVERED), counter_value(context, WEBHOOK_EVENTS_DROPPED)) == (59, 1)
     assert any(f"webhook rejected event id={41:032x} code={status}" in line for line in lines)
 
 
@@ -132,9 +124,7 @@ def test_many_rejected_events_in_a_row_do_not_block_others(context, outbox, rece
 
 
 @pytest.mark.parametrize(("events", "halves", "others"), [(5, [5, 2], 4), (12, [12, 6, 3], 10)])
-def test_rejected_batch_is_halved_then_single_events_are_probed(
-    outbox, receiver, send, events, halves, others
-):
+def test_rejected_batch_is_halved_then_single_events_are_probed(outbox, receiver, send, events, halves, others):
     add(outbox, range(events))
     receiver.status_for = lambda _: 400
     send(len(halves) + 1)
@@ -155,15 +145,11 @@ def test_transiently_rejected_event_is_resent(context, outbox, receiver, send):
     send(5)
     assert (outbox.pending_event_count, counter_value(context, WEBHOOK_EVENTS_DROPPED)) == (0, 0)
     assert set(receiver.accepted) == {1, 2}
-    assert [count for _, _, count in receiver.requests[:2]] == [2, 1], (
-        "the rejected batch is halved"
-    )
+    assert [count for _, _, count in receiver.requests[:2]] == [2, 1], "the rejected batch is halved"
 
 
 @pytest.mark.parametrize("status", [302, 400, 401, 404, 500, 503])
-def test_no_event_is_dropped_while_server_rejects_everything(
-    context, outbox, receiver, send, status
-):
+def test_no_event_is_dropped_while_server_rejects_everything(context, outbox, receiver, send, status):
     add(outbox, range(1, 41))
     receiver.status_for = lambda _: status
     started_at = time.monotonic()
@@ -186,9 +172,7 @@ def test_backoff_is_reset_when_server_recovers(context, outbox, receiver, send, 
     assert counter_value(context, WEBHOOK_FAILURES) == 9
     assert counter_value(context, WEBHOOK_EVENTS_QUEUED) == 40, "as of the last attempt"
     assert "webhook recovered waiting=24" in lines[-1]
-    assert sum("webhook delivery failed code=503" in line for line in lines) == 4, (
-        "each sender logs it once"
-    )
+    assert sum("webhook delivery failed code=503" in line for line in lines) == 4, "each sender logs it once"
 
 
 def run_until_backoff(sender: WebhookSender, monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
@@ -202,9 +186,7 @@ def run_until_backoff(sender: WebhookSender, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("accepts", [False, True])
-def test_unreachable_or_unresponsive_server_causes_backoff(
-    context, outbox, monkeypatch, lines, accepts
-):
+def test_unreachable_or_unresponsive_server_causes_backoff(context, outbox, monkeypatch, lines, accepts):
     monkeypatch.setattr(webhook, "RESPONSE_TIMEOUT_S", 0.02)
     monkeypatch.setattr(webhook, "MIN_RETRY_BACKOFF_S", 60.0)
     add(outbox, range(1, 3))
@@ -280,21 +262,14 @@ def test_reload_reduces_batch_size_at_once(context, outbox):
     add(outbox, range(9))
     sender = WebhookSender(context)
     context.config = context.config.model_copy(update={"webhook": WebhookSettings(batch=4)})
-    assert [pending_event.sequence_number for pending_event in sender.next_batch(outbox)] == [
-        1,
-        2,
-        3,
-        4,
-    ]
+    assert [pending_event.sequence_number for pending_event in sender.next_batch(outbox)] == [1, 2, 3, 4]
 
 
 def test_the_same_events_have_the_same_id_whenever_they_are_sent():
     first, again = (build_webhook_headers(b"{}", "", now) for now in (1, 2))
     assert again == {**first, "webhook-timestamp": "2"}
     assert build_webhook_headers(b"[]", "", 1)["webhook-id"] != first["webhook-id"]
-    assert len(first["webhook-id"]) == len("msg_") + 32, (
-        "a short ID would collide, and receivers drop duplicates"
-    )
+    assert len(first["webhook-id"]) == len("msg_") + 32, "a short ID would collide, and receivers drop duplicates"
 
 
 def test_recreated_outbox_file_is_reopened(context, outbox):

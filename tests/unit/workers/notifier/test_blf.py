@@ -63,9 +63,7 @@ class Harness:
         self.blf_states = NotifierProcess(self.context, subscriptions, tables.dialogs)
         self.subscriptions = subscriptions
 
-    def watch(
-        self, event: bytes = b"dialog", user: bytes = BOB, watcher_name: bytes = b"104"
-    ) -> None:
+    def watch(self, event: bytes = b"dialog", user: bytes = BOB, watcher_name: bytes = b"104") -> None:
         watcher = Binding(b"sip:104@192.0.2.4", b"watching", 1)
         watcher.instance, watcher.origin_node = subscription_id(b"watching", b"t"), 7
         watcher.modified_at = self.wall_ms // 1_000
@@ -122,15 +120,13 @@ def test_notifier_is_idle_until_there_is_a_subscription(harness):
     )
     assert os.eventfd_read(eventfd) == 1, "a change wakes the notifier"
     os.close(eventfd), harness.run_notifier(0.1)
-    assert harness.wait_ms == TABLE_CHANGES_POLL_INTERVAL_MS, (
-        "it polls, because more changes may follow"
-    )
+    assert harness.wait_ms == TABLE_CHANGES_POLL_INTERVAL_MS, "it polls, because more changes may follow"
     harness.run_notifier(0.1), harness.watch()
     (idle,) = harness.notified_bodies()
     assert harness.wait_ms == TABLE_CHANGES_POLL_INTERVAL_MS
-    assert not harness.context.tables.change_ring.is_reader_sleeping(
-        CHANGE_LOG_READER_ID_FOR_NOTIFIER
-    ), "it needs no wakeup while polling"
+    assert not harness.context.tables.change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_NOTIFIER), (
+        "it needs no wakeup while polling"
+    )
     assert b"confirmed" not in idle
     harness.ring()
     (active,) = harness.notified_bodies()
@@ -236,9 +232,7 @@ def test_notifier_sends_heartbeats_while_scanning_dialogs(harness, pauses, monke
 
 def test_locked_subscription_is_retried_a_minute_later(harness):
     harness.watch(), harness.notified_bodies()
-    harness.subscriptions.terminate_silently(
-        BOB, subscription_id(b"watching", b"t"), harness.wall_ms
-    )
+    harness.subscriptions.terminate_silently(BOB, subscription_id(b"watching", b"t"), harness.wall_ms)
     table, counters = harness.subscriptions.table, harness.context.tables.process_table
     table.lock_stripe(table.hash_key(BOB) & table.lock_stripe_mask)
     harness.run_notifier(0.2)
@@ -288,9 +282,7 @@ def test_calls_are_probed_when_their_end_may_have_been_missed(dead, harness):
     harness.context.predecessor_last_heartbeat_at = float(dead)
     harness.start()
     harness.blf_states.run_iteration(harness.now, harness.wall_ms)
-    owner = worker_index_for_call(
-        harness.context, hash_call_id(harness.call.key.partition(b"\0")[0])
-    )
+    owner = worker_index_for_call(harness.context, hash_call_id(harness.call.key.partition(b"\0")[0]))
     probes = [data for *_, data in harness.context.tables.inbox(owner).pop_batch(9)]
     assert (bytes((InternalMessage.PING_DIALOG,)) + harness.call.key in probes) != dead
 
@@ -299,9 +291,7 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(context):
     context.tables.cluster_state = page = SharedClusterState.create(None, 7, ("vip",))
     harness = Harness(context)
     harness.watch(), harness.ring()
-    assert len(harness.run_notifier()[InternalMessage.SEND_DIALOG_NOTIFY]) == 1, (
-        "the subscription belongs to this node"
-    )
+    assert len(harness.run_notifier()[InternalMessage.SEND_DIALOG_NOTIFY]) == 1, "the subscription belongs to this node"
     harness.subscriptions.sharing_tag = b"vip"
     harness.watch()
     assert InternalMessage.SEND_DIALOG_NOTIFY not in harness.run_notifier()
@@ -335,7 +325,4 @@ def test_calls_taken_over_without_watchers_are_probed_later(takes_over, context)
     if takes_over:
         page.set_sharing_tag_state(b"vip", 2 << 16 | 7, is_active=True)
     harness.run_notifier(), harness.watch()
-    assert (
-        harness.run_notifier().get(InternalMessage.PING_DIALOG, [])
-        == [harness.call.key] * takes_over
-    )
+    assert harness.run_notifier().get(InternalMessage.PING_DIALOG, []) == [harness.call.key] * takes_over

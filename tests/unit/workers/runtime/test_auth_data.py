@@ -142,16 +142,9 @@ def test_lists_complete_with_first_version_storage_status(context, tables):
 
 @pytest.mark.parametrize(
     ("states", "loaded", "is_complete"),
-    [
-        (["up"], True, True),
-        (["up"], False, False),
-        (["down", "up"], False, False),
-        (["down", "down"], False, True),
-    ],
+    [(["up"], True, True), (["up"], False, False), (["down", "up"], False, False), (["down", "down"], False, True)],
 )
-def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
-    context, tables, states, loaded, is_complete
-):
+def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(context, tables, states, loaded, is_complete):
     lists = AuthDataLoader(context, tables, worker=None, query_sender=None)  # type: ignore[arg-type]
     lists.applied_version_by_table, lists.are_digest_algorithms_known = (
         dict.fromkeys(lists.applied_version_by_table, 1),
@@ -171,9 +164,7 @@ def test_a_list_is_read_once(context, tables):
     assert 5.0 < lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID] < 60
     lists.on_table_loaded(ADDRESS_CACHED_TABLE_ID, TIMED_OUT)  # the result may still arrive
     assert lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID] == 65
-    lists.on_table_loaded(
-        ADDRESS_CACHED_TABLE_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=[])
-    )
+    lists.on_table_loaded(ADDRESS_CACHED_TABLE_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=[]))
     assert lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID] == float("inf")
 
 
@@ -185,10 +176,7 @@ def test_missing_table_keeps_previous_list(context, tables, known, generation):
     for _ in range(known):
         page.publish_rows(index, [])
     lists.on_table_loaded(ADDRESS_CACHED_TABLE_ID, SimpleNamespace(status=QueryStatus.FAILED))
-    assert (page.table_version(index), lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID]) == (
-        generation,
-        305,
-    )
+    assert (page.table_version(index), lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID]) == (generation, 305)
 
 
 class ListLoadingWorker:
@@ -199,13 +187,8 @@ class ListLoadingWorker:
         context.is_first_process_of_role = first
         self.world = World(directory)
         self.query_kinds: list[int] = []
-        self.status = {
-            QueryKind.DOMAINS: QueryStatus.ANSWERED,
-            QueryKind.READ_ADDRESS_TABLE: QueryStatus.UNAVAILABLE,
-        }
-        self.lists = AuthDataLoader(
-            context, context.tables.access_control_tables, self.world.worker, self.query
-        )
+        self.status = {QueryKind.DOMAINS: QueryStatus.ANSWERED, QueryKind.READ_ADDRESS_TABLE: QueryStatus.UNAVAILABLE}
+        self.lists = AuthDataLoader(context, context.tables.access_control_tables, self.world.worker, self.query)
 
     def query(self, kind: int, _fields: object, pending: AsyncOperation) -> None:
         self.query_kinds.append(kind)
@@ -219,9 +202,7 @@ class ListLoadingWorker:
         for _ in range(seconds):
             self.world.wait(1)
             self.lists.tick()
-        return sorted(
-            kind for kind in self.query_kinds if kind != QueryKind.READ_STORED_HA1_ALGORITHMS
-        )
+        return sorted(kind for kind in self.query_kinds if kind != QueryKind.READ_STORED_HA1_ALGORITHMS)
 
     @property
     def serves(self) -> bool:
@@ -273,13 +254,8 @@ def test_a_list_that_changes_while_it_is_read_is_read_again(context, tables, tmp
     assert worker.serves, "the previous list applies until then"
 
 
-def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
-    context, tables, tmp_path_factory, lines
-):
-    workers = [
-        ListLoadingWorker(context, tmp_path_factory.mktemp(f"{first}"), first=first)
-        for first in (True, False)
-    ]
+def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(context, tables, tmp_path_factory, lines):
+    workers = [ListLoadingWorker(context, tmp_path_factory.mktemp(f"{first}"), first=first) for first in (True, False)]
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, b"trunk"]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     rule = [b"3", None, b"0", b"110", None, None, b"112", None, None, None]
@@ -290,21 +266,13 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
         for worker in workers:
             worker.lists.apply_updates_from_shared_memory()
             assert (
-                worker.world.worker.features[AddressGroups].group_id_for_address(
-                    parse_address(b"192.0.2.9", 5060)
-                )
-                == 4
+                worker.world.worker.features[AddressGroups].group_id_for_address(parse_address(b"192.0.2.9", 5060)) == 4
             )
-            assert (
-                worker.world.worker.features[PolicyServices].dialplan.translate("110", 3).number
-                == b"112"
-            )
+            assert worker.world.worker.features[PolicyServices].dialplan.translate("110", 3).number == b"112"
             assert worker.lists.applied_version_by_table[
                 ADDRESS_CACHED_TABLE_ID
             ] == tables.domain_and_address_rows.table_version(ADDRESS_CACHED_TABLE_ID)
-    assert sum("ignored" in line for line in lines) == 4, (
-        "one line per invalid row, and one with their number"
-    )
+    assert sum("ignored" in line for line in lines) == 4, "one line per invalid row, and one with their number"
     assert sum("row ignored table=dialplan" in line for line in lines) == 1
     assert sum("row ignored table=address" in line for line in lines) == 1
     long = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"x" * 5_000, None, b"0"]])
@@ -312,9 +280,7 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     assert "list too long reason=" in lines[-1]
 
 
-def test_serving_worker_applies_long_list_incrementally_and_once(
-    context, tables, tmp_path_factory, lines, monkeypatch
-):
+def test_serving_worker_applies_long_list_incrementally_and_once(context, tables, tmp_path_factory, lines, monkeypatch):
     worker, groups = ListLoadingWorker(context, tmp_path_factory.mktemp("own"), first=True), []
     worker.lists.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_CACHED_TABLE_ID, float("inf"))
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
@@ -325,22 +291,14 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     for _ in range(2):
         worker.lists.tick()
         groups.append(
-            worker.world.worker.features[AddressGroups].group_id_for_address(
-                parse_address(b"192.0.2.9", 5060)
-            )
+            worker.world.worker.features[AddressGroups].group_id_for_address(parse_address(b"192.0.2.9", 5060))
         )
     for _ in range(9):
         worker.world.wait(0.1)
     assert [
         *groups,
-        worker.world.worker.features[AddressGroups].group_id_for_address(
-            parse_address(b"192.0.2.9", 5060)
-        ),
-    ] == [
-        -1,
-        -1,
-        4,
-    ]
+        worker.world.worker.features[AddressGroups].group_id_for_address(parse_address(b"192.0.2.9", 5060)),
+    ] == [-1, -1, 4]
     *each, all_of_them = (line.partition("]: ")[2] for line in lines if "ignored" in line)
     assert ["nowhere" in line for line in each] == [True, True]
     assert all_of_them == "rows ignored table=address rows=3\n"
@@ -377,9 +335,7 @@ def test_hashes_are_not_queried_when_policy_supplies_passwords(context, tables):
     for asks_policy in (True, False):
         auth = SimpleNamespace(uses_policy_passwords=asks_policy)
         worker: Any = SimpleNamespace(now=5.0, features=features_with(auth))
-        lists = AuthDataLoader(
-            context, tables, worker, lambda kind, fields, pending: query_kinds.append(kind)
-        )
+        lists = AuthDataLoader(context, tables, worker, lambda kind, fields, pending: query_kinds.append(kind))
         lists.query_digest_algorithms()
         assert lists.are_digest_algorithms_known == asks_policy
     assert query_kinds == [QueryKind.READ_STORED_HA1_ALGORITHMS]
@@ -387,17 +343,13 @@ def test_hashes_are_not_queried_when_policy_supplies_passwords(context, tables):
 
 def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     offered: list[tuple[bool, ...]] = []
-    auth = SimpleNamespace(
-        uses_policy_passwords=False, offer_only_algorithms_with_stored_ha1=offered.append
-    )
+    auth = SimpleNamespace(uses_policy_passwords=False, offer_only_algorithms_with_stored_ha1=offered.append)
     rows = [[b"1", b"0"], [b"False", b"True"]]  # booleans as SQLite and PostgreSQL return them
 
     def finish_query(_kind: int, _fields: object, pending: AsyncOperation) -> None:
         pending.finish(SimpleNamespace(status=QueryStatus.ANSWERED, rows=[rows.pop(0)]))
 
-    lists = AuthDataLoader(
-        context, tables, SimpleNamespace(now=5.0, features=features_with(auth)), finish_query
-    )  # type: ignore[arg-type]
+    lists = AuthDataLoader(context, tables, SimpleNamespace(now=5.0, features=features_with(auth)), finish_query)  # type: ignore[arg-type]
     lists.query_digest_algorithms(), lists.query_digest_algorithms()
     assert offered == [(True, True, False), (True, False, True)]
     assert lists.are_digest_algorithms_known
@@ -436,20 +388,13 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     now_ms = time.time_ns() // 1_000_000 + 1
     tables.nonces.check_and_record_nonce_count(7, now_ms, 1, 1, now_ms // 1000)
     cache_of(tables).store_result(b"sr\0u", RESULT_FOUND, b"body", now_ms // 1000)
-    tables.domain_and_address_rows.publish_rows(
-        DOMAIN_CACHED_TABLE_ID, [[b"example.org", None, b"0"]]
-    )
+    tables.domain_and_address_rows.publish_rows(DOMAIN_CACHED_TABLE_ID, [[b"example.org", None, b"0"]])
     tables.close(is_clean_shutdown=True)
     again = open_shared_tables(config, log)
     assert (again.nonces.occupied_slot_count, again.query_cache.count) == (1, 1)
-    assert again.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID) == (
-        1,
-        [[b"example.org", None, b"0"]],
-    )
+    assert again.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID) == (1, [[b"example.org", None, b"0"]])
     again.close(is_clean_shutdown=True)
-    larger = open_shared_tables(
-        configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log
-    )
+    larger = open_shared_tables(configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log)
     assert larger.nonces.capacity >= 5_000
     assert larger.query_cache.capacity == 1_000
     assert larger.domain_and_address_rows.max_list_bytes == 8_192
@@ -479,31 +424,13 @@ def test_timekeeper_removes_expired_cache_entries(context, tables, pauses, monke
     tables.query_cache.lock_stripe(hashed & tables.query_cache.lock_stripe_mask)
     sweeper.expire_lookup_cache(now + 1000)
     tables.query_cache.arena.unlock(tables.query_cache.stripe_lock_offset(hashed))
-    assert (
-        tables.query_cache.count,
-        context.tables.process_table.counter_total(LOCK_TIMEOUTS),
-    ) == (
-        1,
-        1,
-    )
+    assert (tables.query_cache.count, context.tables.process_table.counter_total(LOCK_TIMEOUTS)) == (1, 1)
     for number in range(80):
         user_cache.store_result(b"sr\0%d" % number, RESULT_NOT_FOUND, b"", now)
     pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.EXPIRED_KEYS_PER_BATCH", 4)
     sweeper.expire_lookup_cache(now + 1000)
     assert (tables.query_cache.count, len(pauses) > 5) == (0, True)
-    assert (
-        run(
-            lambda: [
-                tables.query_cache.lock_stripe(3),
-                tables.query_cache.slabs.allocate_slot(99, 3, 0),
-            ]
-        )
-        == 0
-    )
-    monkeypatch.setattr(
-        "workers.timekeeper.process.SLOTS_CHECKED_FOR_LEAKS_PER_TICK", 10**9
-    )  # scan every slot
+    assert run(lambda: [tables.query_cache.lock_stripe(3), tables.query_cache.slabs.allocate_slot(99, 3, 0)]) == 0
+    monkeypatch.setattr("workers.timekeeper.process.SLOTS_CHECKED_FOR_LEAKS_PER_TICK", 10**9)  # scan every slot
     sweeper.expire_lookup_cache(now + 1000)
-    assert tables.query_cache.reclaimed_leaked_slot_count == 1, (
-        "a slot leaked by a crashed writer is recovered too"
-    )
+    assert tables.query_cache.reclaimed_leaked_slot_count == 1, "a slot leaked by a crashed writer is recovered too"

@@ -27,11 +27,7 @@ from workers.runtime.child import (
     ReloadCommitCallback,
     run_child_entry_point,
 )
-from workers.runtime.revision import (
-    SUPERVISOR_PROCESS_TABLE_ROW,
-    ConfigReloadCoordinator,
-    ConfigRevision,
-)
+from workers.runtime.revision import SUPERVISOR_PROCESS_TABLE_ROW, ConfigReloadCoordinator, ConfigRevision
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.restarts import (
@@ -40,19 +36,13 @@ from workers.supervisor.restarts import (
     decide_restart,
     record_child_failure,
 )
-from workers.supervisor.signals import (
-    ALLOCATION_FREE_READ_BUFFER_BYTES,
-    OPERATOR_COMMAND_SIGNALS,
-    SupervisorPoller,
-)
+from workers.supervisor.signals import ALLOCATION_FREE_READ_BUFFER_BYTES, OPERATOR_COMMAND_SIGNALS, SupervisorPoller
 from workers.supervisor.slots import ChildProcessSlot, ProcessExit
 from workers.system.clocks import monotonic_ms
 
 
 def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> ChildProcessSlot:
-    child_slot = ChildProcessSlot(
-        ChildProcessSpec("udp worker", lambda context: 0), 0, 3, was_ever_ready=ever_up
-    )
+    child_slot = ChildProcessSlot(ChildProcessSpec("udp worker", lambda context: 0), 0, 3, was_ever_ready=ever_up)
     child_slot.ready_at, child_slot.sigabrt_sent_at = 1.0 if up else None, 2.0 if hung else None
     return child_slot
 
@@ -61,9 +51,7 @@ def exit_with(code: int) -> ProcessExit:
     return ProcessExit(7, code)
 
 
-KILLED, TERMINATED, SEGV = (
-    ProcessExit(7, None, number) for number in (signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV)
-)
+KILLED, TERMINATED, SEGV = (ProcessExit(7, None, number) for number in (signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV))
 RESTART_DELAYS = [0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30.0, 30.0]
 
 
@@ -74,9 +62,7 @@ def decisions(exit: ProcessExit, where: ChildProcessSlot, times: list[float]) ->
         decision = decide_restart(exit, where, False, now)
         record_child_failure(exit, where, now)
         assert not isinstance(decision, DecisionNotToRestart)
-        results.append(
-            decision.delay_s if isinstance(decision, DecisionToRestartChild) else decision.reason
-        )
+        results.append(decision.delay_s if isinstance(decision, DecisionToRestartChild) else decision.reason)
     return results
 
 
@@ -146,10 +132,7 @@ def test_exit_descriptions():
 def test_titles_count_from_one():
     spec = ChildProcessSpec("udp worker", lambda context: 0, reads_sip_udp_sockets=True)
     assert [spec.process_title(index) for index in range(2)] == ["udp worker 1", "udp worker 2"]
-    assert (
-        ChildProcessSpec("streams", lambda context: 0, process_count=2).process_title(1)
-        == "streams 2"
-    )
+    assert ChildProcessSpec("streams", lambda context: 0, process_count=2).process_title(1) == "streams 2"
     assert ChildProcessSpec("control", lambda context: 0).process_title(0) == "control"
 
 
@@ -161,10 +144,7 @@ def resources() -> Iterator[SupervisorResources]:
     """Yield supervisor resources that consist of the readiness pipe only."""
     stub = SupervisorResources.__new__(SupervisorResources)
     stub.readiness_pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    stub._readiness_pipe_buffer, stub._unread_byte_count_in_buffer = (
-        bytearray(ALLOCATION_FREE_READ_BUFFER_BYTES),
-        0,
-    )
+    stub._readiness_pipe_buffer, stub._unread_byte_count_in_buffer = (bytearray(ALLOCATION_FREE_READ_BUFFER_BYTES), 0)
     yield stub
     for fd in stub.readiness_pipe:
         os.close(fd)
@@ -212,10 +192,7 @@ def test_signals_survive_memory_error(resources):
     try:
         with pytest.raises(MemoryError):
             waiter.wait(None, SimpleNamespace(extend=FailingSet().update))
-        waiter.watch_fd(
-            resources.readiness_pipe[0],
-            lambda: read.append(os.read(resources.readiness_pipe[0], 9)),
-        )
+        waiter.watch_fd(resources.readiness_pipe[0], lambda: read.append(os.read(resources.readiness_pipe[0], 9)))
         waiter.watch_fd(eventfd, lambda: read.append(os.eventfd_read(eventfd)))
         os.write(resources.readiness_pipe[1], b"up")
         waiter.wait(-1.0, signals := deque())
@@ -256,9 +233,7 @@ def test_child_maps_errors_to_exit_status(error, at_start, later, logged, contex
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_child_may_prepare_slowly_and_applies_revision_on_commit(
-    context: ChildProcessContext, lines, fails
-):
+def test_child_may_prepare_slowly_and_applies_revision_on_commit(context: ChildProcessContext, lines, fails):
     def prepare(candidate: ChildProcessContext) -> ReloadCommitCallback | None:
         prepared.append(candidate)
         if fails:
@@ -271,13 +246,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
         reload_state.store_revision(ConfigRevision(context.config, b"new")),
         reload_state.ask_processes_to_prepare_reload(),
     )
-    for step in (
-        int,
-        int,
-        int,
-        lambda: reload_state.commit_or_abort_reload(should_commit=not fails),
-        int,
-    ):
+    for step in (int, int, int, lambda: reload_state.commit_or_abort_reload(should_commit=not fails), int):
         step(), context.heartbeat()
         results.append(
             (
@@ -291,11 +260,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
         assert "cannot apply configuration error=ValueError('no')" in lines[-1]
     else:
         assert results == [(None, b"", 1), *[(True, b"", 1)] * 2, *[(True, b"new", 2)] * 2]
-        assert (prepared, prepared[0].tables, committed) == (
-            [prepared[0]] * 2,
-            context.tables,
-            [b"new"],
-        )
+        assert (prepared, prepared[0].tables, committed) == ([prepared[0]] * 2, context.tables, [b"new"])
 
 
 def test_committed_revision_is_applied_even_after_next_offer(context: ChildProcessContext):
@@ -307,14 +272,9 @@ def test_committed_revision_is_applied_even_after_next_offer(context: ChildProce
         )
         context.heartbeat()
         reload_state.commit_or_abort_reload(is_committed)
-        results.append(
-            (context.policy_bytecode, reload_state.get_active_revision(context.process_table_row))
-        )
+        results.append((context.policy_bytecode, reload_state.get_active_revision(context.process_table_row)))
     context.heartbeat()
-    assert (results, context.policy_bytecode) == (
-        [(b"", 1), (b"second", 2), (b"second", 2)],
-        b"second",
-    )
+    assert (results, context.policy_bytecode) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
 
 
 def test_rejected_revision_leaves_no_state(context: ChildProcessContext):
@@ -358,17 +318,12 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
     monkeypatch.syspath_prepend(tmp_path)
     # it would freeze all objects that the tests have created
     monkeypatch.setattr(gc, "freeze", int)
-    assert (ChildProcessSpec("x", "some_process").load_entry_point()(None), gc.isenabled()) == (
-        7,
-        True,
-    )
+    assert (ChildProcessSpec("x", "some_process").load_entry_point()(None), gc.isenabled()) == (7, True)
     del sys.modules["some_process"]
 
 
 def test_lost_events_are_counted(context):
-    context.tables = dataclasses.replace(
-        context.tables, history_event_inbox=InterProcessQueue.create(None, 4_096)
-    )
+    context.tables = dataclasses.replace(context.tables, history_event_inbox=InterProcessQueue.create(None, 4_096))
     third = ChildProcessContext(
         int,
         tables=context.tables,
@@ -377,13 +332,9 @@ def test_lost_events_are_counted(context):
         log=context.log,
     )
     for number in range(100):
-        third.log.add_to_event_history(
-            HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com")
-        )
+        third.log.add_to_event_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
     lost = 100 - len(context.tables.history_event_inbox.pop_batch(100))
-    assert (
-        context.tables.process_table.counters(3).get(CALL_AND_REGISTRATION_EVENTS_LOST) == lost > 0
-    )
+    assert context.tables.process_table.counters(3).get(CALL_AND_REGISTRATION_EVENTS_LOST) == lost > 0
 
 
 def test_child_logs_failure_to_acquire_resources(log, lines):
@@ -404,9 +355,7 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
 def test_heartbeat_records_current_time(context: ChildProcessContext) -> None:
     context.process_table_row, started_at = 3, monotonic_ms()
     context.heartbeat()
-    assert (
-        started_at <= context.tables.process_table.read_row(3).last_heartbeat_at <= monotonic_ms()
-    )
+    assert started_at <= context.tables.process_table.read_row(3).last_heartbeat_at <= monotonic_ms()
 
 
 def test_revisions_are_counted_from_initial_number():

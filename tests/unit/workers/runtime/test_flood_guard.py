@@ -48,11 +48,7 @@ class GuardSetup:
         )
         self.counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
         self.bans = SourceBanManager(
-            self.sources,
-            TrustedNetworks(map(ipaddress.ip_network, trusted)),
-            45,
-            self.counters,
-            log,
+            self.sources, TrustedNetworks(map(ipaddress.ip_network, trusted)), 45, self.counters, log
         )
         self.guard = FloodGuard(
             self.sources,
@@ -136,30 +132,26 @@ def test_ban_raises_event_for_history_and_webhooks(flood, log):
     flood.count_passed("192.0.2.1", 10)
     (history_event,) = [HistoryEvent.decode(data) for *_, data in events.pop_batch(9)]
     source = b"192.0.2.1"
-    assert (
-        history_event.kind,
-        history_event.user,
-        history_event.source,
-        history_event.duration_s,
-    ) == (EventKind.BANNED, source, source, 45)
+    assert (history_event.kind, history_event.user, history_event.source, history_event.duration_s) == (
+        EventKind.BANNED,
+        source,
+        source,
+        45,
+    )
     assert started_ms <= history_event.at_ms <= wall_ms()
 
 
 @pytest.fixture
 def shared(flood, tmp_path) -> ScriptTable:
     writer = KeyValueTableContext(1, HybridClock(), wall_ms, flood.counters)
-    return ScriptTable(
-        BANS_TABLE_NAME, SharedKeyValueStore.create(str(tmp_path / "bans"), 64), 60, writer
-    )
+    return ScriptTable(BANS_TABLE_NAME, SharedKeyValueStore.create(str(tmp_path / "bans"), 64), 60, writer)
 
 
 @pytest.fixture
 def bans(flood, log, shared) -> SourceBanManager:
     """Return the bans of a node that shares them and bans after three wrong passwords."""
     trusted = TrustedNetworks([ipaddress.ip_network("10.0.0.0/8")])
-    return SourceBanManager(
-        flood.sources, trusted, 90, flood.counters, log, shared, wrong_passwords=3
-    )
+    return SourceBanManager(flood.sources, trusted, 90, flood.counters, log, shared, wrong_passwords=3)
 
 
 def banned(flood: GuardSetup) -> dict[str, int]:
@@ -203,9 +195,7 @@ def test_ban_applies_on_peers_unless_they_trust_source(context, config, log, tmp
         assert create_ban_manager(nodes[0]).ban(host, 300)
     for key, payload in [row for rows in iter_batches(one.scan, 100) for row in rows]:
         assert other.write_merged_record(key, 0, None, one.encode_record_for_peers(key, payload))
-        assert not other.write_merged_record(b"\000203.0.113.1", 77, None, payload), (
-            "a worker changed the record first"
-        )
+        assert not other.write_merged_record(b"\000203.0.113.1", 77, None, payload), "a worker changed the record first"
     ((source, left_ms),) = nodes[1].tables.flood_sources.list_bans(monotonic_ms())
     assert format_source_key(source) == "192.0.2.1"
     assert 200_000 < left_ms <= 300_000
@@ -214,16 +204,10 @@ def test_ban_applies_on_peers_unless_they_trust_source(context, config, log, tmp
         each.tables.close(is_clean_shutdown=True)
 
 
-@pytest.mark.parametrize(
-    ("seconds", "is_possible"), [(0, False), (1, True), (TEN_YEARS, True), (TEN_YEARS + 1, False)]
-)
+@pytest.mark.parametrize(("seconds", "is_possible"), [(0, False), (1, True), (TEN_YEARS, True), (TEN_YEARS + 1, False)])
 def test_ban_duration_must_be_within_limits(bans, seconds, is_possible):
     assert not bans.ban("10.1.2.3", 1), "the source is trusted"
-    with (
-        nullcontext()
-        if is_possible
-        else pytest.raises(ValueError, match="must be positive and at most")
-    ):
+    with nullcontext() if is_possible else pytest.raises(ValueError, match="must be positive and at most"):
         assert bans.ban("192.0.2.1", seconds)
 
 
@@ -274,16 +258,11 @@ def test_repeated_ban_restarts_duration(flood, bans, lines):
 
 def test_some_emergency_calls_get_through_a_ban(flood):
     assert not flood.guard.consume_emergency_call_check_budget()
-    columns = (
-        counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
-        counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
-    )
+    columns = (counter_ids.DATAGRAMS_FROM_BANNED_SOURCES, counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE)
     urgent = re.compile(b"112").search
     guard = FloodGuard(flood.sources, flood.counters, *columns, flood.bans.on_rate_exceeded, urgent)
     for _ in range(2):
-        assert [guard.consume_emergency_call_check_budget() for _ in range(6)] == [True] * 4 + [
-            False
-        ] * 2
+        assert [guard.consume_emergency_call_check_budget() for _ in range(6)] == [True] * 4 + [False] * 2
         assert sum(guard.is_allowed_emergency_call(b"INVITE sip:112@a") for _ in range(60)) == 50
         guard.now_ms += 999
         assert not guard.is_allowed_emergency_call(b"INVITE sip:112@a")
@@ -292,10 +271,10 @@ def test_some_emergency_calls_get_through_a_ban(flood):
 
 
 def test_displaced_sources_are_counted(flood):
-    assert (
-        flood.count_passed("192.0.2.1", 9),
-        flood.counters.get(counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE),
-    ) == (6, 0)
+    assert (flood.count_passed("192.0.2.1", 9), flood.counters.get(counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE)) == (
+        6,
+        0,
+    )
     for number in range(200):
         flood.count_passed(f"198.51.100.{number}", 1)
     assert flood.counters.get(counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE) > 100
@@ -320,33 +299,14 @@ def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
     guard = create_flood_guard(context, create_ban_manager(context))
     assert guard is not None
     guard.now_ms = 1
-    assert (
-        sum(
-            is_dropped_by_flood_guard(guard, Address.parse(b"10.0.0.1", 1).sockaddr, b"")
-            for _ in range(9)
-        )
-        == 0
-    )
-    assert (
-        sum(
-            is_dropped_by_flood_guard(guard, Address.parse(b"11.0.0.1", 1).sockaddr, b"")
-            for _ in range(9)
-        )
-        == 5
-    )
-    assert (
-        context.tables.process_table.counter_total(counter_ids.DATAGRAMS_FROM_BANNED_SOURCES) == 5
-    )
-    assert (
-        context.tables.process_table.counters(context.process_table_row).get(counter_ids.FLOOD_BANS)
-        == 1
-    )
+    assert sum(is_dropped_by_flood_guard(guard, Address.parse(b"10.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 0
+    assert sum(is_dropped_by_flood_guard(guard, Address.parse(b"11.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 5
+    assert context.tables.process_table.counter_total(counter_ids.DATAGRAMS_FROM_BANNED_SOURCES) == 5
+    assert context.tables.process_table.counters(context.process_table_row).get(counter_ids.FLOOD_BANS) == 1
     bans = create_ban_manager(context)
     assert bans is not None
     bans.count_wrong_password("192.0.2.9")  # a wrong password counts for a minute
-    writer = KeyValueTableContext(
-        1, HybridClock(), wall_ms, context.tables.process_table.counters(0)
-    )
+    writer = KeyValueTableContext(1, HybridClock(), wall_ms, context.tables.process_table.counters(0))
     counted = ScriptTable(BANS_TABLE_NAME, context.tables.script_tables[BANS_TABLE_NAME], 0, writer)
     _, ends_ms = counted.get_with_expiry("wrong 192.0.2.9")
     assert 0 < ends_ms - wall_ms() <= 60_000

@@ -57,30 +57,19 @@ def test_oversized_json_line_stays_valid():
 
 @pytest.mark.parametrize("event", ["e", "ee"])
 def test_text_is_truncated_at_character_boundary(event):
-    assert (
-        format_text_log_line(WHEN, "info", "p[7]", event, {"a": "ë" * 3_000})
-        .decode()
-        .endswith("ë...\n")
-    )
+    assert format_text_log_line(WHEN, "info", "p[7]", event, {"a": "ë" * 3_000}).decode().endswith("ë...\n")
 
 
 def test_values_are_shown_faithfully_with_control_characters_escaped():
     fields = {"a": "x\\n", "b": memoryview(b"y"), "c": -(2**53), "d": 2**53 - 1, "e": True}
     line = format_text_log_line(WHEN, "info", "p[7]", "a\nb", fields)
     assert line.endswith(rb" a\nb a=x\\n b=y c=-9007199254740992 d=9007199254740991 e=True" + b"\n")
-    assert json_fields("\x7f", **fields) == {
-        **fields,
-        "event": "\x7f",
-        "b": "y",
-        "c": str(-(2**53)),
-    }
+    assert json_fields("\x7f", **fields) == {**fields, "event": "\x7f", "b": "y", "c": str(-(2**53))}
 
 
 def test_quote_is_escaped_and_float_stays_a_number():
     fields = {"a": '"x', "b": bytearray(b"y"), "c": 0.25}
-    assert format_text_log_line(WHEN, "info", "p[7]", "e", fields).endswith(
-        b' a="\\"x" b=y c=0.25\n'
-    )
+    assert format_text_log_line(WHEN, "info", "p[7]", "e", fields).endswith(b' a="\\"x" b=y c=0.25\n')
     assert json_fields("e", **fields) == {**fields, "event": "e", "b": "y"}
 
 
@@ -90,10 +79,7 @@ def test_line_is_truncated_only_above_atomic_pipe_write_size(render):
         return render(WHEN, "info", "p[7]", "e", {"a": "x" * letters})
 
     spare_bytes = MAX_LINE_BYTES + 1 - len(line(1))
-    assert (len(line(spare_bytes)), b"x" * spare_bytes in line(spare_bytes)) == (
-        MAX_LINE_BYTES,
-        True,
-    )
+    assert (len(line(spare_bytes)), b"x" * spare_bytes in line(spare_bytes)) == (MAX_LINE_BYTES, True)
     assert len(line(spare_bytes + 1)) <= MAX_LINE_BYTES
 
 
@@ -120,9 +106,7 @@ def test_per_process_log_levels_survive_upgrade():
     assert [successor.get_level(row) for row in range(MAX_PROCESS_TABLE_ROWS)] == [4] + [-1] * (
         MAX_PROCESS_TABLE_ROWS - 1
     )
-    assert not os.get_inheritable(page.fd), (
-        "a process that a policy starts does not inherit the descriptor"
-    )
+    assert not os.get_inheritable(page.fd), "a process that a policy starts does not inherit the descriptor"
     os.close(page.fd), os.close(successor.fd)  # each has its own descriptor
 
 
@@ -179,10 +163,7 @@ def test_rotated_files_are_ordered_by_age_not_name(tmp_path):
     assert [file.name for file in list_recent_rotated_files(tmp_path / "log")] == names[1:]
     for name in names:  # equal times, as after copying
         os.utime(tmp_path / name, (1, 1))
-    assert [file.name for file in list_recent_rotated_files(tmp_path / "log")] == [
-        *sorted(names)[2:],
-        "log",
-    ]
+    assert [file.name for file in list_recent_rotated_files(tmp_path / "log")] == [*sorted(names)[2:], "log"]
 
 
 def test_line_has_time_and_process_despite_flood_of_other_events(log, lines, tokyo):

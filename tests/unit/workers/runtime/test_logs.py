@@ -70,8 +70,7 @@ def test_text_line_format():
     fields: dict[str, object] = {"a": "b=1", "b": b"x y\r\n", "c": 'say "no"', "d": "", "e": 1234.5}
     line = format_text_log_line(WHEN, "info", "control[7]", "it happened", fields)
     assert line == (
-        b"2026-01-02T03:04:05.678Z info control[7]: it happened "
-        b'a="b=1" b="x y\\r\\n" c="say \\"no\\"" d="" e=1234.5\n'
+        b'2026-01-02T03:04:05.678Z info control[7]: it happened a="b=1" b="x y\\r\\n" c="say \\"no\\"" d="" e=1234.5\n'
     )
 
 
@@ -109,9 +108,7 @@ def test_long_values_are_cut(render):
     assert (len(line) <= MAX_LINE_BYTES, line[-1:]) == (True, b"\n")
     if render is format_json_log_line:
         assert orjson.loads(line)["event"] == "event"
-        line = format_json_log_line(
-            WHEN, "info", "p[1]", "event", {"long": "x" * 9_000, "short": "y"}
-        )
+        line = format_json_log_line(WHEN, "info", "p[1]", "event", {"long": "x" * 9_000, "short": "y"})
         assert line.endswith(b'"long":"%b","short":"y"}\n' % (b"x" * 256))
 
 
@@ -144,9 +141,9 @@ def test_event_is_rate_limited_and_suppressed_count_returned():
     assert admitted == [0] * RATE_LIMIT_LINES_PER_PERIOD + [-1] * 30
     assert limit.admit_line("other", 1.0) == 0
     assert limit.admit_line("x", RATE_LIMIT_PERIOD_S + 0.1) == 30
-    assert [
-        limit.admit_line("x", RATE_LIMIT_PERIOD_S + 0.2) for _ in range(RATE_LIMIT_LINES_PER_PERIOD)
-    ] == [0] * (RATE_LIMIT_LINES_PER_PERIOD - 1) + [-1]
+    assert [limit.admit_line("x", RATE_LIMIT_PERIOD_S + 0.2) for _ in range(RATE_LIMIT_LINES_PER_PERIOD)] == [0] * (
+        RATE_LIMIT_LINES_PER_PERIOD - 1
+    ) + [-1]
 
 
 def test_next_line_reports_suppressed_count(monkeypatch):
@@ -249,9 +246,7 @@ def test_events_lost_to_full_queue_are_counted():
     logger = log([])
     logger.set_event_history_queue(ring, lambda: lost.append(1))
     for number in range(100):
-        logger.add_to_event_history(
-            HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com")
-        )
+        logger.add_to_event_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
     assert len(lost) == 100 - len(ring.pop_batch(100)) > 0
 
 
@@ -292,9 +287,7 @@ def test_rotated_cdr_file_is_closed(tmp_path):
     file.path.rename(tmp_path / "cdr.jsonl.1")
     opened = len(os.listdir("/proc/self/fd"))
     file.append([detail(2)])
-    assert len(os.listdir("/proc/self/fd")) <= opened, (
-        "otherwise a deleted file would keep its disk space"
-    )
+    assert len(os.listdir("/proc/self/fd")) <= opened, "otherwise a deleted file would keep its disk space"
     assert read_last_cdr_dialog_ids(tmp_path / "cdr.jsonl.1") == ["1.1.1"]
     assert read_last_cdr_dialog_ids(file.path) == ["1.1.2"]
     assert file.has_recent_cdr(detail(1))
@@ -313,12 +306,7 @@ def test_next_process_knows_most_recently_written_cdrs(tmp_path):
     (tmp_path / "cdr.jsonl.d").mkdir()
     successor = CdrFile(tmp_path / "cdr.jsonl")
     assert successor.open()
-    assert [number for number in range(7) if successor.has_recent_cdr(detail(number))] == [
-        3,
-        4,
-        5,
-        6,
-    ]
+    assert [number for number in range(7) if successor.has_recent_cdr(detail(number))] == [3, 4, 5, 6]
 
 
 def test_unreadable_backup_file_does_not_block_cdrs(tmp_path, monkeypatch):
@@ -338,11 +326,7 @@ def test_partial_last_line_is_removed(tmp_path):
     for torn in (9, cdr_file.READ_CHUNK_BYTES - 1, 200_000):
         path.write_bytes(whole + b"x" * torn)
         successor = CdrFile(path)
-        assert (successor.open(), successor.has_recent_cdr(detail(2)), path.stat().st_size) == (
-            True,
-            True,
-            len(whole),
-        )
+        assert (successor.open(), successor.has_recent_cdr(detail(2)), path.stat().st_size) == (True, True, len(whole))
     path.write_bytes(b"x" * 200_000)
     assert CdrFile(path).append([detail(3)])
     assert path.read_bytes() == terminal_safe_json(detail(3))

@@ -44,10 +44,7 @@ def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
 
     def chosen(number: int = 0) -> set[str]:
         keys = [b"%d" % number for number in range(32)]
-        selected = [
-            media.relay_client.select_relays(key, number).next_gateway(worker.wall_ms)
-            for key in keys
-        ]
+        selected = [media.relay_client.select_relays(key, number).next_gateway(worker.wall_ms) for key in keys]
         return {relay.name for relay in selected if relay}
 
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
@@ -78,9 +75,7 @@ def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "1"]) == "OK"
     follower.tick()
     assert (chosen(), chosen(3)) == ({"192.0.2.7:2223", "192.0.2.8:2223"}, {"192.0.2.7:2223"})
-    follower.configure_media_relays(
-        build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), ""
-    )
+    follower.configure_media_relays(build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), "")
     assert chosen() == {"192.0.2.8:2223"}, "the reload removed the other relay"
     assert chosen(3) == set()
 
@@ -88,12 +83,10 @@ def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
 @pytest.mark.parametrize("of_set", [[], ["3"]])
 def test_rtpengine_enable_gets_current_version(context, of_set):
     began_ms = wall_ms()
-    assert (
-        CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
+    assert CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
+    (fact,) = GatewayStateStore(context.tables.gateway_states, 2, HybridClock()).iter_states_of_type(
+        RECORD_KIND_ADMIN_STATE
     )
-    (fact,) = GatewayStateStore(
-        context.tables.gateway_states, 2, HybridClock()
-    ).iter_states_of_type(RECORD_KIND_ADMIN_STATE)
     assert version_timestamp_ms(fact.version) >= began_ms
 
 
@@ -108,22 +101,14 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(context, tmp_p
         worker.features[MediaAnchor].relay_client.set_relay_health("192.0.2.8:2223", True)
         follower.tick()
     assert all(datagram.endswith(b" d7:command4:pinge") for datagram in sent)
-    assert len(set(sent)) == len(sent) > 1, (
-        "unique cookies, because rtpengine resends its response to a known one"
-    )
+    assert len(set(sent)) == len(sent) > 1, "unique cookies, because rtpengine resends its response to a known one"
     states = GatewayStateStore(context.tables.gateway_states, 2, worker.record_version_clock)
     set_relay_enabled(0, sets[0][0], False, states, worker.wall_ms)
     follower.tick()
     assert not is_relay_enabled_in_any_set(sets, sets[0][0], states)
-    assert (
-        worker.features[MediaAnchor]
-        .relay_client.select_relays(b"call")
-        .next_gateway(worker.wall_ms)
-        is None
-    )
+    assert worker.features[MediaAnchor].relay_client.select_relays(b"call").next_gateway(worker.wall_ms) is None
     assert context.tables.gateways.read_u32(
-        worker.features[MediaAnchor].relay_client.relays_by_name["192.0.2.7:2223"].state_table_row,
-        IS_DISABLED_FIELD,
+        worker.features[MediaAnchor].relay_client.relays_by_name["192.0.2.7:2223"].state_table_row, IS_DISABLED_FIELD
     )
 
 
@@ -135,17 +120,13 @@ def test_relays_from_table_are_added_to_configured_ones():
         0: [("192.0.2.7:2223", 1), ("192.0.2.8:2223", 2)],
         1: [("192.0.2.7:2223", 1)],
     }
-    assert [
-        *build_media_relay_sets(media, {"engines": ["2 == 192.0.2.8:1", "1 == 192.0.2.8:1"]})
-    ] == [0, 1, 2]
+    assert [*build_media_relay_sets(media, {"engines": ["2 == 192.0.2.8:1", "1 == 192.0.2.8:1"]})] == [0, 1, 2]
     without = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7",)), read)
     assert [relay.uri for relay in without[0]] == ["192.0.2.7:2223"], "the table is no longer used"
 
 
 def test_relays_that_overflow_table_do_not_affect_others():
-    sets = build_media_relay_sets(
-        MediaSettings(rtpengine=tuple(f"192.0.2.{n}" for n in range(1, 40))), {}
-    )
+    sets = build_media_relay_sets(MediaSettings(rtpengine=tuple(f"192.0.2.{n}" for n in range(1, 40))), {})
     assert 0 < len(wrap_media_relays_as_gateways(sets, GatewayTable.create(None, 16))[0]) < 39
 
 
@@ -176,7 +157,5 @@ def test_relay_response_is_received_on_sending_socket():
             sockets.send(f"127.0.0.1:{relay.getsockname()[1]}", b"three")
         sockets.receive(fd, client, core)
     sockets.send("[no address", b"four")
-    assert (delivered, len(failed)) == ([b"bad", b"good" * 10_000], 1), (
-        "one bad response does not affect the others"
-    )
+    assert (delivered, len(failed)) == ([b"bad", b"good" * 10_000], 1), "one bad response does not affect the others"
     sockets.socket_by_fd[fd].close()

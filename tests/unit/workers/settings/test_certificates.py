@@ -20,12 +20,7 @@ from proxy.limits.counters import CONNECTIONS_OPENED, TLS_CERTIFICATE_DAYS_LEFT
 from proxy.limits.source_keys import parse_source_key
 from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.flows import (
-    STREAMS_PROCESS_STATE_ACCEPTING,
-    STREAMS_PROCESS_STATE_STOPPED,
-    FlowTable,
-    FlowTables,
-)
+from proxy.shm.flows import STREAMS_PROCESS_STATE_ACCEPTING, STREAMS_PROCESS_STATE_STOPPED, FlowTable, FlowTables
 from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import parse_address
@@ -49,10 +44,7 @@ from workers.tables.streams import TLS_TICKET_KEY_BYTES, StreamListenersAndQueue
 @pytest.mark.parametrize("verifies", [True, False])
 def test_server_name_is_verified_unless_disabled(verifies):
     tls_settings = TlsSettings() if verifies else TlsSettings(verify_servers=False)
-    client, days_left = (
-        TlsContexts(tls_settings).client,
-        TlsContexts(tls_settings).days_until_expiry,
-    )
+    client, days_left = (TlsContexts(tls_settings).client, TlsContexts(tls_settings).days_until_expiry)
     expected = ssl.CERT_REQUIRED if verifies else ssl.CERT_NONE
     assert (client.verify_mode, client.check_hostname, days_left) == (expected, verifies, 0)
 
@@ -60,22 +52,14 @@ def test_server_name_is_verified_unless_disabled(verifies):
 def test_only_configured_cas_are_trusted(tmp_path):
     own_certificate, key = certificate(tmp_path, "sip.example.com")
     carriers, trunks = (certificate(tmp_path, name)[0] for name in ("carriers.ca", "trunks.ca"))
-    settings = {
-        "certificate": own_certificate,
-        "key": key,
-        "server_ca": carriers,
-        "client_ca": trunks,
-    }
+    settings = {"certificate": own_certificate, "key": key, "server_ca": carriers, "client_ca": trunks}
     tls_contexts = TlsContexts(TlsSettings.model_validate(settings))
     assert tls_contexts.server is not None
 
     def trusted(tls_context: ssl.SSLContext) -> list[str]:
         return [dict(*cert["subject"])["commonName"] for cert in tls_context.get_ca_certs()]
 
-    assert (trusted(tls_contexts.client), trusted(tls_contexts.server)) == (
-        ["carriers.ca"],
-        ["trunks.ca"],
-    )
+    assert (trusted(tls_contexts.client), trusted(tls_contexts.server)) == (["carriers.ca"], ["trunks.ca"])
     assert tls_contexts.server.verify_mode == ssl.CERT_OPTIONAL
 
 
@@ -90,19 +74,13 @@ def assert_session_resumes_in_rebuilt_context(process, context) -> None:
 
 def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, lines, monkeypatch):
     path, key = certificate(tmp_path, "sip.example.com", stem="shown")
-    context.config = context.config.model_copy(
-        update={"tls": TlsSettings(certificate=path, key=key)}
-    )
+    context.config = context.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
     listeners = [SimpleNamespace(transport=TLS)]
-    context.stream_tables = SimpleNamespace(
-        listeners=listeners, tls_ticket_key=bytes(TLS_TICKET_KEY_BYTES)
-    )
+    context.stream_tables = SimpleNamespace(listeners=listeners, tls_ticket_key=bytes(TLS_TICKET_KEY_BYTES))
     process: Any = StreamTransportProcess.__new__(StreamTransportProcess)
     process.process_context, process.tls_file_metadata = context, stat_tls_files(context.config)
     counted = context.tables.process_table.counters(3)
-    process.loop = SimpleNamespace(
-        connection_handshaker=process.build_connection_handshaker(context), counters=counted
-    )
+    process.loop = SimpleNamespace(connection_handshaker=process.build_connection_handshaker(context), counters=counted)
     assert process.update_cert_days_left() == counted.get(TLS_CERTIFICATE_DAYS_LEFT) == 29
 
     def renewed(write: Callable[[], object]) -> bool:
@@ -130,9 +108,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
     certificate(tmp_path, "sip.example.com", stem="shown", days=5)
     process.loop.connection_limiter = SimpleNamespace()
     process.prepare_reload(context)()
-    assert (counted.get(TLS_CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), (
-        "loaded by the reload"
-    )
+    assert (counted.get(TLS_CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), "loaded by the reload"
     context.index = 1
     counted.set(TLS_CERTIFICATE_DAYS_LEFT, 0)
     assert process.update_cert_days_left() == 4
@@ -147,33 +123,18 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
 
 
 @pytest.mark.parametrize("index", [0, 1])
-def test_streams_process_serves_its_own_socket_of_each_listener(
-    context, tmp_path, monkeypatch, index
-):
+def test_streams_process_serves_its_own_socket_of_each_listener(context, tmp_path, monkeypatch, index):
     done: list[object] = []  # process-wide changes, which would affect the test process
     monkeypatch.setattr("workers.system.memory.set_memory_limit", done.append)
-    monkeypatch.setattr(
-        "workers.streams.process.raise_open_file_limit", lambda: done.append("files")
-    )
-    monkeypatch.setattr(
-        "workers.system.priority.use_batch_scheduling", lambda: done.append("batch")
-    )
+    monkeypatch.setattr("workers.streams.process.raise_open_file_limit", lambda: done.append("files"))
+    monkeypatch.setattr("workers.system.priority.use_batch_scheduling", lambda: done.append("batch"))
     monkeypatch.setattr(gc, "freeze", lambda: done.append("frozen"))
     monkeypatch.setattr(gc, "set_threshold", done.append)
     path, key = certificate(tmp_path, "sip.example.com")
     context.config = with_setting(context.config, "streams", "origins", ("https://phone.test",))
-    context.config = context.config.model_copy(
-        update={"tls": TlsSettings(certificate=path, key=key)}
-    )
-    endpoint, tables = (
-        Endpoint("127.0.0.1", 0),
-        [FlowTable.create(process, 7) for process in (0, 1)],
-    )
-    context.index, context.supervisor_liveness_fd, context.stop_fd = (
-        index,
-        os.eventfd(0),
-        os.eventfd(1),
-    )
+    context.config = context.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
+    endpoint, tables = (Endpoint("127.0.0.1", 0), [FlowTable.create(process, 7) for process in (0, 1)])
+    context.index, context.supervisor_liveness_fd, context.stop_fd = (index, os.eventfd(0), os.eventfd(1))
     with ExitStack() as stack:
         listeners = {}
         for number, transport in enumerate((TCP, TLS), FIRST_STREAM_LISTENER_ID):
@@ -182,9 +143,7 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
             stack.enter_context(socket.create_connection(sock.getsockname())).sendall(b"\x16")
             assert is_readable(sock, 5_000)
         mailboxes = (IpcMailbox.open(4_096), IpcMailbox.open(4_096))
-        context.stream_tables = StreamListenersAndQueues(
-            (*listeners.values(),), mailboxes, FlowTables(tables)
-        )
+        context.stream_tables = StreamListenersAndQueues((*listeners.values(),), mailboxes, FlowTables(tables))
         assert run(context) == 0
         loop, counted = (
             context.reload_prepare_callback.__self__.loop,
@@ -200,10 +159,7 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
         listeners,
         ("https://phone.test",),
     )
-    assert (counted.get(CONNECTIONS_OPENED), loop.flows.owner_process_state) == (
-        2,
-        STREAMS_PROCESS_STATE_STOPPED,
-    )
+    assert (counted.get(CONNECTIONS_OPENED), loop.flows.owner_process_state) == (2, STREAMS_PROCESS_STATE_STOPPED)
     assert counted.get(TLS_CERTIFICATE_DAYS_LEFT) == (0 if index else 29)
 
 
@@ -217,19 +173,11 @@ def test_bans_are_checked_each_second_and_certificates_each_minute(context, monk
     loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, run_iteration=tick)
     loop.wait_for_events = lambda longest: done.append(f"rests {longest}") or []
     process: Any = StreamTransportProcess.__new__(StreamTransportProcess)
-    process.process_context, process.loop, process.flow_table = (
-        context,
-        loop,
-        FlowTable.create(0, 7),
-    )
+    process.process_context, process.loop, process.flow_table = (context, loop, FlowTable.create(0, 7))
     process.dispatcher_to_workers = WorkerDispatcher(context)
     process.enforce_bans = lambda: done.append("bans")
     process.reload_certificates = lambda: done.append(loop.now)
-    monkeypatch.setattr(
-        ChildProcessContext,
-        "heartbeat",
-        lambda _: done.append(process.flow_table.owner_process_state),
-    )
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: done.append(process.flow_table.owner_process_state))
     assert process.serve() == 0
     watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
     assert Counter(done) == watched | {
@@ -264,17 +212,13 @@ def test_new_ban_closes_connections_as_another_ban_expires(context):
                 None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
             )
             now_ms = int(1_000 * server.loop.now)
-            context.tables.flood_sources.insert_and_ban(
-                parse_source_key(host), now_ms + 9_000, now_ms
-            )
+            context.tables.flood_sources.insert_and_ban(parse_source_key(host), now_ms + 9_000, now_ms)
             process.enforce_bans()
             assert bool(server.loop.connections) == (host == "127.0.0.2")
 
 
 def test_worker_started_after_streams_process_receives_messages(context):
-    inbox = InterProcessQueue.create(
-        str(context.config.node.runtime_dir / inbox_file_name(5)), 65_536
-    )
+    inbox = InterProcessQueue.create(str(context.config.node.runtime_dir / inbox_file_name(5)), 65_536)
     context.tables.worker_by_call_id_shard.distribute_shards([5])
     WorkerDispatcher(context).notify_worker_of_send_failure(b"BYE")
     assert [data for *_, data in inbox.pop_batch(9)] == [UNSENT + b"BYE"]

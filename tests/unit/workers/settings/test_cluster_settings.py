@@ -26,9 +26,7 @@ OTHER_KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"
 
 
 def test_two_node_cluster_defaults(tmp_path):
-    config = load_config_text(
-        tmp_path, PAIR + 'tags = { vip = "backup", b = { address = "2001:DB8::9" } }\n'
-    )
+    config = load_config_text(tmp_path, PAIR + 'tags = { vip = "backup", b = { address = "2001:DB8::9" } }\n')
     cluster = config.cluster
     assert cluster.is_clustering_enabled
     assert cluster.cluster_ids == (1,)
@@ -63,19 +61,11 @@ def test_enabled_features_are_replicated(tmp_path):
     assert contents == shared
     # A call can reappear for as long as it may last, so its tombstone must be kept that long.
     assert (
-        build_cluster_protocol_settings(
-            config, config.cluster, (2,)
-        ).timers.max_replicated_record_lifetime_s
-        == 50_000
+        build_cluster_protocol_settings(config, config.cluster, (2,)).timers.max_replicated_record_lifetime_s == 50_000
     )
-    config = load_config_text(
-        tmp_path, calls + "[push]\nurl = 'http://h'"
-    )  # likewise a push binding
+    config = load_config_text(tmp_path, calls + "[push]\nurl = 'http://h'")  # likewise a push binding
     assert (
-        build_cluster_protocol_settings(
-            config, config.cluster, (2,)
-        ).timers.max_replicated_record_lifetime_s
-        == 604_800
+        build_cluster_protocol_settings(config, config.cluster, (2,)).timers.max_replicated_record_lifetime_s == 604_800
     )
     shared = load_config_text(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
     assert not shared.is_data_kind_replicated("location")
@@ -121,13 +111,7 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
         max_replicated_record_lifetime_s=7_200,
     )
     assert build_cluster_protocol_settings(config, config.cluster, (2,)) == ClusterProtocolSettings(
-        7,
-        (2,),
-        is_seed_node=True,
-        tags=("vip",),
-        timers=pace,
-        allows_relay_via_peers=False,
-        max_clock_lead_ms=7_000,
+        7, (2,), is_seed_node=True, tags=("vip",), timers=pace, allows_relay_via_peers=False, max_clock_lead_ms=7_000
     )
 
 
@@ -136,24 +120,16 @@ def test_clusters_with_different_contents(tmp_path):
     tags = 'tags = { vip = "backup" }\n'
     third = f'[[cluster.further]]\nid = 3\ncontents = ["tables", "profiles"]\n{PEER}'
     third += 'tags.b = "backup"\n[dialog]\nenabled = true'
-    config = load_config_text(
-        tmp_path, PAIR + 'contents = ["location"]\n' + tags + second_toml + third
-    )
+    config = load_config_text(tmp_path, PAIR + 'contents = ["location"]\n' + tags + second_toml + third)
     assert clusters_sharing_profile_counts(config) == [3]
     assert all(map(config.is_data_kind_replicated, ("location", "limits", "tables")))
-    assert (config.cluster.cluster_ids, config.cluster.sharing_tag_names) == (
-        (1, 2, 3),
-        ("vip", "b"),
-    )
+    assert (config.cluster.cluster_ids, config.cluster.sharing_tag_names) == ((1, 2, 3), ("vip", "b"))
     assert config.replicated_data_kinds(config.cluster.further[0]) == {"limits"}
     settings = build_cluster_protocol_settings(config, config.cluster.further[0], (2,))
     assert (settings.node, settings.cluster, settings.peers) == (1, 2, (2,))
     assert settings.tags == ()
     assert settings.validate() == []
-    seeds = [
-        build_cluster_protocol_settings(config, cluster, (2,)).is_seed_node
-        for cluster in config.cluster.clusters
-    ]
+    seeds = [build_cluster_protocol_settings(config, cluster, (2,)).is_seed_node for cluster in config.cluster.clusters]
     assert seeds == [False, True, False]
 
 
@@ -188,9 +164,7 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
 
 def test_first_version_nodes_receive_only_tables_they_know():
     assert {
-        kind.name
-        for kind in REPLICATED_DATA_KINDS
-        if kind.table_id and kind.table_id not in TABLE_IDS_UNKNOWN_TO_V0_1
+        kind.name for kind in REPLICATED_DATA_KINDS if kind.table_id and kind.table_id not in TABLE_IDS_UNKNOWN_TO_V0_1
     } == {*("location", "dialogs", "destinations")}
 
 
@@ -262,9 +236,7 @@ def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
         '11: [location] sharing_tag: [cluster] tags has no "other"',
     ]
     standalone = '[dialog]\nsharing_tag = "vip"\n'
-    assert config_errors(tmp_path, standalone) == [
-        '2: [dialog] sharing_tag: [cluster] tags has no "vip"'
-    ]
+    assert config_errors(tmp_path, standalone) == ['2: [dialog] sharing_tag: [cluster] tags has no "vip"']
 
 
 @pytest.mark.parametrize(
@@ -295,8 +267,6 @@ def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
 @pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])
 def test_error_in_last_cluster_reports_correct_line(tmp_path, wrong):
     second_toml = f'[[cluster.further]]\nid = 2\ncontents = ["limits"]\n{PEER}'
-    text = (
-        f'{PAIR}contents = ["location"]\n{second_toml}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
-    )
+    text = f'{PAIR}contents = ["location"]\n{second_toml}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
     with pytest.raises(ConfigError, match=rf"toml:{len(text.splitlines())}: \[cluster"):
         load_config_text(tmp_path, text)

@@ -33,9 +33,7 @@ def test_empty_file_gives_default_configuration(tmp_path, monkeypatch):
     listen = ListenSettings.model_validate({"tls": ["127.0.0.1"], "wss": ["127.0.0.1"]})
     assert (listen.tls[0].port, listen.wss[0].port) == (5061, 443)
     hosts = {"udp": [1, 2], "tcp": [1], "tls": [3], "ws": [4], "wss": [5]}
-    listen = ListenSettings.model_validate(
-        {k: [f"10.0.0.{n}" for n in v] for k, v in hosts.items()}
-    )
+    listen = ListenSettings.model_validate({k: [f"10.0.0.{n}" for n in v] for k, v in hosts.items()})
     assert listen.hosts == [f"10.0.0.{n}" for n in range(1, 6)]
     assert config.workers.udp == 2
     (link := tmp_path / "elsewhere" / "s.toml").parent.mkdir()
@@ -77,9 +75,7 @@ hep = "tcp:192.0.2.70"
 """,
     )
     endpoints = [*config.listen.ws, *config.resolver.nameservers, config.control.http]
-    assert [
-        str(endpoint) for endpoint in (*endpoints, config.metrics.listen, config.trace.hep)
-    ] == [
+    assert [str(endpoint) for endpoint in (*endpoints, config.metrics.listen, config.trace.hep)] == [
         "127.0.0.1:80",
         "192.0.2.1:53",
         "[2001:db8::1]:53",
@@ -96,10 +92,7 @@ hep = "tcp:192.0.2.70"
         ({"url": "http://h", "services": ["webpush", "fcm"]}, ("webpush", "fcm")),
         ({"google_account": "/dev/null"}, ("fcm",)),
         ({"apple_key": "AuthKey_A.p8"}, ("apns", "apns.dev")),
-        (
-            {"url": "http://h", "services": ["webpush", "fcm"], "google_account": "/dev/null"},
-            ("fcm", "webpush"),
-        ),
+        ({"url": "http://h", "services": ["webpush", "fcm"], "google_account": "/dev/null"}, ("fcm", "webpush")),
     ],
 )
 def test_supported_push_providers_follow_from_settings(tmp_path, monkeypatch, settings, providers):
@@ -181,8 +174,7 @@ enabled = true
         '8: [listen] udp 3 must be a string such as "192.0.2.1:5060"',
         '10: [listen] udp "localhost:5060" is not an IP address: '
         'write "192.0.2.1:5060" or "[2001:db8::1]:5060", not a host name',
-        '11: [listen] udp "0.0.0.0" is a wildcard address, '
-        "but Via needs a specific one: list each address",
+        '11: [listen] udp "0.0.0.0" is a wildcard address, but Via needs a specific one: list each address',
         '12: [listen] udp "[::1]:99999" has a port outside 1 to 65535',
         '16: [workers] udp must be an integer, not "two"',
         "17: [workers] pure must be true or false, not 1",
@@ -196,10 +188,7 @@ enabled = true
 
 
 def test_number_of_reported_errors_is_not_limited(tmp_path):
-    assert (
-        len(config_errors(tmp_path, "".join(f"[tables.t{n}]\nseconds = -1\n" for n in range(30))))
-        == 30
-    )
+    assert len(config_errors(tmp_path, "".join(f"[tables.t{n}]\nseconds = -1\n" for n in range(30)))) == 30
 
 
 def test_all_missing_packages_are_named():
@@ -221,10 +210,7 @@ def test_all_missing_packages_are_named():
         ('[node]\ndomains = [\n"a",\n"ä"]', '4: [node] domains "ä" is not a domain name'),
         ("\npath = 3", "2: unknown setting path"),
         ("\n[node]\ndomains = [", "3: invalid TOML: Invalid value"),
-        (
-            "[node]\nid = 1\nid = 2\n",
-            "3: invalid TOML: Cannot overwrite a value; the setting appears twice",
-        ),
+        ("[node]\nid = 1\nid = 2\n", "3: invalid TOML: Cannot overwrite a value; the setting appears twice"),
         ("[node]\ndomains = 'a'", '2: [node] domains must be a list in [ ], not "a"'),
         (
             "[node]\nsite = '''\n[workers]\nudp'''\ndomains = [\n'a', # ]\n]\n\"id\" = 0",
@@ -240,18 +226,14 @@ def test_all_missing_packages_are_named():
         ("[node]\ndomains = [\n", "2: invalid TOML: Invalid value"),
         (
             "[node]\nid = \x85",
-            "2: invalid TOML: Invalid value; "
-            "the character (U+0085) is allowed only in quotes and comments",
+            "2: invalid TOML: Invalid value; the character (U+0085) is allowed only in quotes and comments",
         ),
         ("[cluster]\npeers = 5", "2: [cluster] peers must be a table in { }, not 5"),
         (
             '[gateways]\nnorth = "sip:192.0.2.1"',
             "2: [gateways] north is a section: write [gateways.north] on a line of its own",
         ),
-        (
-            '[gateways.carrier]\nordr = "free"',
-            "2: unknown setting [gateways] carrier.ordr: perhaps you mean order",
-        ),
+        ('[gateways.carrier]\nordr = "free"', "2: unknown setting [gateways] carrier.ordr: perhaps you mean order"),
         (
             '[gateways.carrier]\nuri = "sip:192.0.2.1"',
             "2: unknown setting [gateways] carrier.uri: valid names are "
@@ -263,23 +245,15 @@ def test_all_missing_packages_are_named():
         ),
         ("[gateways.c.members.north]\ncalls = 3", "1: [gateways] c.members.north.uri is missing"),
         (
-            '[gateways."a.b".members]\n"gw.example.com".uri = "192.0.2.1"\n'
-            "'gw.example.com'.weight = -1",
+            '[gateways."a.b".members]\n"gw.example.com".uri = "192.0.2.1"\n\'gw.example.com\'.weight = -1',
             "3: [gateways] a.b.members.gw.example.com.weight must be at least 0, not -1",
         ),
-        (
-            "[tables.functions]\nseconds = -1",
-            "2: [tables] functions.seconds must be at least 0, not -1",
-        ),
+        ("[tables.functions]\nseconds = -1", "2: [tables] functions.seconds must be at least 0, not -1"),
         ("[listen]\nudp = []", "2: [listen] udp must have at least 1 entry, not []"),
-        (
-            f"[node]\nsite = '{'1' * 65}'",
-            f'2: [node] site must have at most 64 characters, not "{"1" * 65}"',
-        ),
+        (f"[node]\nsite = '{'1' * 65}'", f'2: [node] site must have at most 64 characters, not "{"1" * 65}"'),
         (
             "[push]\napple_team = 'TEAM1234567'",
-            '2: [push] apple_team "TEAM1234567" is not an Apple team ID, '
-            "which has 10 upper-case letters and digits",
+            '2: [push] apple_team "TEAM1234567" is not an Apple team ID, which has 10 upper-case letters and digits',
         ),
         (
             "[cluster]\nprovisioned = ['1st']",
@@ -291,10 +265,7 @@ def test_all_missing_packages_are_named():
             '2: [resolver] nameservers "dns.example" is not an IP address: write "192.0.2.1:53" or '
             '"[2001:db8::1]:53", not a host name',
         ),
-        (
-            '[node]\nruntime_dir = "a\\u0000b"',
-            '2: [node] runtime_dir "a\\u0000b" must be a file or directory path',
-        ),
+        ('[node]\nruntime_dir = "a\\u0000b"', '2: [node] runtime_dir "a\\u0000b" must be a file or directory path'),
         (
             f'[node]\nruntime_dir = "{"x" * 300}"',
             f'2: [node] runtime_dir "{"x" * 76}... cannot be read: File name too long',
@@ -303,10 +274,7 @@ def test_all_missing_packages_are_named():
             "[auth]\nenabled = yes",
             "2: invalid TOML: Invalid value; strings need quotes, and booleans are true or false",
         ),
-        (
-            "[node]\n[node]",
-            "2: invalid TOML: Cannot declare ('node',) twice; merge the two sections",
-        ),
+        ("[node]\n[node]", "2: invalid TOML: Cannot declare ('node',) twice; merge the two sections"),
         (
             "route {",
             "1: invalid TOML: Expected '=' after a key in a key/value pair; "
@@ -329,18 +297,9 @@ def test_all_missing_packages_are_named():
             '2: [listen] udp "192.0.2.1\\u00a0" is not an IP address: '
             'write "192.0.2.1:5060" or "[2001:db8::1]:5060", not a host name',
         ),
-        (
-            '[workers]\nudp = "4"',
-            '2: [workers] udp must be an integer, not "4": remove the quotes',
-        ),
-        (
-            '[workers]\npure = "true"',
-            '2: [workers] pure must be true or false, not "true": remove the quotes',
-        ),
-        (
-            '[workers]\nslow_seconds = "1,5"',
-            '2: [workers] slow_seconds must be a number, not "1,5"',
-        ),
+        ('[workers]\nudp = "4"', '2: [workers] udp must be an integer, not "4": remove the quotes'),
+        ('[workers]\npure = "true"', '2: [workers] pure must be true or false, not "true": remove the quotes'),
+        ('[workers]\nslow_seconds = "1,5"', '2: [workers] slow_seconds must be a number, not "1,5"'),
     ],
 )
 def test_error_message_for_invalid_setting(tmp_path, text, sentence):
@@ -351,9 +310,7 @@ def test_error_message_for_invalid_setting(tmp_path, text, sentence):
 
 @pytest.mark.parametrize("rest", ["id\u00a0= 1", "idd = 1", "domains = [", "domains = [\n'a b'\n]"])
 def test_unicode_line_separators_do_not_shift_line_numbers(tmp_path, rest):
-    plain, with_separator = (
-        f'# a{x}b\n[node]\nruntime_dir = "r"\n{rest}\n' for x in ("", "\u2028\x85")
-    )
+    plain, with_separator = (f'# a{x}b\n[node]\nruntime_dir = "r"\n{rest}\n' for x in ("", "\u2028\x85"))
     assert config_errors(tmp_path, plain) == config_errors(tmp_path, with_separator)
     (file := tmp_path / "odd.toml").write_text(with_separator)
     assert runtime_dir(file) == tmp_path / "r"
@@ -404,8 +361,7 @@ def test_latin_1_file_gives_readable_error(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "text",
-    ["::1", "[::1", "::1]:5060", "[1.2.3.4.5]", "1.2.3.4:", "1.2.3.4:0", "", "[fe80::1%lo]:5060"],
+    "text", ["::1", "[::1", "::1]:5060", "[1.2.3.4.5]", "1.2.3.4:", "1.2.3.4:0", "", "[fe80::1%lo]:5060"]
 )
 def test_invalid_endpoint_is_rejected(text):
     with pytest.raises(ValueError, match=r"address|port"):
@@ -449,19 +405,11 @@ def test_the_shipped_file_names_every_setting():
         ("[auth]\nenabled = true\nuse_domain = false", "is_domain_part_of_user_identity", False),
         ("[push]\nmax_expires = 9_000", "max_registration_seconds", 7_200),
         ("[push]\nurl = 'http://h'\nmax_expires = 9_000", "max_registration_seconds", 9_000),
-        (
-            "[push]\ngoogle_account = '/dev/null'\nmax_expires = 9_000",
-            "max_registration_seconds",
-            9_000,
-        ),
+        ("[push]\ngoogle_account = '/dev/null'\nmax_expires = 9_000", "max_registration_seconds", 9_000),
         ("[push]\nurl = 'http://h'\nmax_expires = 7_000", "max_registration_seconds", 7_200),
         ("[push]\ngoogle_account = '/dev/null'", "needs_lookup_process", True),
         ("[dialog]\ncdr_file = 'a'\ncdr_tables = true", "needs_storage_process", False),
-        (
-            "[dialog]\nenabled = true\ncdr_file = 'a'\ncdr_tables = true",
-            "needs_storage_process",
-            True,
-        ),
+        ("[dialog]\nenabled = true\ncdr_file = 'a'\ncdr_tables = true", "needs_storage_process", True),
         ("[dialog]\ndb_mode = 'realtime'", "needs_storage_process", False),
         ("[dialog]\nenabled = true\ndb_mode = 'realtime'", "needs_storage_process", True),
         ("[storage]\nmode = 'sql-only'", "needs_storage_process", True),
@@ -476,8 +424,7 @@ def test_derived_settings(tmp_path, text, attribute, value):
 
 
 @pytest.mark.parametrize(
-    "text",
-    ["[push]\nurl = 'http://h/'", "[webhook]\nurl = 'http://h/'", "[lookups]\nenabled = true"],
+    "text", ["[push]\nurl = 'http://h/'", "[webhook]\nurl = 'http://h/'", "[lookups]\nenabled = true"]
 )
 def test_http_features_enable_lookups_process(tmp_path, monkeypatch, text):
     file = tmp_path / "s.toml"
@@ -503,24 +450,15 @@ def test_push_credentials_require_their_packages(tmp_path, monkeypatch):
 
 def test_listener_with_advertised_address():
     listen = ListenSettings(udp=("10.0.0.5:5080=203.0.113.5", "[::1]:5070 = [2001:db8::5]:5060"))
-    assert [str(endpoint.advertised) for endpoint in listen.udp] == [
-        "203.0.113.5:5080",
-        "[2001:db8::5]:5060",
-    ]
+    assert [str(endpoint.advertised) for endpoint in listen.udp] == ["203.0.113.5:5080", "[2001:db8::5]:5060"]
     # the same socket as without an advertised address
     assert listen.udp[0] == Endpoint("10.0.0.5", 5080)
 
 
 def test_media_relays_and_gateways_accept_common_notations(tmp_path):
-    written = (
-        '["192.0.2.7", "udp:192.0.2.8:2224 = 01000", "2147483647 == udp:[2001:db8::7]:2223", '
-        '"0==192.0.2.9"]'
-    )
+    written = '["192.0.2.7", "udp:192.0.2.8:2224 = 01000", "2147483647 == udp:[2001:db8::7]:2223", "0==192.0.2.9"]'
     text = f"[media]\nrtpengine = {written}\n"
-    relays = (
-        *("192.0.2.7:2223", "192.0.2.8:2224=1000"),
-        *("2147483647 == [2001:db8::7]:2223", "192.0.2.9:2223"),
-    )
+    relays = (*("192.0.2.7:2223", "192.0.2.8:2224=1000"), *("2147483647 == [2001:db8::7]:2223", "192.0.2.9:2223"))
     gateway = """uri = ' "<192.0.2.1>"', our_name = "SBC.Office1:5061", aor = "SIPS:a@b\""""
     gateway += ", contact_params = ' ;a '"
     config = load_config_text(tmp_path, f"{text}[gateways.a.members]\nnorth = {{ {gateway} }}\n")
@@ -542,13 +480,11 @@ def test_uncompiled_sources_require_opt_in(monkeypatch):
 
 def test_changing_tag_name_or_address_requires_restart():
     tags = (("vip", "192.0.2.1"), ("vip", "192.0.2.2"), ("other", "192.0.2.1"))
-    old, *others = (
-        Config.model_validate({"cluster": {"tags": {n: {"address": a}}}}) for n, a in tags
-    )
+    old, *others = (Config.model_validate({"cluster": {"tags": {n: {"address": a}}}}) for n, a in tags)
     for new in others:
-        assert [
-            error[:21] for error in restart_required_errors(restart_only_settings(old), new)
-        ] == ["[cluster] tags cannot"]
+        assert [error[:21] for error in restart_required_errors(restart_only_settings(old), new)] == [
+            "[cluster] tags cannot"
+        ]
     written = restart_only_settings(old)
     written["cluster"]["tags"]["vip"]["later"] = 1  # a field that only another version knows
     assert restart_required_errors(written, old) == []

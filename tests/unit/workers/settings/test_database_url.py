@@ -12,9 +12,7 @@ from workers.settings.file import load_config
 
 
 def test_sqlite_paths_are_relative_to_config_directory(tmp_path):
-    assert (
-        parse_database_url("sqlite:///a/../var/x.db", tmp_path) == f"sqlite:///{tmp_path}/var/x.db"
-    )
+    assert parse_database_url("sqlite:///a/../var/x.db", tmp_path) == f"sqlite:///{tmp_path}/var/x.db"
     assert parse_database_url("sqlite:////abs/x.db", tmp_path) == "sqlite:////abs/x.db"
     assert parse_database_url("mysql://u:p@h/db", tmp_path) == "mysql+mysqldb://u:p@h/db"
     assert parse_database_url("mariadb://u@h/db", tmp_path) == "mysql+mysqldb://u@h/db"
@@ -73,8 +71,7 @@ def test_url_may_come_from_file_or_environment(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("url", "package", "extra"),
-    [("mysql://u@h/db", "mysqlclient", "mysql"), ("redis://h", "redis", "redis")],
+    ("url", "package", "extra"), [("mysql://u@h/db", "mysqlclient", "mysql"), ("redis://h", "redis", "redis")]
 )
 def test_missing_driver_error_says_how_to_install_it(tmp_path, monkeypatch, url, package, extra):
     monkeypatch.setattr(optional_packages, "find_spec", lambda name: None)
@@ -118,10 +115,7 @@ def test_redis_url_stores_registrations_only(tmp_path):
     storage = load_config(file).storage
     assert storage.mode == "full-sharing-cachedb-cluster"
     assert (storage.urls, storage.sql_urls) == ((url,), ())
-    assert (
-        parse_database_url("rediss://h?ssl_keyfile=/a@b", tmp_path)
-        == "rediss://h?ssl_keyfile=%2Fa%40b"
-    )
+    assert parse_database_url("rediss://h?ssl_keyfile=/a@b", tmp_path) == "rediss://h?ssl_keyfile=%2Fa%40b"
     assert parse_database_url(" REDIS://h/0 ", tmp_path) == "redis://h/0"
     assert parse_database_url("rediss://h?ssl_ca_certs=ca.pem", tmp_path) == (
         f"rediss://h?ssl_ca_certs={str(tmp_path).replace('/', '%2F')}%2Fca.pem"

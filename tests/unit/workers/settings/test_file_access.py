@@ -46,21 +46,15 @@ def test_files_unreadable_by_server_user_are_reported(directory, capsys):
     assert unreadable_file_warnings(config) == [warning]
     os.setgroups([0])
     try:
-        assert unreadable_file_warnings(config) == [warning], (
-            "root's groups do not apply to the server user"
-        )
+        assert unreadable_file_warnings(config) == [warning], "root's groups do not apply to the server user"
         assert os.getgroups() == [0]
     finally:
         os.setgroups(groups)
     os.chown(directory, NOBODY, 0)
-    assert unreadable_file_warnings(config) == [warning], (
-        "the directory's owner counts, not its group"
-    )
+    assert unreadable_file_warnings(config) == [warning], "the directory's owner counts, not its group"
     os.chown(directory, 61_234, 0)
     assert unreadable_file_warnings(config) == [], "no warning for a UID without a user name"
-    assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), (
-        "root's IDs are restored"
-    )
+    assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), "root's IDs are restored"
     assert os.access(script, os.R_OK, effective_ids=True)
 
 
@@ -76,9 +70,7 @@ def test_every_configured_file_is_checked_for_readability(directory):
     settings = {"node": {"runtime_dir": directory}, "routing": {"script": script}, "tls": tls}
     settings["cluster"] = {"key_file": node}
     config = Config.model_validate({"path": file, "push": push, **settings})
-    assert [warning.partition(" ")[0] for warning in unreadable_file_warnings(config)] == [
-        *map(str, files)
-    ]
+    assert [warning.partition(" ")[0] for warning in unreadable_file_warnings(config)] == [*map(str, files)]
     os.chown(directory, 0, 0)
     assert unreadable_file_warnings(config) == []
 

@@ -58,11 +58,7 @@ from workers.tables.users import (
 from workers.udp import authentication
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.authentication import create_nonce_issuer
-from workers.udp.process import (
-    build_registrar_node_router,
-    create_resolver,
-    setup_delayed_register_responses,
-)
+from workers.udp.process import build_registrar_node_router, create_resolver, setup_delayed_register_responses
 from workers.udp.revision import build_server_identity
 
 NON_DEFAULT_SETTINGS: dict[str, dict[str, Any]] = {
@@ -85,12 +81,7 @@ NON_DEFAULT_SETTINGS: dict[str, dict[str, Any]] = {
         "reinvite_ping_interval": 301,
         "delete_delay": 7,
     },
-    "flood": {
-        "enabled": True,
-        "capacity": 5_000,
-        "reqs_density_per_unit": 3,
-        "sampling_time_unit": 5,
-    },
+    "flood": {"enabled": True, "capacity": 5_000, "reqs_density_per_unit": 3, "sampling_time_unit": 5},
     "push": {"url": "http://192.0.2.9/push", "calls": 25},
     "ratelimit": {
         "capacity": 33,
@@ -100,12 +91,7 @@ NON_DEFAULT_SETTINGS: dict[str, dict[str, Any]] = {
         "timer_interval": 7,
         "window_size": 4,
     },
-    "storage": {
-        "mode": "single-instance-sql-write-through",
-        "list_bytes": 9_024,
-        "parked": 17,
-        "wait_seconds": 2.5,
-    },
+    "storage": {"mode": "single-instance-sql-write-through", "list_bytes": 9_024, "parked": 17, "wait_seconds": 2.5},
     "registrar": {"retry_after": 9, "max_expires": 9_000},
     "workers": {"inbox_bytes": 262_144},
     "limits": {"timer_c_seconds": 500},
@@ -129,9 +115,7 @@ def config(config: Config) -> Config:
     defaults = Config()
     for section, values in NON_DEFAULT_SETTINGS.items():
         for name in values:
-            assert getattr(getattr(changed, section), name) != getattr(
-                getattr(defaults, section), name
-            )
+            assert getattr(getattr(changed, section), name) != getattr(getattr(defaults, section), name)
     return changed
 
 
@@ -143,11 +127,7 @@ def test_ratelimit_settings_reach_pipes_table(config, context):
         is_limit_per_interval_not_second=True,
         idle_expiry_ms=90_000,
     )
-    assert (
-        build_rate_limit_intervals(config.ratelimit)
-        == timing
-        == context.tables.rate_limits.timing_settings
-    )
+    assert build_rate_limit_intervals(config.ratelimit) == timing == context.tables.rate_limits.timing_settings
     assert context.tables.rate_limits.capacity == 33
 
 
@@ -178,10 +158,7 @@ def test_dialog_settings_reach_dialog_table(config, context):
         ended_dialog_retention_s=7,
     )
     assert make_dialog_timer_settings(config.dialog) == expected
-    assert (context.tables.dialogs.capacity, context.tables.dialogs.opensips_hash_size) == (
-        300,
-        1_024,
-    )
+    assert (context.tables.dialogs.capacity, context.tables.dialogs.opensips_hash_size) == (300, 1_024)
     assert context.tables.dialogs.dialog_id_generator_seed() > 1_700_000_000, (
         "dialog IDs are not reused after a restart"
     )
@@ -192,11 +169,7 @@ def test_dialog_setup_timeout_follows_timer_c(config, context):
     context.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
     rules = dialog_tracking_settings_from_config(context)
     assert build_dialog_tracking_settings(config.dialog, 7, 180, replicated=True).replicated
-    assert (rules.setup_timeout_s, rules.default_sharing_tag, rules.is_anycast_cluster) == (
-        1_120,
-        b"vip",
-        False,
-    )
+    assert (rules.setup_timeout_s, rules.default_sharing_tag, rules.is_anycast_cluster) == (1_120, b"vip", False)
     cluster = config.cluster.model_copy(update={"anycast": True})
     context.config = config.model_copy(update={"cluster": cluster})
     assert (
@@ -209,10 +182,7 @@ def test_worker_uses_one_clock_for_all_versions(context, tmp_path_factory):
     """Two clocks could issue the same version twice."""
     worker = World(tmp_path_factory.mktemp("world")).worker
     enable_dialog_tracking(context, worker)
-    assert (
-        worker.features[CallTracker].dialog_tracker.store.version_clock
-        is worker.record_version_clock
-    )
+    assert worker.features[CallTracker].dialog_tracker.store.version_clock is worker.record_version_clock
 
 
 def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, context):
@@ -235,9 +205,7 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, context, is_listed):
     if is_listed:
         create_configured_rate_limiters(pipes, config)
     else:
-        ratelimit = build_rate_limiter(
-            config, pipes, context.tables.process_table.counters(context.process_table_row)
-        )
+        ratelimit = build_rate_limiter(config, pipes, context.tables.process_table.counters(context.process_table_row))
         assert ratelimit.admit_request("own", None, None, 1.0)
         assert ratelimit.admit_request("usual", None, None, 1.0)
     listed = [pipe[:3] for pipe in rate_limit_admin.list_pipes(pipes, 1_000)]
@@ -249,11 +217,7 @@ def test_timeouts_and_transaction_limit_reach_worker():
     limits = {"timer_c_seconds": 99, "transactions": 77}
     settings = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
     apply_worker_limits(Config.model_validate(settings), worker)
-    assert (worker.dns_failover_timeout_s, worker.timer_c_s, worker.transaction_layer.capacity) == (
-        7.5,
-        99,
-        77,
-    )
+    assert (worker.dns_failover_timeout_s, worker.timer_c_s, worker.transaction_layer.capacity) == (7.5, 99, 77)
 
 
 def test_auth_settings_reach_authentication_rules(config):
@@ -264,9 +228,7 @@ def test_auth_settings_reach_authentication_rules(config):
         "use_domain": False,
     }
     switched = {"calculate_ha1": True, "check_uri": False, "allow_rfc2069": True}
-    auth_config = Config.model_validate(
-        {"auth": section | switched, "node": {"domains": ["a.test", "b"]}}
-    )
+    auth_config = Config.model_validate({"auth": section | switched, "node": {"domains": ["a.test", "b"]}})
     expected = AuthenticationRules(
         algorithms=(SHA_512_256, SHA_256, MD5),
         realm=b"voice",
@@ -300,18 +262,14 @@ def test_resolver_uses_configured_servers_and_timeout(config, context):
 
 def test_location_table_and_inboxes_have_configured_size(context):
     assert context.tables.location.capacity == 1_000
-    assert {inbox.capacity_bytes for inbox in context.tables.inboxes if inbox is not None} == {
-        262_144
-    }
+    assert {inbox.capacity_bytes for inbox in context.tables.inboxes if inbox is not None} == {262_144}
 
 
 def test_push_table_capacity_follows_calls_setting(context):
     assert context.tables.requests_awaiting_phones.capacity == 4 * 25
 
 
-@pytest.mark.parametrize(
-    ("node", "own"), [(1, b"10.0.0.10:5060"), (2, b"10.0.0.10:5060"), (9, b"")]
-)
+@pytest.mark.parametrize(("node", "own"), [(1, b"10.0.0.10:5060"), (2, b"10.0.0.10:5060"), (9, b"")])
 def test_home_nodes_are_mapped_to_site_addresses(config, context, node, own):
     homes = {"10.0.0.10": [1, 2], "10.1.0.10:5060": [3]}
     peers = {number: f"tcp://127.0.0.{number}" for number in {1, 2, 3} - {node}}
@@ -343,9 +301,7 @@ def test_database_write_intervals_follow_settings(modes, seconds):
     storage = {"mode": modes[0], "interval_seconds": 4}
     dialog = {"enabled": True, "db_mode": modes[1], "db_update_period": 77}
     config = Config.model_validate({"storage": storage, "dialog": dialog})
-    assert db_write_interval_by_table(config) == dict(
-        zip((LOCATION_TABLE_ID, DIALOGS_TABLE_ID), seconds, strict=True)
-    )
+    assert db_write_interval_by_table(config) == dict(zip((LOCATION_TABLE_ID, DIALOGS_TABLE_ID), seconds, strict=True))
 
 
 def test_auth_tables_have_configured_size(context):
@@ -353,18 +309,12 @@ def test_auth_tables_have_configured_size(context):
     assert access.query_cache.capacity == 5_000
     assert 3_000 <= access.nonces.capacity < 6_000
     assert access.nonces.lifetime_ms == 70_000
-    assert {access.domain_and_address_rows.max_list_bytes, access.dialplan_rows.max_list_bytes} == {
-        9_024
-    }
+    assert {access.domain_and_address_rows.max_list_bytes, access.dialplan_rows.max_list_bytes} == {9_024}
 
 
 def test_credential_cache_uses_configured_ttls(config, context):
     user_cache = build_query_cache(config.auth, context.tables.access_control_tables)
-    assert (user_cache.ttl, user_cache.negative_ttl, user_cache.max_age_while_db_down_s) == (
-        70,
-        7,
-        700,
-    )
+    assert (user_cache.ttl, user_cache.negative_ttl, user_cache.max_age_while_db_down_s) == (70, 7, 700)
 
 
 def test_handshaker_uses_configured_origins_and_proxies(config):
@@ -380,14 +330,8 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     config = Config.model_validate({**sections, "cluster": cluster})
     tables = open_shared_tables(config, log)
     assert tables.cluster_state is not None
-    for page in (
-        tables.cluster_state,
-        reopen_cluster_state_after_upgrade(tables.cluster_state.arena, config),
-    ):
-        assert page.expiry_cutoffs()[:2] == (
-            config.node.id,
-            DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 14,
-        )
+    for page in (tables.cluster_state, reopen_cluster_state_after_upgrade(tables.cluster_state.arena, config)):
+        assert page.expiry_cutoffs()[:2] == (config.node.id, DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 14)
         assert page.has_sharing_tag(b"vip")
     tables.close(is_clean_shutdown=True)
 
@@ -407,15 +351,10 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
 
 def test_each_list_has_a_page_to_itself(context):
     lists = (DOMAIN_CACHED_TABLE_ID, ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID)
-    locations = [
-        context.tables.access_control_tables.locate_cached_database_table(list_id)
-        for list_id in lists
-    ]
+    locations = [context.tables.access_control_tables.locate_cached_database_table(list_id) for list_id in lists]
     for number, (page, index) in zip(lists, locations, strict=True):
         page.publish_rows(index, [[b"%d" % number]])
-    assert [page.read_rows(index)[1] for page, index in locations] == [
-        [[b"%d" % list_id]] for list_id in lists
-    ]
+    assert [page.read_rows(index)[1] for page, index in locations] == [[[b"%d" % list_id]] for list_id in lists]
 
 
 def test_nonce_settings_and_default_realm_apply_from_startup(config, context):
@@ -437,10 +376,7 @@ def test_no_two_workers_make_the_same_nonce(config, context):
 @pytest.mark.parametrize(
     ("changed", "seen"),
     [
-        (
-            ("storage", "list_bytes", 90_048),
-            lambda access: access.domain_and_address_rows.max_list_bytes,
-        ),
+        (("storage", "list_bytes", 90_048), lambda access: access.domain_and_address_rows.max_list_bytes),
         (("auth", "nonces", 2_000), lambda access: access.nonces.capacity),
         (("auth", "nonce_lifetime", 90), lambda access: access.nonces.lifetime_ms),
         (("auth", "nonce_lifetime", 60), lambda access: access.nonces.lifetime_ms),
@@ -450,25 +386,16 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
     results, other = [], with_setting(config, *changed)
     for settings in (config, config, other, other):
         tables = open_shared_tables(settings, log)
-        results.append(
-            (
-                seen(tables.access_control_tables),
-                tables.access_control_tables.nonces.occupied_slot_count,
-            )
-        )
+        results.append((seen(tables.access_control_tables), tables.access_control_tables.nonces.occupied_slot_count))
         tables.access_control_tables.nonces.check_and_record_nonce_count(1, 1 << 41, 1, 0, 1)
         tables.close(is_clean_shutdown=True)
     values, in_use = zip(*results, strict=True)
     assert values[0] == values[1] != values[2] == values[3]
-    assert in_use == (0, 1, changed[0] == "storage", 1), (
-        "the cache survives, so no password is queried twice"
-    )
+    assert in_use == (0, 1, changed[0] == "storage", 1), "the cache survives, so no password is queried twice"
 
 
 def test_write_through_wait_uses_configured_limits(context):
-    worker: Any = SimpleNamespace(
-        record_version_clock=None, internal_message_handlers={}, features=FeatureRegistry()
-    )
+    worker: Any = SimpleNamespace(record_version_clock=None, internal_message_handlers={}, features=FeatureRegistry())
     parked = setup_delayed_register_responses(context, worker)
     assert (parked.max_wait_s, parked.max_queue_length) == (2.5, 17)
     assert parked.retry_after_header == b"Retry-After: 9\r\n"
@@ -476,23 +403,14 @@ def test_write_through_wait_uses_configured_limits(context):
 
 def test_streams_process_uses_configured_connection_limits(config):
     limits = build_stream_limits(config)
-    assert (
-        limits.max_connections,
-        limits.max_connections_per_source,
-        limits.max_pending_handshakes,
-    ) == (20, 3, 7)
-    assert (
-        limits.max_unsent_bytes,
-        limits.registered_idle_timeout_s,
-        limits.ringing_call_idle_timeout_s,
-    ) == (
+    assert (limits.max_connections, limits.max_connections_per_source, limits.max_pending_handshakes) == (20, 3, 7)
+    assert (limits.max_unsent_bytes, limits.registered_idle_timeout_s, limits.ringing_call_idle_timeout_s) == (
         70_000,
         9_060.0,
         532.0,
     )
     exempt = {
-        host: limits.is_source_exempt(parse_source_key(host))
-        for host in ("192.0.2.9", "198.51.100.7", "198.51.100.8")
+        host: limits.is_source_exempt(parse_source_key(host)) for host in ("192.0.2.9", "198.51.100.7", "198.51.100.8")
     }
     assert [*exempt.values()] == [True, True, False]
     many = config.streams.model_copy(update={"connections": 1 << 40})
@@ -527,10 +445,7 @@ def test_child_counts_and_grace_periods_follow_settings():
     expected = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}
     assert actual == always | expected | {"streams": (2, 7)}
     assert {spec.role for spec in build_child_process_specs(Config())} == always.keys()
-    assert (
-        build_child_process_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role
-        == "notifier"
-    )
+    assert build_child_process_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role == "notifier"
 
 
 def test_log_settings_reach_log_output(tmp_path):
@@ -552,10 +467,7 @@ def test_anycast_nodes_identify_themselves(config, context):
         worker.server_identity = build_server_identity(context)
         in_via = b";node=7;" in worker.server_identity.via_prefixes[0]
         siblings = setup_anycast_router(context, worker)
-        notifies_peers = (
-            siblings is not None
-            and worker.send_to_anycast_peers == siblings.broadcast_message_to_peers
-        )
+        notifies_peers = siblings is not None and worker.send_to_anycast_peers == siblings.broadcast_message_to_peers
         return [in_via, nonces.node_id == 7, calls.is_anycast_cluster, notifies_peers]
 
     context.listeners = [address("192.0.2.5:5060")]

@@ -53,10 +53,7 @@ PERIODIC_POLICY = "from proxy.routing.server import every\n" + "\n".join(
         ("if", "policy.py:2: the routing script is not valid Python"),
         ("1 / 0", "running the routing script failed: ZeroDivisionError("),
         ("raise SystemExit", "running the routing script failed: SystemExit()"),
-        (
-            f"{PERIODIC_POLICY}\nlast = every(5)(on_request)",
-            f"more than {MAX_PERIODIC_JOBS} functions are decorated",
-        ),
+        (f"{PERIODIC_POLICY}\nlast = every(5)(on_request)", f"more than {MAX_PERIODIC_JOBS} functions are decorated"),
         (PERIODIC_POLICY, ""),
     ],
 )
@@ -64,9 +61,7 @@ def test_unusable_policy_is_rejected(text, expected, tmp_path):
     file = write_policy(tmp_path, f"async def on_request(request): pass\n{text}\n")
     if not expected:
         assert len(load_policy(file).periodic_tasks) == MAX_PERIODIC_JOBS
-        assert "sipherd_routing" not in sys.modules, (
-            "sys.modules would keep a replaced policy alive"
-        )
+        assert "sipherd_routing" not in sys.modules, "sys.modules would keep a replaced policy alive"
         return
     with pytest.raises(ConfigError, match=re.escape(expected)):
         load_policy(file)
@@ -75,14 +70,8 @@ def test_unusable_policy_is_rejected(text, expected, tmp_path):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (
-            "async def on_request(request):\n    requst.relay()",
-            ["2: requst is not defined: perhaps you mean request."],
-        ),
-        (
-            "import os\nasync def on_request(r):\n    oss.getpid()",
-            ["3: oss is not defined: perhaps you mean os."],
-        ),
+        ("async def on_request(request):\n    requst.relay()", ["2: requst is not defined: perhaps you mean request."]),
+        ("import os\nasync def on_request(r):\n    oss.getpid()", ["3: oss is not defined: perhaps you mean os."]),
         ("async def on_request():\n    pass", ["1: the signature must be on_request(request)."]),
         (
             "async def on_request(r): pass\ndef on_reply(reply): pass",
@@ -173,14 +162,8 @@ async def on_request(request):
                 "(user := {})",
             )
         ),
-        (
-            "user = request.authorize()\n    await request.sleep(1)\n    user.name",
-            "request.authorize",
-        ),
-        (
-            "def again():\n        return again() if guard else way_out(request)\n    again()",
-            "again",
-        ),
+        ("user = request.authorize()\n    await request.sleep(1)\n    user.name", "request.authorize"),
+        ("def again():\n        return again() if guard else way_out(request)\n    again()", "again"),
         ("request.send_request('OPTIONS', 'sip:a').status", "request.send_request"),
         ("await guard.knows(request)\n    way = request.relay()\n    way.status", "request.relay"),
         ("await request.sleep(1); way = request.relay()\n    way.status", "request.relay"),
@@ -239,8 +222,7 @@ def refuse(file: Path) -> None:
         "import time\n    time.sleep(0)",
         "async def pages():\n        yield 1\n    async for each in pages():\n        print(each)",
         "is_allowed = print\n    is_allowed(request)",
-        "global first, asked\n    asked = request.http_get('http://x/')\n"
-        "async def other():\n    await asked",
+        "global first, asked\n    asked = request.http_get('http://x/')\nasync def other():\n    await asked",
         "asked = None\n    def ask():\n        nonlocal asked\n"
         "        asked = request.http_get('http://x/')\n    ask()\n    await asked",
     ],
@@ -315,9 +297,7 @@ def test_request_argument_position_accounts_for_method_binding(method, call, tmp
         f"class Guard:\n    {method}user, asked, more=3):\n        user.aa, asked.qq, more.zz\n"
         f"guard = Guard()\nasync def on_request(request):\n    {call}1, request)\n",
     )
-    assert [finding.partition(": ")[2] for finding in lint_findings(file)] == [
-        "a request has no attribute `qq`."
-    ]
+    assert [finding.partition(": ")[2] for finding in lint_findings(file)] == ["a request has no attribute `qq`."]
 
 
 def test_request_and_reply_are_tracked_at_any_argument_position(tmp_path):
@@ -376,9 +356,7 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             f"    async def knows(self, user):\n        user.{call}()\n",
             encoding="utf-8-sig",
         )
-    file = write_policy(
-        tmp_path, f"import {', '.join(names)}\nasync def on_request(request): pass\n"
-    )
+    file = write_policy(tmp_path, f"import {', '.join(names)}\nasync def on_request(request): pass\n")
     try:
         findings, script = lint_findings(file, Config()), load_policy(file)
     finally:
@@ -386,25 +364,15 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             del sys.modules[name]
     nobody = "self.knows() is never awaited: write `await self.knows(...)`."
     assert findings == [f"{tmp_path / name}.py:3: {nobody}" for name in names]
-    assert (script.uses_topology_hiding, script.uses_transfers, script.may_rewrite_from_header) == (
-        True,
-        True,
-        True,
-    )
+    assert (script.uses_topology_hiding, script.uses_transfers, script.may_rewrite_from_header) == (True, True, True)
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (
-            "request.relay(timeout=3, silenc=3)",
-            "`relay` has no parameter `silenc`: perhaps you mean silence.",
-        ),
+        ("request.relay(timeout=3, silenc=3)", "`relay` has no parameter `silenc`: perhaps you mean silence."),
         ("request.relay(timeot=3)", "`relay` has no parameter `timeot`: perhaps you mean timeout."),
-        (
-            "request.reply(*ROW), request.reply(reason='')",
-            "`reply` is missing a required argument: 'status'.",
-        ),
+        ("request.reply(*ROW), request.reply(reason='')", "`reply` is missing a required argument: 'status'."),
         (
             "request.must_authenticate, await request.authorize(), str(request.count('x'))",
             "count(): [metrics] counters does not list x.",
@@ -413,30 +381,20 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
         ("request.reply()", "`reply` is missing a required argument: 'status'."),
         ("request.save(1)", "`save` gets too many positional arguments."),
         ("await request.save()", "`save` is not awaitable: remove `await`."),
-        (
-            "await request.relay_to('carrier')",
-            "relay_to(): there is no [gateways.carrier]: perhaps you mean carriers.",
-        ),
+        ("await request.relay_to('carrier')", "relay_to(): there is no [gateways.carrier]: perhaps you mean carriers."),
         ("await request.relay_to('servers')", "relay_to(): there is no [gateways.servers]."),
         ("request.routes()", 'routes(): no [gateways.NAME] section has table = "dr_gateways".'),
         (
             "request.join_profile('callers', 'a')",
-            "join_profile(): [dialog] does not declare the profile callers: perhaps "
-            "you mean caller.",
+            "join_profile(): [dialog] does not declare the profile callers: perhaps you mean caller.",
         ),
         ("request.join_profile('caller')", "join_profile(): the profile needs a value."),
-        (
-            "request.pipe('new')",
-            "pipe(): new is not declared in [ratelimit] pipes and has no limit.",
-        ),
+        ("request.pipe('new')", "pipe(): new is not declared in [ratelimit] pipes and has no limit."),
         ("await request.http_get('http://x/')", "http_get(): [lookups] is not enabled."),
         ("await request.http_post('http://x/', b'')", "http_post(): [lookups] is not enabled."),
         ("await request.authorize()", "authorize(): [auth] is not enabled."),
         ("request.challenge()", "challenge(): [auth] is not enabled."),
-        (
-            "request.count('lat')",
-            "count(): [metrics] counters does not list lat: perhaps you mean late.",
-        ),
+        ("request.count('lat')", "count(): [metrics] counters does not list lat: perhaps you mean late."),
         ("request.count('late'), request.pipe(name='new', limit=3)", ""),
         ("request.leave_profile('caller')", "leave_profile(): the profile needs a value."),
         ("request.profile_size('x')", "profile_size(): [dialog] does not declare the profile x."),
@@ -444,29 +402,19 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             "await request.sql_query(ROW, name='x')",
             "sql_query(): the query's placeholders and the given values do not match: name, user.",
         ),
-        (
-            "await request.sql_query('DELETE FROM x')",
-            "sql_query(): a query must begin with SELECT or WITH.",
-        ),
+        ("await request.sql_query('DELETE FROM x')", "sql_query(): a query must begin with SELECT or WITH."),
         (
             "await request.sql_execute('SELECT 1')",
             "sql_execute(): a write statement must begin with INSERT, UPDATE, DELETE or REPLACE.",
         ),
         ("request.ban('192.0.2.9', 60)", "ban(): [flood] is not enabled."),
-        (
-            "request.table('note').get('a')",
-            "table(): there is no [tables.note]: perhaps you mean notes.",
-        ),
+        ("request.table('note').get('a')", "table(): there is no [tables.note]: perhaps you mean notes."),
         ("request.table(name=b'n\\xff')", "table(): there is no [tables.n\ufffd]."),
         (
             "request.pipe('olds')",
-            "pipe(): olds is not declared in [ratelimit] pipes and has no limit: "
-            "perhaps you mean old.",
+            "pipe(): olds is not declared in [ratelimit] pipes and has no limit: perhaps you mean old.",
         ),
-        (
-            "await request.relay_to('lines:1')",
-            "relay_to(): there is no [gateways.lines:1]: perhaps you mean lines.",
-        ),
+        ("await request.relay_to('lines:1')", "relay_to(): there is no [gateways.lines:1]: perhaps you mean lines."),
         ("request.table('notes').get('a'), request.table(request.method)", ""),
         ("request.pipe(request.method), request.join_profile(request.method)", ""),
         ("request.pipe('new', **{'limit': 3}), request.join_profile('caller', value='a')", ""),
@@ -482,9 +430,7 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
 )
 def test_calls_that_do_not_match_configuration_are_reported(text, expected, tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
-    file.write_text(
-        f"ROW = 'SELECT 1 WHERE :user = 1'\nasync def on_request(request):\n    {text}\n"
-    )
+    file.write_text(f"ROW = 'SELECT 1 WHERE :user = 1'\nasync def on_request(request):\n    {text}\n")
     settings.write_text(
         '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\nprofiles = ["caller"]\n'
         'profiles_no_value = ["all"]\n[ratelimit]\npipes = [{ name = "old", limit = 1 }]\n'
@@ -506,9 +452,7 @@ def test_replaced_policy_is_kept_while_a_request_uses_it(tmp_path):
     assert not script.namespace
 
 
-@pytest.mark.parametrize(
-    "call", ["park('1')", "fetch('1')", "on_hang_up('a')", "create_dialog()", "profile_size('a')"]
-)
+@pytest.mark.parametrize("call", ["park('1')", "fetch('1')", "on_hang_up('a')", "create_dialog()", "profile_size('a')"])
 def test_dialog_features_require_dialog_tracking(call, tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
     name = call.partition("(")[0]
@@ -543,15 +487,9 @@ def test_features_used_by_policy_are_detected(other, is_imported, tmp_path, monk
         text = f"from proxy.routing.request import Request\n{other.format(name)}"
         (tmp_path / "own_rules.py").write_text(text)
         text = "import own_rules" if is_imported else text
-        script = load_policy(
-            write_policy(tmp_path, f"{text}\nasync def on_request(request): pass\n")
-        )
+        script = load_policy(write_policy(tmp_path, f"{text}\nasync def on_request(request): pass\n"))
         sys.modules.pop("own_rules", None)
-        assert (
-            script.uses_transfers,
-            script.uses_topology_hiding,
-            script.may_rewrite_from_header,
-        ) == expected
+        assert (script.uses_transfers, script.uses_topology_hiding, script.may_rewrite_from_header) == expected
 
 
 def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatch):
@@ -570,9 +508,7 @@ def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatc
 
 
 def test_features_enabled_indirectly_are_accepted(tmp_path):
-    file = write_policy(
-        tmp_path, "async def on_request(r): r.ban('192.0.2.9', 60), r.http_post('h', b'')"
-    )
+    file = write_policy(tmp_path, "async def on_request(r): r.ban('192.0.2.9', 60), r.http_post('h', b'')")
     settings = {"flood": {"wrong_passwords": 5}, "webhook": {"url": "http://h"}}
     assert lint_findings(file, Config.model_validate(settings)) == []
 
@@ -629,9 +565,7 @@ def test_dynamically_defined_names_are_not_errors(tmp_path):
 
 def test_all_errors_and_unreadable_policy_are_reported(tmp_path):
     file = write_policy(tmp_path, "async def on_request(request):\n" + "    request.qq\n" * 30)
-    assert lint_findings(file) == [
-        f"{line}: a request has no attribute `qq`." for line in range(2, 32)
-    ]
+    assert lint_findings(file) == [f"{line}: a request has no attribute `qq`." for line in range(2, 32)]
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         compile_script(tmp_path)
 
@@ -686,39 +620,18 @@ async def on_request(request):
     ("text", "expected"),
     [
         ("request.uri.usr", "`request.uri` has no attribute `usr`: perhaps you mean user."),
-        (
-            "request.message.from_addr.url",
-            "`request.message.from_addr` has no attribute `url`: perhaps you mean uri.",
-        ),
-        (
-            "(user := request.uri).usr",
-            "`(user := request.uri)` has no attribute `usr`: perhaps you mean user.",
-        ),
+        ("request.message.from_addr.url", "`request.message.from_addr` has no attribute `url`: perhaps you mean uri."),
+        ("(user := request.uri).usr", "`(user := request.uri)` has no attribute `usr`: perhaps you mean user."),
         ("number.strip().decode().x", "`number.strip().decode()` has no attribute `x`."),
-        (
-            "uri: object = request.uri; uri.usr",
-            "`uri` has no attribute `usr`: perhaps you mean user.",
-        ),
+        ("uri: object = request.uri; uri.usr", "`uri` has no attribute `usr`: perhaps you mean user."),
         ("(uri := request.uri), uri.usr", "`uri` has no attribute `usr`: perhaps you mean user."),
         ("number.decode().encode().x", "`number.decode().encode()` has no attribute `x`."),
-        (
-            "(lambda: lambda: request.uri.usr)",
-            "`request.uri` has no attribute `usr`: perhaps you mean user.",
-        ),
+        ("(lambda: lambda: request.uri.usr)", "`request.uri` has no attribute `usr`: perhaps you mean user."),
         ("number.init__", "`number` has no attribute `init__`."),
-        (
-            "(await request.relay_to('a')).qq",
-            "`await request.relay_to('a')` has no attribute `qq`.",
-        ),
+        ("(await request.relay_to('a')).qq", "`await request.relay_to('a')` has no attribute `qq`."),
         ("number.encode()", "`number` has no attribute `encode`: perhaps you mean decode."),
-        (
-            "request.method.decode()",
-            "`request.method` has no attribute `decode`: perhaps you mean encode.",
-        ),
-        (
-            "(await request.relay()).statu",
-            "`await request.relay()` has no attribute `statu`: perhaps you mean status.",
-        ),
+        ("request.method.decode()", "`request.method` has no attribute `decode`: perhaps you mean encode."),
+        ("(await request.relay()).statu", "`await request.relay()` has no attribute `statu`: perhaps you mean status."),
     ],
 )
 def test_unknown_attributes_of_request_parts_are_reported(text, expected, tmp_path):
@@ -729,10 +642,7 @@ def test_unknown_attributes_of_request_parts_are_reported(text, expected, tmp_pa
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (
-            'request.uri.user == "100"',
-            "`request.uri.user` is bytes and can never equal '100': write b'100'.",
-        ),
+        ('request.uri.user == "100"', "`request.uri.user` is bytes and can never equal '100': write b'100'."),
         ("VOICEMAIL != number", "`number` is bytes and can never equal '100': write b'100'."),
         ('number not in ("1", "2")', "`number` is bytes and can never equal '1': write b'1'."),
         ('number in ["1"]', "`number` is bytes and can never equal '1': write b'1'."),
@@ -742,14 +652,8 @@ def test_unknown_attributes_of_request_parts_are_reported(text, expected, tmp_pa
         ("while request.save: pass", "`request.save` is not called: write `request.save()`."),
         ("if request.save and 1: pass", "`request.save` is not called: write `request.save()`."),
         ("await request.relay", "`request.relay` is not called: write `request.relay()`."),
-        (
-            "request.reply(reason='', status=b'404')",
-            "`request.reply` takes a number as `status`: write 404.",
-        ),
-        (
-            "await request.sleep('x')",
-            "`request.sleep` takes a number as `seconds`: 'x' is not one.",
-        ),
+        ("request.reply(reason='', status=b'404')", "`request.reply` takes a number as `status`: write 404."),
+        ("await request.sleep('x')", "`request.sleep` takes a number as `seconds`: 'x' is not one."),
         ("number in BARRED", "`number` is bytes and can never equal '9': write b'9'."),
         ("number.replace(b'+', '00')", "`number` is bytes: write b'00'."),
         ("request.method + b'\\xff'", "`request.method` is str: write '\ufffd'."),
@@ -760,75 +664,54 @@ def test_unknown_attributes_of_request_parts_are_reported(text, expected, tmp_pa
         ("number in CLOSED", "`number` is bytes and can never equal '1': write b'1'."),
         ('number.lower() == "a"', "`number.lower()` is bytes and can never equal 'a': write b'a'."),
         ('number[:1] == "+"', "`number[:1]` is bytes and can never equal '+': write b'+'."),
-        (
-            'number[0] == b"+"',
-            "an element of bytes is an int, and can never equal b'+': write number[:1].",
-        ),
+        ('number[0] == b"+"', "an element of bytes is an int, and can never equal b'+': write number[:1]."),
         ('number.startswith("0")', "`number` is bytes: write b'0'."),
         ('number.startswith(("+", "00"))', "`number` is bytes: write b'+'."),
         ('"+49" + number', "`number` is bytes: write b'+49'."),
-        (
-            'request.method == b"BYE"',
-            "`request.method` is str and can never equal b'BYE': write 'BYE'.",
-        ),
+        ('request.method == b"BYE"', "`request.method` is str and can never equal b'BYE': write 'BYE'."),
         (
             "(await request.relay()).status == '486'",
             "`(await request.relay()).status` is an int and can never equal '486': write 486.",
         ),
         (
             "(await request.http_get('http://x')).status == '200'",
-            "`(await request.http_get('http://x')).status` is an int and can never "
-            "equal '200': write 200.",
+            "`(await request.http_get('http://x')).status` is an int and can never equal '200': write 200.",
         ),
         ("request.save", "`request.save` is not called: write `request.save()`."),
         ("1 if not request.save else 2", "`request.save` is not called: write `request.save()`."),
         ("1 if number.isdigit else 2", "`number.isdigit` is not called: write `number.isdigit()`."),
-        (
-            "time.sleep(3)",
-            "time.sleep() blocks all calls of this worker: write `await request.sleep(3)`.",
-        ),
+        ("time.sleep(3)", "time.sleep() blocks all calls of this worker: write `await request.sleep(3)`."),
         (
             "await asyncio.sleep(3)",
-            "policies do not run under asyncio, so asyncio.sleep() never returns: "
-            "write `await request.sleep(3)`.",
+            "policies do not run under asyncio, so asyncio.sleep() never returns: write `await request.sleep(3)`.",
         ),
         (
             "await asyncio.wait([])",
-            "policies do not run under asyncio, so asyncio.wait() never returns: "
-            "await only the request's methods.",
+            "policies do not run under asyncio, so asyncio.wait() never returns: await only the request's methods.",
         ),
         (
             "urllib.request.urlopen('http://x')",
-            "urllib.request.urlopen() blocks all calls of this worker: "
-            "write `await request.http_get(...)`.",
+            "urllib.request.urlopen() blocks all calls of this worker: write `await request.http_get(...)`.",
         ),
         (
             "sqlite3.connect('x')",
-            "sqlite3.connect() blocks all calls of this worker: "
-            "write `await request.sql_query(...)`.",
+            "sqlite3.connect() blocks all calls of this worker: write `await request.sql_query(...)`.",
         ),
         (
             "subprocess.run(['x'])",
             "subprocess.run() blocks all calls of this worker: "
             "move it to an HTTP service and call `await request.http_post(...)`.",
         ),
-        (
-            "open('x')",
-            "open() blocks all calls of this worker: read files at module level.",
-        ),
+        ("open('x')", "open() blocks all calls of this worker: read files at module level."),
         ("request.is_for_us()", "`request.is_for_us` is not a method: remove the `()`."),
         ("request.peer_names()", "`request.peer_names` is not a method: remove the `()`."),
         ("request.gateway.weight()", "`request.gateway.weight` is not a method: remove the `()`."),
         (
             "await sleep(3)",
-            "policies do not run under asyncio, so sleep() never returns: write "
-            "`await request.sleep(3)`.",
+            "policies do not run under asyncio, so sleep() never returns: write `await request.sleep(3)`.",
         ),
         ("request.reply('404')", "`request.reply` takes a number as `status`: write 404."),
-        (
-            "await request.relay(b'sip:x')",
-            "`request.relay` takes a list as `targets`: b'sip:x' is not one.",
-        ),
+        ("await request.relay(b'sip:x')", "`request.relay` takes a list as `targets`: b'sip:x' is not one."),
     ],
 )
 def test_legal_but_suspicious_code_gives_warning(text, expected, tmp_path):
@@ -849,13 +732,8 @@ def test_blocking_call_in_helper_function_gives_warning(tmp_path):
 
 
 def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
-    file = write_policy(
-        tmp_path,
-        f"{BELOW}    match number:\n        case b'3': pass\n        case '1' | b'2': pass\n",
-    )
-    assert lint_findings(file, warnings=True) == [
-        "11: `number` is bytes and can never equal '1': write b'1'."
-    ]
+    file = write_policy(tmp_path, f"{BELOW}    match number:\n        case b'3': pass\n        case '1' | b'2': pass\n")
+    assert lint_findings(file, warnings=True) == ["11: `number` is bytes and can never equal '1': write b'1'."]
 
 
 @pytest.mark.parametrize(
@@ -911,9 +789,7 @@ def test_running_policy_is_unaffected_by_changed_or_deleted_file(tmp_path):
 
 def test_parking_without_music_on_hold_gives_warning(tmp_path):
     file, script = tmp_path / "sipherd.toml", tmp_path / "policy.py"
-    script.write_text(
-        "async def on_request(r):\n    r.anchor_media(caller='a')\n    r.park('701')\n"
-    )
+    script.write_text("async def on_request(r):\n    r.anchor_media(caller='a')\n    r.park('701')\n")
     settings = '[storage]\nurls = ["sqlite:///x.db"]\n[dialog]\nenabled = true\n'
     warnings = []
     relay, music = 'rtpengine = ["192.0.2.7"]\n', 'music = "/music.wav"\n'

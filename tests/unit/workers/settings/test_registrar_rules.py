@@ -36,12 +36,7 @@ def test_registrar_serves_all_host_names_and_advertised_addresses(context, tmp_p
     streams = [SimpleNamespace(advertised_address=address(f"203.0.113.{n}:5061")) for n in (8, 7)]
     context.stream_tables = SimpleNamespace(listeners=streams)
     assert [each.port for each in advertised_addresses(context)] == [5080, 5060, 5061, 5061]
-    assert local_host_names(context) == [
-        b"node-1",
-        b"sip1.example.com",
-        b"sip1",
-        b"public.example.com",
-    ]
+    assert local_host_names(context) == [b"node-1", b"sip1.example.com", b"sip1", b"public.example.com"]
     assert b"sip3" not in read_hosts_file(str(hosts))
     assert build_registrar_rules(context).random_float is random.random, (
         "jitter keeps phones from refreshing at the same time"
@@ -74,8 +69,6 @@ def test_push_rules_follow_settings():
     push = {"url": "http://192.0.2.9/push", "services": ["fcm"], "seconds": 9, "max_expires": 7_000}
     config = Config.model_validate({"push": push})
     assert build_push_rules(config) == PushRules((b"fcm",), 7_000, 9.0)
-    config = Config.model_validate(
-        {"push": push | {"services": ["a"], "google_account": "/dev/null"}}
-    )
+    config = Config.model_validate({"push": push | {"services": ["a"], "google_account": "/dev/null"}})
     assert build_push_rules(config) == PushRules((b"fcm", b"a"), 7_000, 9.0)
     assert build_push_rules(Config()) is None

@@ -144,9 +144,7 @@ def test_every_reloadable_setting_is_covered():
 
 
 @pytest.mark.parametrize(
-    ("changed", "seen"),
-    APPLIED_BY_WORKER.items(),
-    ids=[f"{where}-{name}" for where, name, _ in APPLIED_BY_WORKER],
+    ("changed", "seen"), APPLIED_BY_WORKER.items(), ids=[f"{where}-{name}" for where, name, _ in APPLIED_BY_WORKER]
 )
 def test_worker_applies_reloaded_setting(changed, seen, context, config, tmp_path):
     section, name, value = changed
@@ -180,9 +178,6 @@ async def find_password(user, domain): return None
             script.find_password,
         )
         results.append(
-            (
-                worker.features[TopologyHiding].policy_uses_topology_hiding,
-                worker.features[CallTracker].stores_sdp,
-            )
+            (worker.features[TopologyHiding].policy_uses_topology_hiding, worker.features[CallTracker].stores_sdp)
         )
     assert results == [(True, False), (False, True), (False, False)]

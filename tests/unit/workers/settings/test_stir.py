@@ -26,13 +26,7 @@ from loadtests.machine.shaken_pki import (
     issue_signer_certificate,
 )
 from proxy.errors import ConfigError
-from tests.support.features.stir_shaken import (
-    INTERMEDIATE,
-    OUR_SIGNER,
-    ROOT,
-    THEIR_SIGNER,
-    write_settings,
-)
+from tests.support.features.stir_shaken import INTERMEDIATE, OUR_SIGNER, ROOT, THEIR_SIGNER, write_settings
 from workers.settings import reloadable
 from workers.settings.file import load_config
 from workers.settings.stir import find_stir_config_warnings
@@ -57,26 +51,15 @@ def signer_under(*extensions: x509.ExtensionType) -> CertificateWithKey:
 def test_valid_certificate_is_cached_for_a_day_or_until_its_chain_expires(tmp_path):
     store, now = trust_store(tmp_path), time.time()
     result = store.validate_certificate_chain(THEIR_SIGNER.chain_pem, now)
-    assert (result.status, result.service_provider_code, result.expires_at) == (
-        200,
-        "567J",
-        now + 86_400,
-    )
+    assert (result.status, result.service_provider_code, result.expires_at) == (200, "567J", now + 86_400)
     expiring = issue_ca_certificate("Expiring", ROOT, days=(-1, 0.5))
-    result = store.validate_certificate_chain(
-        issue_signer_certificate("1234", expiring).chain_pem, now
-    )
+    result = store.validate_certificate_chain(issue_signer_certificate("1234", expiring).chain_pem, now)
     assert result.expires_at == expiring.certificate.not_valid_after_utc.timestamp()
 
 
 def test_minimal_certificates_are_accepted(tmp_path):
-    minimal = issue_certificate(
-        "Signer", issue_certificate("Issuer", ROOT, x509.BasicConstraints(True, 0)), CODE
-    )
-    assert (
-        trust_store(tmp_path).validate_certificate_chain(minimal.chain_pem, time.time()).status
-        == 200
-    )
+    minimal = issue_certificate("Signer", issue_certificate("Issuer", ROOT, x509.BasicConstraints(True, 0)), CODE)
+    assert trust_store(tmp_path).validate_certificate_chain(minimal.chain_pem, time.time()).status == 200
 
 
 NO_CHAIN = "no valid chain"
@@ -84,15 +67,9 @@ TWO_CODES = x509.UnrecognizedExtension(TN_AUTH_LIST, b"\x30\x10" + CODE.value[2:
 UNUSABLE = {
     "expired": (lambda: issue_signer_certificate("1", ROOT, days=(-2, -1)), "has expired"),
     "not valid yet": (lambda: issue_signer_certificate("1", ROOT, days=(1, 2)), "not valid yet"),
-    "other root with the same name": (
-        lambda: issue_signer_certificate("1", issue_ca_certificate("Root")),
-        NO_CHAIN,
-    ),
+    "other root with the same name": (lambda: issue_signer_certificate("1", issue_ca_certificate("Root")), NO_CHAIN),
     "self-signed": (lambda: issue_certificate("Root", None, CODE), NO_CHAIN),
-    "missing intermediate": (
-        lambda: CertificateWithKey(OUR_SIGNER.key, OUR_SIGNER.certificate),
-        NO_CHAIN,
-    ),
+    "missing intermediate": (lambda: CertificateWithKey(OUR_SIGNER.key, OUR_SIGNER.certificate), NO_CHAIN),
     "expired issuer": (
         lambda: issue_signer_certificate("1", issue_ca_certificate("Old", ROOT, days=(-2, -1))),
         NO_CHAIN,
@@ -100,29 +77,16 @@ UNUSABLE = {
     "issued by a signer": (lambda: issue_signer_certificate("1", THEIR_SIGNER), NO_CHAIN),
     "issuer is no CA": (lambda: signer_under(x509.BasicConstraints(False, None)), NO_CHAIN),
     "issuer without constraints": (lambda: signer_under(build_key_usage(True)), NO_CHAIN),
-    "issuer may not sign": (
-        lambda: signer_under(x509.BasicConstraints(True, None), build_key_usage(False)),
-        NO_CHAIN,
-    ),
+    "issuer may not sign": (lambda: signer_under(x509.BasicConstraints(True, None), build_key_usage(False)), NO_CHAIN),
     "path too long": (
         lambda: issue_signer_certificate(
-            "1",
-            issue_ca_certificate("B", issue_certificate("A", ROOT, x509.BasicConstraints(True, 0))),
+            "1", issue_ca_certificate("B", issue_certificate("A", ROOT, x509.BasicConstraints(True, 0)))
         ),
         NO_CHAIN,
     ),
-    "key not for signatures": (
-        lambda: issue_certificate("S", ROOT, CODE, build_key_usage(True)),
-        NO_CHAIN,
-    ),
-    "other curve": (
-        lambda: issue_signer_certificate("1", ROOT, curve=ec.SECP384R1()),
-        "no P-256 key",
-    ),
-    "no TNAuthList": (
-        lambda: issue_certificate("S", ROOT, build_key_usage(False)),
-        "no TNAuthList",
-    ),
+    "key not for signatures": (lambda: issue_certificate("S", ROOT, CODE, build_key_usage(True)), NO_CHAIN),
+    "other curve": (lambda: issue_signer_certificate("1", ROOT, curve=ec.SECP384R1()), "no P-256 key"),
+    "no TNAuthList": (lambda: issue_certificate("S", ROOT, build_key_usage(False)), "no TNAuthList"),
     "two provider codes": (lambda: issue_certificate("S", ROOT, TWO_CODES), "exactly one"),
 }
 
@@ -145,22 +109,15 @@ def test_file_without_a_certificate_gets_436(tmp_path, body):
     [
         (build_revocation_list(INTERMEDIATE, THEIR_SIGNER), [200, 437]),
         (build_revocation_list(ROOT, INTERMEDIATE), [437, 437]),
-        (
-            build_revocation_list(ADMINISTRATOR, OUR_SIGNER, THEIR_SIGNER, encoding=Encoding.DER),
-            [437, 437],
-        ),
-        (
-            build_revocation_list(ROOT) + build_revocation_list(ADMINISTRATOR, OUR_SIGNER, days=-1),
-            [437, 200],
-        ),
+        (build_revocation_list(ADMINISTRATOR, OUR_SIGNER, THEIR_SIGNER, encoding=Encoding.DER), [437, 437]),
+        (build_revocation_list(ROOT) + build_revocation_list(ADMINISTRATOR, OUR_SIGNER, days=-1), [437, 200]),
     ],
     ids=["direct", "intermediate", "indirect", "second list, out of date"],
 )
 def test_revoked_certificate_gets_437(tmp_path, crl, statuses):
     store = trust_store(tmp_path, crl)
     results = [
-        store.validate_certificate_chain(party.chain_pem, time.time()).status
-        for party in (OUR_SIGNER, THEIR_SIGNER)
+        store.validate_certificate_chain(party.chain_pem, time.time()).status for party in (OUR_SIGNER, THEIR_SIGNER)
     ]
     assert results == statuses
 
@@ -197,9 +154,7 @@ def test_pem_files_are_read_however_they_were_saved(form):
 
 
 def encrypted_key(form: PrivateFormat) -> bytes:
-    return OUR_SIGNER.key.private_bytes(
-        Encoding.PEM, form, serialization.BestAvailableEncryption(b"x")
-    )
+    return OUR_SIGNER.key.private_bytes(Encoding.PEM, form, serialization.BestAvailableEncryption(b"x"))
 
 
 @pytest.mark.parametrize(
@@ -254,10 +209,7 @@ def test_incomplete_settings_are_rejected(tmp_path, setting, message):
 def test_child_processes_get_the_validated_contents_but_dumps_do_not(tmp_path):
     config = load_config(write_settings(tmp_path))
     (tmp_path / "shaken.key").write_text("damaged later")
-    assert (
-        pickle.loads(pickle.dumps(config)).stir.file_contents_by_setting["key"]
-        == OUR_SIGNER.key_pem
-    )
+    assert pickle.loads(pickle.dumps(config)).stir.file_contents_by_setting["key"] == OUR_SIGNER.key_pem
     assert "PRIVATE KEY" not in f"{config!r} {config.stir.model_dump()}"
 
 
@@ -269,9 +221,7 @@ def test_reload_cannot_start_the_lookups_process(tmp_path):
         for stir in ("", '[stir]\nauthorities = "sti-ca.pem"\n'):
             (tmp_path / "s.toml").write_text(common + stir)
             configs.append(load_config(tmp_path / "s.toml"))
-        return reloadable.restart_required_errors(
-            reloadable.restart_only_settings(configs[0]), configs[1]
-        )
+        return reloadable.restart_required_errors(reloadable.restart_only_settings(configs[0]), configs[1])
 
     assert restart_needed("")[0].startswith("[stir] authorities cannot")
     assert restart_needed("[lookups]\nenabled = true\n") == []

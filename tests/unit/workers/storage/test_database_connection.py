@@ -130,9 +130,7 @@ def test_failed_probe_backs_off_and_records_error(tmp_path):
         )
     (tmp_path / "later").mkdir()
     database.breaker.retry_at = inf
-    assert (database.is_available(), database._has_probe_succeeded) == (False, None), (
-        "no probe during the backoff"
-    )
+    assert (database.is_available(), database._has_probe_succeeded) == (False, None), "no probe during the backoff"
     database.breaker.reset_backoff()
     wait_for(database.is_available)
     for statement in ("CREATE TABLE a (b)", "DELETE FROM a"):
@@ -152,9 +150,7 @@ def test_each_outage_is_logged_and_ends_when_failed_operation_works():
             database.breaker.record_success()
             with pytest.raises(DatabaseUnavailable, match="words"):
                 database.run_in_transaction(
-                    lambda each, some=statements: lose_connection(
-                        [*map(each.exec_driver_sql, some)]
-                    )
+                    lambda each, some=statements: lose_connection([*map(each.exec_driver_sql, some)])
                 )
         database.breaker.record_success()
         database.fetch_rows(text("SELECT 1"))
@@ -335,11 +331,7 @@ def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
     file, log = tmp_path / "a.db", RecordingLog()
     database, other = Database(f"sqlite:///{file}", log), sqlite3.connect(file, timeout=0)  # type: ignore[arg-type]
     names = ("journal_mode", "synchronous", "busy_timeout")
-    assert [database.fetch_rows(text(f"PRAGMA {name}"))[0][0] for name in names] == [
-        "wal",
-        2,
-        1_000,
-    ]
+    assert [database.fetch_rows(text(f"PRAGMA {name}"))[0][0] for name in names] == ["wal", 2, 1_000]
     with pytest.raises(sqlite3.OperationalError, match="locked"):
         database.run_in_transaction(lambda _: other.execute("BEGIN IMMEDIATE"))
     reader = Database(f"sqlite:///{file}", log, is_read_only=True)  # type: ignore[arg-type]
@@ -353,17 +345,10 @@ def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
     ("kind", "more", "expected"),
     [
         ("mysql+mysqldb", "", {"connect_timeout": 2, "read_timeout": 4, "charset": "utf8mb4"}),
-        (
-            "mysql+mysqldb",
-            "read_timeout=9&charset=latin1",
-            {"read_timeout": 9, "charset": "latin1"},
-        ),
+        ("mysql+mysqldb", "read_timeout=9&charset=latin1", {"read_timeout": 9, "charset": "latin1"}),
         ("mysql+mysqldb", "connect_timeout=9", {"connect_timeout": 9, "read_timeout": 7}),
         ("postgresql+psycopg", "", {"connect_timeout": 2, "timeout_s": 4.0}),
-        (
-            *("postgresql+psycopg", "connect_timeout=9&read_timeout=8"),
-            {"connect_timeout": "9", "timeout_s": 8.0},
-        ),
+        (*("postgresql+psycopg", "connect_timeout=9&read_timeout=8"), {"connect_timeout": "9", "timeout_s": 8.0}),
     ],
 )
 def test_url_may_override_timeouts(monkeypatch, kind, more, expected):
@@ -413,9 +398,7 @@ def test_postgresql_timeouts_are_set_in_each_transaction():
 )
 def test_query_timeout_uses_syntax_of_each_server(url, seconds, limit):
     database, statements = Database(url, RecordingLog()), []  # type: ignore[arg-type]
-    connection: Any = SimpleNamespace(
-        dialect=database.engine.dialect, exec_driver_sql=statements.append
-    )
+    connection: Any = SimpleNamespace(dialect=database.engine.dialect, exec_driver_sql=statements.append)
     connection.connection = SimpleNamespace(driver_connection=None)
     database.set_query_limits(connection, seconds, 7)
     assert statements == [f"SET {limit}"]
@@ -437,9 +420,7 @@ def test_mysql_session_gets_lock_timeouts_or_read_only_mode(server, reading, set
     assert statements == [f"SET SESSION {setting}"]
 
 
-@pytest.mark.parametrize(
-    ("ends", "message"), [(False, "no response within 0.01 s"), (True, "closed")]
-)
+@pytest.mark.parametrize(("ends", "message"), [(False, "no response within 0.01 s"), (True, "closed")])
 def test_unresponsive_postgresql_connection_is_closed(ends, message):
     def let_in() -> None:
         peers.append(listener.accept()[0])

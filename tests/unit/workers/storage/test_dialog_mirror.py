@@ -33,15 +33,11 @@ STARTED = -100
 @pytest.fixture
 def config(config: Config) -> Config:
     dialog = {"enabled": True, "capacity": 100, "profiles_no_value": ("all",)}
-    return Config.model_validate(
-        {"node": config.node, "location": config.location, "dialog": dialog}
-    )
+    return Config.model_validate({"node": config.node, "location": config.location, "dialog": dialog})
 
 
 @pytest.fixture
-def mirror(
-    context: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[DialogSqlMirror]:
+def mirror(context: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DialogSqlMirror]:
     """Yield the mirror of a node that replicates only dialogs, with time frozen."""
     now, tables = time.time(), context.tables
     monkeypatch.setattr(time, "time", lambda: now)
@@ -108,20 +104,13 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     ("basis", "changed_at", "later", "counts"),
     [(-200, -150, 0, True), (-50, -50, 0, True), (-50, -50, 1, False), (-200, -50, 0, False)],
 )
-def test_opensips_change_wins_unless_dialog_changed_since_start(
-    mirror, basis, changed_at, later, counts
-):
+def test_opensips_change_wins_unless_dialog_changed_since_start(mirror, basis, changed_at, later, counts):
     stored = call(changed_at, node=9)
     stored.version += later
     store(mirror, stored), insert(mirror, call(basis, node=9), timeout=stored.timeout_at + 7)
     assert mirror.reconcile_with_database() == counts
-    dialog_record = decode_dialog_record(
-        stored.key, mirror.table.read_with_cas_token(stored.key)[0]
-    )
-    assert (dialog_record.timeout_at - stored.timeout_at, dialog_record.node) == (
-        7 if counts else 0,
-        9,
-    )
+    dialog_record = decode_dialog_record(stored.key, mirror.table.read_with_cas_token(stored.key)[0])
+    assert (dialog_record.timeout_at - stored.timeout_at, dialog_record.node) == (7 if counts else 0, 9)
 
 
 def test_dialog_has_exactly_one_row_that_matches_table(mirror):
@@ -134,9 +123,7 @@ def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     assert versions(mirror) == [stored.version], "the clock was ahead"
     store(mirror, stored := call(-25)), mirror.queue_changed_keys([stored.key])
     mirror.record_version_at_last_shutdown = unix_time_to_record_version(int(time.time()))
-    assert versions(mirror) == [stored.version], (
-        "its row exists, so it did not end during the downtime"
-    )
+    assert versions(mirror) == [stored.version], "its row exists, so it did not end during the downtime"
 
 
 def test_rows_are_rewritten_once_on_request(mirror):
@@ -185,10 +172,7 @@ def test_unusable_table_is_logged_once_per_outage(mirror, lines):
 def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
     store(mirror, stored := call(50)), insert(mirror, stored, timeout=stored.timeout_at + 7)
     mirror.reconcile_with_database()
-    assert (
-        decode_dialog_record(stored.key, mirror.table.read_with_cas_token(stored.key)[0]).version
-        > stored.version
-    )
+    assert decode_dialog_record(stored.key, mirror.table.read_with_cas_token(stored.key)[0]).version > stored.version
 
 
 def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
@@ -200,13 +184,7 @@ def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
         dialog_record.created_ms = table_intact_since_ms(mirror.table) - (dialog_record is earlier)
         dialog_record.answered_ms = dialog_record.created_ms + 2_000
         insert(mirror, dialog_record)
-    assert (
-        mirror.reconcile_with_database(),
-        mirror.table.read_with_cas_token(ended.key)[0],
-    ) == (
-        3,
-        None,
-    )
+    assert (mirror.reconcile_with_database(), mirror.table.read_with_cas_token(ended.key)[0]) == (3, None)
 
 
 def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):

@@ -23,11 +23,7 @@ from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import empty_database
 from workers.control.commands import CommandRegistry, gateways
 from workers.control.commands.command import CommandError
-from workers.runtime.gateways import (
-    GatewayDefinitionSource,
-    build_gateways,
-    sync_gateway_disabled_flags,
-)
+from workers.runtime.gateways import GatewayDefinitionSource, build_gateways, sync_gateway_disabled_flags
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -95,9 +91,7 @@ def load_synchronously(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPat
         tables._load(configured_gateway_tables(tables._process_context.config))
         return True
 
-    monkeypatch.setattr(
-        gateways, "mailbox_for_storage_queries", lambda _: SimpleNamespace(put=read)
-    )
+    monkeypatch.setattr(gateways, "mailbox_for_storage_queries", lambda _: SimpleNamespace(put=read))
 
 
 def snapshot_files(context: Any) -> set[str]:
@@ -111,17 +105,13 @@ def test_old_snapshots_are_deleted_and_latest_survives_restart(context, database
     for _ in range(MAX_SNAPSHOT_FILES + 2):
         tables._load(configured_gateway_tables(context.config))
     last = context.tables.gateways.db_gateway_list_version
-    assert snapshot_files(context) == {
-        f"gateways-{last - number}.book" for number in range(MAX_SNAPSHOT_FILES)
-    }
+    assert snapshot_files(context) == {f"gateways-{last - number}.book" for number in range(MAX_SNAPSHOT_FILES)}
     assert len(tables._route_snapshots_kept_open) == MAX_SNAPSHOT_FILES
     tables._route_snapshots_kept_open.clear()  # the process has exited
     context.tables.gateways.publish_gateway_list_version(0)  # as after a reboot
     successor = GatewayTableLoader(context, [])
     assert context.tables.gateways.db_gateway_list_version == last
-    assert len(successor._route_snapshots_kept_open) == 1, (
-        "kept for processes that have not opened it yet"
-    )
+    assert len(successor._route_snapshots_kept_open) == 1, "kept for processes that have not opened it yet"
     started_at = time.monotonic()
     successor.start_load_if_due(0.0), wait_for(successor)
     assert context.tables.gateways.db_gateway_list_version == last, "there is no database"
@@ -151,9 +141,7 @@ def test_unfinished_snapshot_falls_back_to_previous_one(context, database):
 
 def test_next_database_is_read_when_first_is_unavailable(context, database, tmp_path, lines):
     """There is no failover if the tables are missing: that is logged for the operator to fix."""
-    other, without_tables = (
-        Database(f"sqlite:///{tmp_path}/{name}", context.log) for name in ("no/a", "b")
-    )
+    other, without_tables = (Database(f"sqlite:///{tmp_path}/{name}", context.log) for name in ("no/a", "b"))
     tables, read = GatewayTableLoader(context, [other, database, without_tables]), []
     for is_allowed in (True, False):
         database.breaker.is_enabled = is_allowed
@@ -162,9 +150,7 @@ def test_next_database_is_read_when_first_is_unavailable(context, database, tmp_
     assert read == [(1, False), (1, False)]
     tables._databases = [database, Database(database.url, context.log)]
     tables._load(configured_gateway_tables(context.config))
-    assert context.tables.gateways.db_gateway_list_version == 2, (
-        "a disabled database does not hide the next one"
-    )
+    assert context.tables.gateways.db_gateway_list_version == 2, "a disabled database does not hide the next one"
     assert sum('cannot load gateways reason="no such table' in line for line in lines) == 1
 
 
@@ -172,17 +158,12 @@ def test_readers_see_latest_snapshot(context, database):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     context.config = with_gateway_sets(context, {"own": own, **context.config.gateways}).config
     insert(database, "INSERT INTO dr_groups (username, domain, groupid) VALUES ('bob', 'a', 2)")
-    source, results = (
-        GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways),
-        [],
-    )
+    source, results = (GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways), [])
     for gateway in "bc":
         GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
         assert source.reload_if_changed(context.config.gateways)
         router = build_gateways(source, context.tables.gateways).dynamic_router
-        results.append(
-            [member.name for member in router.select_gateways("4940", 0, random.random).members]
-        )
+        results.append([member.name for member in router.select_gateways("4940", 0, random.random).members])
         insert(database, f"UPDATE dr_rules SET gwlist = 'a,{gateway}' WHERE groupid = '0'")
     assert (results, router.find_caller_group("bob", "a")) == ([["b"], ["a", "b"]], 2)
 
@@ -206,9 +187,7 @@ def test_reload_waits_limited_time_for_added_tables(context, database):
     assert commit is not None
     context.config = expected.config
     commit(), tables.start_load_if_due(0.0), wait_for(tables)
-    assert context.tables.gateways.db_gateway_list_version == read + 1, (
-        "the tables are not read twice"
-    )
+    assert context.tables.gateways.db_gateway_list_version == read + 1, "the tables are not read twice"
     other = with_gateway_sets(context, {**more, "c": GatewaySetSettings(table="load_balancer")})
     started_at = time.monotonic()
     assert tables.prepare_reload(other) is None
@@ -254,9 +233,7 @@ def test_tables_read_before_and_after_reload(context, before, after, read):
 
     context.config, new_sets, seen = with_tables(before).config, with_tables(after), []
     tables = GatewayTableLoader(context, [])
-    tables._load = lambda each: seen.append(
-        "".join(each.gateway_sets) + "m" * each.uses_rtpengine_table
-    )
+    tables._load = lambda each: seen.append("".join(each.gateway_sets) + "m" * each.uses_rtpengine_table)
     finish_load()
     while (commit := tables.prepare_reload(new_sets)) is None:
         finish_load()
@@ -273,10 +250,7 @@ def test_load_in_progress_is_visible_and_loads_are_serialized(context):
     tables._load = lambda _: (seen.append(table.is_loading_from_db), may_end.wait())
     tables.start_load_if_due(0.0)
     first = tables._thread
-    (
-        tables.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])),
-        tables.start_load_if_due(0.0),
-    )
+    (tables.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])), tables.start_load_if_due(0.0))
     may_end.set()
     assert tables._thread is first
     tables.prepare_reload(with_gateway_sets(context, {}))  # must not discard the pending request
@@ -291,12 +265,8 @@ def test_load_uses_password_and_logs_lack_of_space(context, database, monkeypatc
     def out_of_space(*_: object) -> None:
         raise ShmError("no room")
 
-    monkeypatch.setattr(
-        gateway_tables, "Database", lambda url, _, is_read_only: urls.append(url) or database
-    )
-    monkeypatch.setattr(
-        gateway_tables, "RouteTable", SimpleNamespace(create_table_file=out_of_space)
-    )
+    monkeypatch.setattr(gateway_tables, "Database", lambda url, _, is_read_only: urls.append(url) or database)
+    monkeypatch.setattr(gateway_tables, "RouteTable", SimpleNamespace(create_table_file=out_of_space))
     GatewayTableLoader(context, [own])._load(configured_gateway_tables(context.config))
     assert (urls, database._connection) == (["mysql://us:secret@127.0.0.1/rows"], None)
     assert 'cannot load gateways reason="no room"' in lines[-1]
@@ -327,12 +297,8 @@ def test_faulty_rows_are_reported(context, database, tmp_path, monkeypatch, line
     assert carrier == "dr_carriers 2: gwlist refers to unknown gone"
     own = GatewaySetSettings.model_validate({"members": {n: {"uri": "sip:h"} for n in "xy"}})
     monkeypatch.setattr(gateway_rows, "MAX_GATEWAYS", 5)  # x, y, two carriers, a
-    reported = describe_invalid_rows(
-        url, with_gateway_sets(context, {**context.config.gateways, "own": own}).config
-    )
-    assert (
-        reported[5] == "dr_gateways 2 is ignored: the limit of 5 gateways and carriers is reached"
-    )
+    reported = describe_invalid_rows(url, with_gateway_sets(context, {**context.config.gateways, "own": own}).config)
+    assert reported[5] == "dr_gateways 2 is ignored: the limit of 5 gateways and carriers is reached"
     monkeypatch.undo()
     rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
     insert(database, f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {rules}")
@@ -340,10 +306,7 @@ def test_faulty_rows_are_reported(context, database, tmp_path, monkeypatch, line
     assert sum("gateway row ignored table=dr_rules row=" in line for line in lines) == 20
     assert sum("gateway row used in part table=" in line for line in lines) == 20
     assert "gateway row used in part table=dr_gateways row=1 " in lines[-21]
-    assert (
-        'gateway row used in part table=dr_carriers row=2 reason="gwlist refers to unknown gone'
-        in lines[-20]
-    )
+    assert 'gateway row used in part table=dr_carriers row=2 reason="gwlist refers to unknown gone' in lines[-20]
     assert "gateways loaded gateways=2 prefixes=4 ignored=21" in lines[-1]
     assert ("ERROR" in lines[-22].upper(), "WARNING" in lines[-2].upper()) == (True, True)
 
@@ -355,9 +318,7 @@ def test_all_sets_are_counted_and_rules_see_only_their_own_table(context, databa
         "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('1', '1', 'ds1')",
     )
     sets = {"sets": GatewaySetSettings(table="dispatcher"), **context.config.gateways}
-    GatewayTableLoader(context, [database])._load(
-        configured_gateway_tables(with_gateway_sets(context, sets).config)
-    )
+    GatewayTableLoader(context, [database])._load(configured_gateway_tables(with_gateway_sets(context, sets).config))
     assert "gateways loaded gateways=4 prefixes=4 ignored=1" in lines[-1]
 
 
@@ -400,17 +361,13 @@ def test_dr_number_routing_shows_matching_rule(context, database):
     assert len(router.select_gateways("4930", 2, random.random).members) == 2
     assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
     assert not router.select_gateways("4930", 2, random.random), "workers see the change at once"
-    context.tables.gateways.write_u32(
-        context.tables.gateways.find_row(b"#cheap"), IS_DISABLED_FIELD, 0
-    )
+    context.tables.gateways.write_u32(context.tables.gateways.find_row(b"#cheap"), IS_DISABLED_FIELD, 0)
     states = GatewayStateStore(context.tables.gateway_states, 7, HybridClock())
     # as a peer does when the change is replicated
     sync_gateway_disabled_flags(source, context.tables.gateways, states)
     assert not router.select_gateways("4930", 2, random.random)
     assert commands.call("dr_carrier_status", {})["Carriers"] == [{"ID": "cheap", "Enabled": "no"}]
-    assert commands.call("dr_gw_status", ["a"])["State"] == "Active", (
-        "the carrier's gateways stay active"
-    )
+    assert commands.call("dr_gw_status", ["a"])["State"] == "Active", "the carrier's gateways stay active"
     assert commands.call("lb_list", {}) == {"Destinations": []}, "these gateways have no call limit"
 
 
@@ -429,9 +386,7 @@ def test_rule_applies_only_within_its_time_recurrence(context, database):
     )
     for day in (1, 2):
         timekeeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
-        results.append(
-            CommandRegistry(context).call("dr_number_routing", ["4940", 4]) != "No match"
-        )
+        results.append(CommandRegistry(context).call("dr_number_routing", ["4940", 4]) != "No match")
     assert results == [True, False]
 
 
@@ -439,8 +394,7 @@ def test_set_from_table_is_addressed_by_number(context, database, monkeypatch):
     insert(
         database,
         "INSERT INTO dispatcher (setid, destination, priority) VALUES (1, 'sip:192.0.2.4', 5)",
-        "INSERT INTO load_balancer (group_id, dst_uri, resources)"
-        " VALUES (1, 'sip:192.0.2.5', 'pstn=3;conf=2')",
+        "INSERT INTO load_balancer (group_id, dst_uri, resources) VALUES (1, 'sip:192.0.2.5', 'pstn=3;conf=2')",
     )
     sets = {"sets": {"table": "dispatcher"}, "media": {"table": "load_balancer"}}
     expected = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
@@ -450,9 +404,7 @@ def test_set_from_table_is_addressed_by_number(context, database, monkeypatch):
     load_synchronously(tables, monkeypatch)
     assert commands.call("ds_reload", {}) == "OK"
     (first, _) = commands.call("ds_list", ["full"])["PARTITIONS"][0]["SETS"]
-    listed = [
-        (destination["URI"], destination["priority"]) for destination in first["Destinations"]
-    ]
+    listed = [(destination["URI"], destination["priority"]) for destination in first["Destinations"]]
     assert (first["id"], listed) == (1, [("sip:192.0.2.4", 5), ("sip:192.0.2.3", 0)])
     assert commands.call("ds_set_state", ["i", "default:1", "sip:192.0.2.4"]) == "OK"
     (first, _) = commands.call("ds_list", {})["PARTITIONS"][0]["SETS"]
@@ -468,9 +420,7 @@ def test_set_from_table_is_addressed_by_number(context, database, monkeypatch):
     source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
     source.reload_if_changed(context.config.gateways)
     build_gateways(source, context.tables.gateways)  # a worker has loaded them too
-    assert [destination["id"] for destination in commands.call("lb_list", {})["Destinations"]] == [
-        1
-    ]
+    assert [destination["id"] for destination in commands.call("lb_list", {})["Destinations"]] == [1]
     assert capacities() == {"pstn": 3, "conf": 2}
     assert commands.call("lb_resize", ["1", "conf", "0"]) == "OK"
     assert capacities() == {"pstn": 3, "conf": 0}

@@ -46,9 +46,7 @@ MakeMirror = Callable[[], LocationSqlMirror]
 
 
 @pytest.fixture
-def make_mirror(
-    context: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[MakeMirror]:
+def make_mirror(context: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeMirror]:
     monkeypatch.setattr(Config, "is_data_kind_replicated", lambda _, content: content == "location")
     url = f"sqlite:///{tmp_path}/rows.db"
     (tmp_path / "rows.db").write_bytes(empty_database())
@@ -95,10 +93,7 @@ def put(mirror: LocationSqlMirror, *bindings: Binding, key: bytes = AOR) -> None
 
 def changed_at(second: int, binding: Binding) -> Binding:
     """Return `binding`, marked as changed `second` seconds from now."""
-    binding.replication_version, binding.modified_at = (
-        unix_time_to_record_version(NOW + second),
-        NOW + second,
-    )
+    binding.replication_version, binding.modified_at = (unix_time_to_record_version(NOW + second), NOW + second)
     return binding
 
 
@@ -144,9 +139,7 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
     for kv_store in ("NULL", f'\'{{"_v":"{(NOW + 3_000) * 1_000 << 16:016x}"}}\''):
         table.commit(AOR, table.read_with_cas_token(AOR)[1], None, 0, 0)
         query = text(f"UPDATE location SET kv_store = {kv_store}")
-        mirror.database.run_in_transaction(
-            lambda connection, query=query: connection.execute(query)
-        )
+        mirror.database.run_in_transaction(lambda connection, query=query: connection.execute(query))
         make_mirror().reconcile_with_database()
         assert [loaded.origin_node for loaded in stored(context)] == [7, 7]
         for loaded in stored(context):
@@ -160,19 +153,14 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
 def test_unacknowledged_commit_is_treated_as_possibly_applied(mirror, context, monkeypatch):
     """A phone unregisters during the outage, which leaves no tombstone on a standalone node."""
     transaction = mirror.database.run_in_transaction
-    editor = LocationEditor(
-        context.tables.location, RegistrarRules([b"example.com"], node=7), HybridClock()
-    )
+    editor = LocationEditor(context.tables.location, RegistrarRules([b"example.com"], node=7), HybridClock())
 
     def lose(*work, **more):
         transaction(*work, **more)
         raise DatabaseUnavailable
 
     for key in (b"bob@example.com", AOR):
-        (
-            editor.add_binding(key, phone(b"sip:%b@h1" % key[:1]), NOW, NOW * 1_000),
-            mirror.queue_changed_keys([key]),
-        )
+        (editor.add_binding(key, phone(b"sip:%b@h1" % key[:1]), NOW, NOW * 1_000), mirror.queue_changed_keys([key]))
     with monkeypatch.context() as patched:
         patched.setattr(mirror.database, "run_in_transaction", lose)
         with pytest.raises(DatabaseUnavailable):
@@ -204,15 +192,9 @@ def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, context, edit
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
     tombstone.replication_version = unix_time_to_record_version(int(time.time()) + ahead_s)
-    mirror.database.run_in_transaction(
-        lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
-    )
+    mirror.database.run_in_transaction(lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)]))
     mirror.poll_remote_changes()
-    remaining = [
-        binding.contact.decode()
-        for binding in stored(context)
-        if not binding.flags & TOMBSTONE_FLAG
-    ]
+    remaining = [binding.contact.decode() for binding in stored(context) if not binding.flags & TOMBSTONE_FLAG]
     assert remaining == left
 
 
@@ -223,29 +205,20 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, context)
     mirror.start_rescan()
     tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
     tombstone.replication_version = unix_time_to_record_version(NOW + 2)
-    mirror.database.run_in_transaction(
-        lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
-    )
+    mirror.database.run_in_transaction(lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)]))
     execute(mirror, "DELETE FROM location")
     while mirror.continue_rescan():
         pass
     mirror.flush()
-    assert (contacts(mirror), [binding.flags for binding in stored(context)]) == (
-        [],
-        [TOMBSTONE_FLAG],
-    )
+    assert (contacts(mirror), [binding.flags for binding in stored(context)]) == ([], [TOMBSTONE_FLAG])
 
 
 def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, context):
     live, tombstone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
     live.replication_version = tombstone.replication_version = unix_time_to_record_version(NOW - 9)
     mirror.record_version_at_last_shutdown = unix_time_to_record_version(NOW)
-    assert mirror.compute_row_changes(AOR, encode_bindings([live])) is None, (
-        "it expires at the same moment"
-    )
-    commit_bindings(
-        context.tables.location, AOR, 0, [live, tombstone, changed_at(0, phone(b"sip:since@h"))]
-    )
+    assert mirror.compute_row_changes(AOR, encode_bindings([live])) is None, "it expires at the same moment"
+    commit_bindings(context.tables.location, AOR, 0, [live, tombstone, changed_at(0, phone(b"sip:since@h"))])
     assert write(mirror) == ["sip:since@h"]
     assert [binding.flags for binding in stored(context)] == [TOMBSTONE_FLAG, 0]
 
@@ -381,18 +354,10 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
     """Otherwise a process that reads or writes 100,000 records would be considered hung."""
     mirror, seen = make_mirror(), []
     table, keys = mirror.table, [b"u%d@example.com" % number for number in range(5)]
-    for name in (
-        "RECORDS_PER_TABLE_SCAN_BATCH",
-        "MEMORY_RECORDS_PER_RESCAN_STEP",
-        "ROWS_PER_RESCAN_STEP",
-    ):
+    for name in ("RECORDS_PER_TABLE_SCAN_BATCH", "MEMORY_RECORDS_PER_RESCAN_STEP", "ROWS_PER_RESCAN_STEP"):
         monkeypatch.setattr(f"workers.storage.mirror.{name}", 2)
     monkeypatch.setattr(LocationSqlMirror, "rows_per_page", 2)
-    monkeypatch.setattr(
-        ChildProcessContext,
-        "heartbeat",
-        lambda _: seen.append((table.count, len(contacts(mirror)))),
-    )
+    monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: seen.append((table.count, len(contacts(mirror)))))
     for key in keys:
         editor.add_binding(key, phone(b"sip:a@h1"), NOW, (NOW - 9) * 1_000)
     mirror.queue_changed_keys(keys), mirror.flush()
@@ -404,11 +369,7 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
     mirror.flush()
     execute(mirror, "DELETE FROM location")
     mirror.start_rescan()
-    assert [mirror.continue_rescan(), mirror.continue_rescan(), len(mirror.keys_to_write)] == [
-        True,
-        True,
-        2,
-    ]
+    assert [mirror.continue_rescan(), mirror.continue_rescan(), len(mirror.keys_to_write)] == [True, True, 2]
     del mirror.db_state_by_key[[*mirror.db_state_by_key][2]]  # it has expired meanwhile
     while mirror.continue_rescan():
         pass
@@ -426,17 +387,11 @@ def test_row_written_during_rescan_is_not_considered_missing(mirror, editor):
 
 
 @pytest.mark.parametrize(
-    ("event_", "expected"),
-    [("loaded", "abc"), ("removal received", "bc"), ("removed while we were stopped", "bc")],
+    ("event_", "expected"), [("loaded", "abc"), ("removal received", "bc"), ("removed while we were stopped", "bc")]
 )
-def test_concurrent_register_and_database_change_are_both_kept(
-    mirror, context, editor, monkeypatch, event_, expected
-):
+def test_concurrent_register_and_database_change_are_both_kept(mirror, context, editor, monkeypatch, event_, expected):
     """A worker changes the record between the mirror's read and its commit."""
-    table, name = (
-        mirror.table,
-        "commit_location_record" if event_ == "removal received" else "commit_bindings",
-    )
+    table, name = (mirror.table, "commit_location_record" if event_ == "removal received" else "commit_bindings")
     commit = getattr(location_mirror, name)
 
     def come_between(*change: object) -> bool:
@@ -453,22 +408,15 @@ def test_concurrent_register_and_database_change_are_both_kept(
     elif event_ == "removal received":
         tombstone = make_binding_tombstone(phone(b"sip:a@h"), NOW, 8)
         tombstone.replication_version = unix_time_to_record_version(NOW + 2)
-        mirror.database.run_in_transaction(
-            lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
-        )
+        mirror.database.run_in_transaction(lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)]))
     else:
         execute(mirror, "DELETE FROM location WHERE contact = 'sip:a@h'")
         monkeypatch.setattr(
-            "workers.storage.mirror.consume_shutdown_marker",
-            lambda *_: unix_time_to_record_version(NOW + 2),
+            "workers.storage.mirror.consume_shutdown_marker", lambda *_: unix_time_to_record_version(NOW + 2)
         )
     mirror.reconcile_with_database()
     written = write(mirror)
-    remaining = sorted(
-        binding.contact.decode()
-        for binding in stored(context)
-        if not binding.flags & TOMBSTONE_FLAG
-    )
+    remaining = sorted(binding.contact.decode() for binding in stored(context) if not binding.flags & TOMBSTONE_FLAG)
     assert remaining == written == [f"sip:{user}@h" for user in expected]
 
 
@@ -485,9 +433,7 @@ def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     assert write(other) == ["sip:a@h1"]
     put(mirror, changed_at(0, phone(b"sip:a@h1")))
     tombstone = changed_at(1, make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8))
-    mirror.database.run_in_transaction(
-        lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
-    )
+    mirror.database.run_in_transaction(lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)]))
     table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
     mirror.poll_remote_changes()  # a removal must not crash the process either
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
@@ -514,10 +460,7 @@ def test_timestamps_use_local_time_alongside_opensips_rows(tokyo, is_local, writ
 
 def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, monkeypatch):
     """Two nodes that lock rows in the same order cannot deadlock."""
-    keys, table = (
-        [b"u%d@example.com" % number for number in range(DELETE_CHUNK_ROWS + 1)],
-        mirror.table,
-    )
+    keys, table = ([b"u%d@example.com" % number for number in range(DELETE_CHUNK_ROWS + 1)], mirror.table)
     execute(mirror, "CREATE TABLE seen (name, number)")
     events = [(operation, "location", "contact_id") for operation in ("INSERT", "UPDATE", "DELETE")]
     for change, name, number in (*events, ("INSERT", "sipherd_removed", "id")):
@@ -560,47 +503,25 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
     other.reconcile_with_database()
     for second in (1, 2):
         for key in (AOR, bob):
-            tombstones = [
-                make_binding_tombstone(phone(uri), NOW, 7) for uri in (b"sip:a@h", b"sip:b@h")
-            ]
+            tombstones = [make_binding_tombstone(phone(uri), NOW, 7) for uri in (b"sip:a@h", b"sip:b@h")]
             put(mirror, *(changed_at(second, tombstone) for tombstone in tombstones), key=key)
-        assert sorted(key for key, _ in other.tombstone_table.read_new_tombstones()) == [
-            AOR,
-            AOR,
-            bob,
-            bob,
-        ]
+        assert sorted(key for key, _ in other.tombstone_table.read_new_tombstones()) == [AOR, AOR, bob, bob]
     other.tombstone_table.create_table_if_missing()
     assert len(other.tombstone_table.read_new_tombstones()) == 4
     execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 100, version = 1")
-    assert other.tombstone_table.read_new_tombstones() == [], (
-        "old removals are not read every second"
-    )
+    assert other.tombstone_table.read_new_tombstones() == [], "old removals are not read every second"
     put(mirror), put(mirror, changed_at(0, phone(b"sip:a@h")), key=bob)
     other.reconcile_with_database()
-    assert other.table.read_with_cas_token(AOR)[0] is None, (
-        "no tombstone is stored for an unknown AoR"
-    )
-    assert all(
-        binding.flags & TOMBSTONE_FLAG
-        for binding in decode_bindings(other.table.read_with_cas_token(bob)[0])
-    )
+    assert other.table.read_with_cas_token(AOR)[0] is None, "no tombstone is stored for an unknown AoR"
+    assert all(binding.flags & TOMBSTONE_FLAG for binding in decode_bindings(other.table.read_with_cas_token(bob)[0]))
 
 
-@pytest.mark.parametrize(
-    ("user", "has_index"), [(b"a" * 70, True), (b"\xfc", True), (b"alice", False)]
-)
-def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
-    mirror, make_mirror, user, has_index
-):
+@pytest.mark.parametrize(("user", "has_index"), [(b"a" * 70, True), (b"\xfc", True), (b"alice", False)])
+def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(mirror, make_mirror, user, has_index):
     """Without an index the table is not searched for those rows, because it may be large."""
     if not has_index:
         execute(mirror, "DROP INDEX username_domain_idx")
-    other, key, (tombstone,) = (
-        make_mirror(),
-        user + b"@example.com",
-        make_bindings_for_wildcard_contact(),
-    )
+    other, key, (tombstone,) = (make_mirror(), user + b"@example.com", make_bindings_for_wildcard_contact())
     other.reconcile_with_database()
     put(mirror, changed_at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
     commit_bindings(
@@ -610,9 +531,7 @@ def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
         [changed_at(1, make_binding_tombstone(tombstone, NOW, 8))],
     )
     other.queue_changed_keys([b"bob@example.com"])
-    put(
-        mirror, changed_at(0, phone(b"sip:before@h")), changed_at(2, phone(b"sip:later@h")), key=key
-    )
+    put(mirror, changed_at(0, phone(b"sip:before@h")), changed_at(2, phone(b"sip:later@h")), key=key)
     put(mirror, changed_at(0, phone(b"sip:namesake@h")), key=user + b"@b.example")
     put(other, changed_at(1, make_binding_tombstone(tombstone, NOW, 8)), key=key)
     left = ["sip:before@h", "sip:bob@h", "sip:later@h", "sip:namesake@h"]
@@ -625,10 +544,7 @@ def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
     execute(mirror, "UPDATE location SET attr = 'theirs'"), mirror.reconcile_with_database()
     put(mirror, changed_at(1, phone(b"sip:a@h")))
     assert execute(mirror, "SELECT attr FROM location") == ["theirs"]
-    (
-        put(mirror, *(changed_at(2, binding) for binding in left)),
-        put(mirror, changed_at(3, phone(b"sip:a@h"))),
-    )
+    (put(mirror, *(changed_at(2, binding) for binding in left)), put(mirror, changed_at(3, phone(b"sip:a@h"))))
     assert execute(mirror, "SELECT attr FROM location") == [None]
 
 
@@ -650,10 +566,7 @@ def test_opensips_row_is_newer_than_bindings_from_before_start(
     assert execute(mirror, "SELECT last_modified FROM location") == [written]
     execute(mirror, "UPDATE location SET kv_store = NULL")
     commit_bindings(
-        mirror.table,
-        AOR,
-        mirror.table.read_with_cas_token(AOR)[1],
-        [changed_at(local_second, phone(contact))],
+        mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], [changed_at(local_second, phone(contact))]
     )
     context.tables.process_table.claim_row(0, os.getpid(), "supervisor", NOW - 100)
     (started := make_mirror()).reconcile_with_database()
@@ -673,18 +586,12 @@ def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, context)
 
 
 @pytest.mark.parametrize(
-    ("change", "use_domain"),
-    [("contact_id = 7", False), ("kv_store = NULL", False), ("kv_store = NULL", True)],
+    ("change", "use_domain"), [("contact_id = 7", False), ("kv_store = NULL", False), ("kv_store = NULL", True)]
 )
-def test_returning_node_recognizes_its_rows_by_id_or_version(
-    make_mirror, context, monkeypatch, change, use_domain
-):
+def test_returning_node_recognizes_its_rows_by_id_or_version(make_mirror, context, monkeypatch, change, use_domain):
     context.config = with_setting(context.config, "registrar", "match_call_id", True)
     context.config = with_setting(context.config, "storage", "use_domain", use_domain)
-    monkeypatch.setattr(
-        "workers.storage.mirror.consume_shutdown_marker",
-        lambda *_: unix_time_to_record_version(NOW),
-    )
+    monkeypatch.setattr("workers.storage.mirror.consume_shutdown_marker", lambda *_: unix_time_to_record_version(NOW))
     mirror, binding = make_mirror(), changed_at(-9, phone(b"sip:a@h"))
     binding.replication_version += 1
     put(mirror, binding)
@@ -699,48 +606,32 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, context)
     first = [changed_at(-9 + n, phone(b"sip:%d@h" % n)) for n in range(3)]
     put(mirror, *first)
     execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), rescan(mirror)
-    assert (len(contacts(mirror)), mirror.counters.get(counter_ids.STORAGE_ROWS_WRITTEN)) == (
-        3,
-        3 + 1,
-    )
+    assert (len(contacts(mirror)), mirror.counters.get(counter_ids.STORAGE_ROWS_WRITTEN)) == (3, 3 + 1)
     (other := make_mirror()).reconcile_with_database()
     remote, local = changed_at(-2, phone(b"sip:1@h")), changed_at(-1, phone(b"sip:2@h"))
     remote.origin_node = 8
     put(other, first[0], remote, first[2])
-    commit_bindings(
-        mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], [*first[:2], local]
-    )
+    commit_bindings(mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], [*first[:2], local])
     rescan(mirror)
     assert [(binding.origin_node, binding.modified_at - NOW) for binding in stored(context)] == [
         (7, -9),
         (8, -2),
         (7, -1),
     ]
-    assert sum(
-        f"{local.replication_version:x}" in row
-        for row in execute(mirror, "SELECT kv_store FROM location")
-    )
+    assert sum(f"{local.replication_version:x}" in row for row in execute(mirror, "SELECT kv_store FROM location"))
 
 
 def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, context, monkeypatch):
     monkeypatch.setattr(Config, "is_data_kind_replicated", lambda *_: False)
     mirror = make_mirror()
     put(mirror, changed_at(80_000, phone(b"sip:a@h")))
-    (
-        commit_bindings(mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], []),
-        mirror.reconcile_with_database(),
-    )
-    assert [binding.replication_version for binding in stored(context)] == [
-        unix_time_to_record_version(NOW + 80_000)
-    ]
+    (commit_bindings(mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], []), mirror.reconcile_with_database())
+    assert [binding.replication_version for binding in stored(context)] == [unix_time_to_record_version(NOW + 80_000)]
     put(mirror, changed_at(160_000, phone(b"sip:a@h")))
-    (
-        commit_bindings(mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], []),
-        mirror.reconcile_with_database(),
+    (commit_bindings(mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], []), mirror.reconcile_with_database())
+    assert stored(context)[0].replication_version <= unix_time_to_record_version(int(time.time()) + 86_400), (
+        "at most one day ahead"
     )
-    assert stored(context)[0].replication_version <= unix_time_to_record_version(
-        int(time.time()) + 86_400
-    ), "at most one day ahead"
 
 
 def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
@@ -750,12 +641,7 @@ def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
         mirror.start_rescan(),
         mirror.stop_writing_to_database(),
     )
-    assert (
-        mirror.is_in_sync,
-        mirror.db_state_by_key,
-        mirror.keys_to_write,
-        mirror.continue_rescan(),
-    ) == (
+    assert (mirror.is_in_sync, mirror.db_state_by_key, mirror.keys_to_write, mirror.continue_rescan()) == (
         False,
         {},
         {},
@@ -767,37 +653,27 @@ def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
 
 def test_default_domain_is_first_listen_address(context):
     listeners = (Endpoint("::1", 5060), Endpoint("127.0.0.1", 5060))
-    context.config = with_setting(
-        with_setting(context.config, "node", "domains", ()), "listen", "udp", listeners
-    )
+    context.config = with_setting(with_setting(context.config, "node", "domains", ()), "listen", "udp", listeners)
     assert default_sip_domain(context) == b"[::1]"
 
 
 def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, context):
     over, table = changed_at(-9, phone(b"sip:over@h")), mirror.table
     over.expires_at = NOW - 1
-    (
-        put(mirror, over, key=b"bob"),
-        commit_bindings(table, b"bob", table.read_with_cas_token(b"bob")[1], []),
-    )
+    (put(mirror, over, key=b"bob"), commit_bindings(table, b"bob", table.read_with_cas_token(b"bob")[1], []))
     put(mirror, changed_at(0, phone(b"sip:a@h", 1)), changed_at(0, phone(b"sip:b@h")))
     moved = changed_at(1, phone(b"sip:moved@h", 1))  # the same flow
     commit_bindings(table, AOR, table.read_with_cas_token(AOR)[1], [moved, stored(context)[1]])
     assert (mirror.reconcile_with_database(), table.count, len(stored(context))) == (0, 1, 2)
     put(mirror), write(mirror)
-    counted = map(
-        mirror.counters.get, (counter_ids.STORAGE_TRANSACTIONS, counter_ids.STORAGE_ROWS_DELETED)
-    )
+    counted = map(mirror.counters.get, (counter_ids.STORAGE_TRANSACTIONS, counter_ids.STORAGE_ROWS_DELETED))
     assert (contacts(mirror), *counted) == ([], 3, 3)
 
 
 def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
     names = [b"sip:%d@h" % number for number in range(3)]
     put(mirror, *(changed_at(-n, phone(name)) for n, name in enumerate(names)))
-    (
-        execute(mirror, "UPDATE location SET contact_id = substr(contact, 5, 1)"),
-        mirror.reconcile_with_database(),
-    )
+    (execute(mirror, "UPDATE location SET contact_id = substr(contact, 5, 1)"), mirror.reconcile_with_database())
     trigger = "BEFORE INSERT ON location BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge {trigger}")
     put(mirror, *(changed_at(n, phone(name)) for n, name in enumerate(names, 1)))

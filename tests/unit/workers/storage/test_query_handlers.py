@@ -51,11 +51,7 @@ from workers.storage.database import Database, SqlStatementRejected, Unsupported
 from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import StorageQueryHandler, encode_result_messages
 from workers.storage.setup import create_tables
-from workers.storage.subscriber_preload import (
-    LOOKUP_COUNT_TRIGGERING_PRELOAD,
-    ROWS_PER_PAGE,
-    SubscriberPreloader,
-)
+from workers.storage.subscriber_preload import LOOKUP_COUNT_TRIGGERING_PRELOAD, ROWS_PER_PAGE, SubscriberPreloader
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import build_query_cache
 
@@ -101,20 +97,16 @@ def handler(context: ChildProcessContext, tmp_path: Path) -> RecordingHandler:
     with closing(sqlite3.connect(file)) as database, database:
         database.executemany(
             "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)",
-            [(f"u{n}", "example.com", f"hash {n}") for n in range(9)]
-            + [("u1", "example.net", "another")],
+            [(f"u{n}", "example.com", f"hash {n}") for n in range(9)] + [("u1", "example.net", "another")],
         )
-    recording = RecordingHandler(
-        context, OneDatabase(Database(make_url(f"sqlite:///{file}"), context.log))
-    )  # type: ignore[arg-type]
+    recording = RecordingHandler(context, OneDatabase(Database(make_url(f"sqlite:///{file}"), context.log)))  # type: ignore[arg-type]
     recording.results = {}
     return recording
 
 
 def subscriber_queries(*users: tuple[bytes, bytes | None]) -> list[StorageQuery]:
     return [
-        StorageQuery(QueryKind.SUBSCRIBER, 0, number, [user, domain])
-        for number, (user, domain) in enumerate(users)
+        StorageQuery(QueryKind.SUBSCRIBER, 0, number, [user, domain]) for number, (user, domain) in enumerate(users)
     ]
 
 
@@ -129,11 +121,7 @@ def test_missing_table_is_logged_once(handler, lines):
         for table in ("address", "subscriber", "dialplan"):
             connection.exec_driver_sql(f"DROP TABLE {table}")
     for number in range(6):
-        kind = (
-            QueryKind.READ_ADDRESS_TABLE,
-            QueryKind.READ_STORED_HA1_ALGORITHMS,
-            QueryKind.DIALPLAN,
-        )[number % 3]
+        kind = (QueryKind.READ_ADDRESS_TABLE, QueryKind.READ_STORED_HA1_ALGORITHMS, QueryKind.DIALPLAN)[number % 3]
         handler.handle_query(StorageQuery(kind, 0, number, []))
     answered = [QueryStatus.FAILED, QueryStatus.ANSWERED, QueryStatus.ANSWERED]
     assert [handler.results[number][0] for number in range(6)] == 2 * answered
@@ -151,18 +139,12 @@ def test_missing_table_is_logged_once(handler, lines):
     handler.handle_query(StorageQuery(QueryKind.READ_ADDRESS_TABLE, 0, 20, []))
     handler.database_set.bad = "[]"
     handler.handle_query(StorageQuery(QueryKind.READ_ADDRESS_TABLE, 0, 21, []))
-    assert sum("kind=ADDRESSES" in line for line in lines) == 2, (
-        "logged again for a different error"
-    )
+    assert sum("kind=ADDRESSES" in line for line in lines) == 2, "logged again for a different error"
 
 
-@pytest.mark.parametrize(
-    "domain", [b"example_com", b"exam%", b"e/xample.com", b"example.co", b"", b"\xff"]
-)
+@pytest.mark.parametrize("domain", [b"example_com", b"exam%", b"e/xample.com", b"example.co", b"", b"\xff"])
 def test_domain_is_matched_exactly_without_wildcards(handler, domain):
-    handler.handle_subscriber_batch(
-        subscriber_queries((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com"))
-    )
+    handler.handle_subscriber_batch(subscriber_queries((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com")))
     handler.handle_query(StorageQuery(QueryKind.SUBSCRIBER, 0, 3, [b"u1", domain]))
     assert [hashes(handler, number) for number in range(4)] == [[], [], [b"hash 3"], []]
 
@@ -212,9 +194,7 @@ def test_row_fields_are_returned_in_column_order(handler, kind, table, query_fie
 def test_dialplan_rules_are_returned_in_insertion_order(handler):
     with handler.database_set.database.engine.begin() as connection:
         columns = "dpid, pr, match_op, match_exp"
-        connection.exec_driver_sql(
-            f"INSERT INTO dialplan ({columns}) VALUES (2,2,0,''), (1,1,0,'')"
-        )
+        connection.exec_driver_sql(f"INSERT INTO dialplan ({columns}) VALUES (2,2,0,''), (1,1,0,'')")
     handler.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 0, []))
     assert [row[0] for row in handler.results[0][1]] == [b"2", b"1"]
 
@@ -222,9 +202,7 @@ def test_dialplan_rules_are_returned_in_insertion_order(handler):
 def test_sha_digest_is_offered_only_if_some_user_has_such_a_hash(handler):
     for number, column in enumerate(("password", "ha1_sha256", "ha1_sha512t256")):
         with handler.database_set.database.engine.begin() as connection:
-            connection.exec_driver_sql(
-                f"UPDATE subscriber SET {column} = 'x' WHERE username = 'u3'"
-            )
+            connection.exec_driver_sql(f"UPDATE subscriber SET {column} = 'x' WHERE username = 'u3'")
         handler.handle_query(StorageQuery(QueryKind.READ_STORED_HA1_ALGORITHMS, 0, number, []))
     flags = [handler.results[number][1][0] for number in range(3)]
     assert flags == [[b"False", b"False"], [b"True", b"False"], [b"True", b"True"]]
@@ -254,9 +232,7 @@ def test_one_query_for_each_domain(handler):
 )
 def test_bad_username_in_batch_affects_only_that_user(handler, error, status):
     handler.database_set.bad, handler.database_set.error = "mushroom", error
-    handler.handle_subscriber_batch(
-        subscriber_queries((b"u3", b"example.com"), (b"mushroom", b"example.com"))
-    )
+    handler.handle_subscriber_batch(subscriber_queries((b"u3", b"example.com"), (b"mushroom", b"example.com")))
     assert hashes(handler, 0) == [b"hash 3"]
     assert handler.results[1] == (status, [])
 
@@ -291,16 +267,12 @@ def test_worker_waits_until_storage_can_answer_queries(context, text, waits, mon
     if text:
         context.tables.storage_status.write(text)
     clock = itertools.count()  # one second passes with each reading
-    monkeypatch.setattr(
-        "workers.runtime.storage_client.time", SimpleNamespace(monotonic=clock.__next__)
-    )
+    monkeypatch.setattr("workers.runtime.storage_client.time", SimpleNamespace(monotonic=clock.__next__))
     wait_for_storage_ready(context, 3)
     assert (next(clock) > 3) == waits
     if text:  # a worker that has bindings can serve while the rows are loaded
         contact = {"contact": "sip:a@192.0.2.7", "expires": 60}
-        CommandRegistry(context).call(
-            "ul_add", {"table_name": "location", "aor": "alice", **contact}
-        )
+        CommandRegistry(context).call("ul_add", {"table_name": "location", "aor": "alice", **contact})
         started_at = time.monotonic()
         wait_for_storage_ready(context, 5.0)
         assert time.monotonic() - started_at < 5
@@ -354,16 +326,10 @@ def test_query_is_retried_when_queue_is_full(context, world):
     ring.pop_batch(100_000)
     world.wait(0.2)
     (storage_query,) = [decode_storage_query(data) for *_, data in ring.pop_batch(10)]
-    assert (storage_query.kind, storage_query.sender_worker, storage_query.query_id) == (
-        QueryKind.DOMAINS,
-        3,
-        1,
-    )
+    assert (storage_query.kind, storage_query.sender_worker, storage_query.query_id) == (QueryKind.DOMAINS, 3, 1)
     client.on_result_part(b"\1")
     assert not first.is_done, "a malformed result is ignored"
-    client.on_result_part(
-        encode_query_result_chunk(QueryResultPart(1, QueryStatus.FAILED, False, []))
-    )
+    client.on_result_part(encode_query_result_chunk(QueryResultPart(1, QueryStatus.FAILED, False, [])))
     assert first.result == StorageResult(QueryStatus.FAILED, [])
     fill(ring)
     client.query(QueryKind.DOMAINS, [], second)
@@ -393,9 +359,7 @@ def test_late_result_is_delivered_but_query_eventually_discarded(context, world,
         client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], pending)
     world.wait(1.2)
     assert late.results == never.results == [TIMED_OUT]
-    client.on_result_part(
-        encode_query_result_chunk(QueryResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]]))
-    )
+    client.on_result_part(encode_query_result_chunk(QueryResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]])))
     assert late.results == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
     assert list(client.in_flight_queries) == [2]
     world.wait(LATE_QUERY_RESULT_WAIT_S)
@@ -406,9 +370,7 @@ def test_late_result_is_delivered_but_query_eventually_discarded(context, world,
     assert list(client.in_flight_queries) == [3, 4], "the next query evicts the oldest"
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], AsyncOperation())
     assert list(client.in_flight_queries) == [4, 5]
-    while world.worker.pending_policy_operations.try_add_with_timeout(
-        AsyncOperation(), 60.0, world.worker.now
-    ):
+    while world.worker.pending_policy_operations.try_add_with_timeout(AsyncOperation(), 60.0, world.worker.now):
         refused = AsyncOperation()
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
     assert (refused.result, list(client.in_flight_queries)) == (TIMED_OUT, [4, 5])
@@ -418,24 +380,18 @@ def test_query_with_longer_timeout_is_answered_later(context, world):
     """This also holds when the query numbers wrap around."""
     client = StorageClient(context, world.worker, first=0xFFFF_FFFE)
     patient, normal = RecordingPending(), RecordingPending()
-    client.query(
-        QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_QUERY_RESULT_WAIT_S
-    )
+    client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_QUERY_RESULT_WAIT_S)
     client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], normal)
     assert list(client.in_flight_queries) == [0xFFFF_FFFF, 0]
     world.wait(LATE_QUERY_RESULT_WAIT_S + 1)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], AsyncOperation())
     assert (patient.results, normal.results) == ([], [TIMED_OUT])
     client.on_result_part(
-        encode_query_result_chunk(
-            QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]])
-        )
+        encode_query_result_chunk(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
     )
     assert patient.results == [], "more result parts follow"
     client.on_result_part(
-        encode_query_result_chunk(
-            QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]])
-        )
+        encode_query_result_chunk(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]]))
     )
     assert patient.results == [StorageResult(QueryStatus.ANSWERED, [[b"row"], [b"last"]])]
 
@@ -476,9 +432,7 @@ USERS = ROWS_PER_PAGE + 1
         ({"cache": USERS}, RESULT_PENDING),  # the cache must hold other entries as well
     ],
 )
-def test_query_burst_preloads_all_subscribers_if_realms_are_known(
-    context, log, tmp_path, auth, state
-):
+def test_query_burst_preloads_all_subscribers_if_realms_are_known(context, log, tmp_path, auth, state):
     url, last = f"sqlite:///{tmp_path}/crowd.db", ("alice", "Example.com", "secret", "0" * 32)
     create_tables(url)
     with closing(sqlite3.connect(tmp_path / "crowd.db")) as plain, plain:
@@ -488,9 +442,7 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     (directory := tmp_path / "own").mkdir()
     node = context.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
     settings = {"enabled": True, "cache": 2 * USERS, "cache_ttl": 100, **auth}
-    context.config = Config.model_validate(
-        {"node": node, "storage": {"urls": [url]}, "auth": settings}
-    )
+    context.config = Config.model_validate({"node": node, "storage": {"urls": [url]}, "auth": settings})
     context.tables = open_shared_tables(context.config, log)
     databases, now = DatabaseSet(context), int(time.time())
     groups, preloads = SubscriberPreloader(context, databases), []
@@ -507,9 +459,7 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     assert preloads == [is_read, False, is_read], "no second preload soon after a successful one"
     realm = {"use_domain": True, "calculate_ha1": context.config.auth.calculate_ha1}
     query = SubscriberQuery(b"alice", b"example.com", **realm)
-    entry = build_query_cache(context.config.auth, context.tables.access_control_tables).get_result(
-        query.cache_key
-    )
+    entry = build_query_cache(context.config.auth, context.tables.access_control_tables).get_result(query.cache_key)
     record = query.encode_result_rows([[*(value.encode() for value in last), b"", b""]])
     assert (entry.lookup_status, entry.encoded_rows) == (state, record if is_read else b"")
     if is_read:
@@ -517,10 +467,7 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         # only entries about to expire are fetched again
         for later, fetched in ((74, now), (75, now + 75)):
             groups.last_row_id = ROWS_PER_PAGE
-            assert (
-                groups.preload_next_batch(now + later),
-                cache.get_result(query.cache_key).result_received_at,
-            ) == (
+            assert (groups.preload_next_batch(now + later), cache.get_result(query.cache_key).result_received_at) == (
                 False,
                 fetched,
             )

@@ -49,11 +49,7 @@ from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_FULL_FLUSH, RowC
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import add_user
 from workers.system.clocks import wall_ms
-from workers.tables.users import (
-    ADDRESS_CACHED_TABLE_ID,
-    DIALPLAN_CACHED_TABLE_ID,
-    DOMAIN_CACHED_TABLE_ID,
-)
+from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 
 TABLES = ("subscriber", "domain")
 
@@ -61,9 +57,7 @@ TABLES = ("subscriber", "domain")
 class Side:
     """One node's row replication thread, stepped and connected by the test."""
 
-    def __init__(
-        self, context: ChildProcessContext, directory: Path, number: int, *tables: str
-    ) -> None:
+    def __init__(self, context: ChildProcessContext, directory: Path, number: int, *tables: str) -> None:
         self.number, self.url = number, f"sqlite:///{directory}/{number}.db"
         if not (file := directory / f"{number}.db").exists():
             file.write_bytes(empty_database())
@@ -74,9 +68,7 @@ class Side:
         self.inbox: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self.sent: list[Any] = []
         self.changes: list[Any] = []
-        self.thread = ProvisioningSyncThread(
-            context, tables or TABLES, self.inbox, self.sent.append
-        )
+        self.thread = ProvisioningSyncThread(context, tables or TABLES, self.inbox, self.sent.append)
         self.thread._row_replication_state.load_replication_state(wall_ms())
 
     def step(self, other: Side) -> None:
@@ -106,9 +98,7 @@ def test_rows_written_on_one_node_are_reported_on_both(context, tmp_path, lines)
     exchange(one, other)
     for side in (one, other):
         side.changes[0]["domain"].sort()
-        assert side.changes == [
-            {"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}
-        ]
+        assert side.changes == [{"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}]
     assert (
         Side(context, tmp_path, 1).thread._row_replication_state.record_index.overall_checksum
         == one.thread._row_replication_state.record_index.overall_checksum
@@ -122,9 +112,9 @@ def test_rows_written_on_one_node_are_reported_on_both(context, tmp_path, lines)
         (line,) = (line for line in lines if event in line)
         assert {"subscriber=1", "domain=2"} <= {*line.split()}
     fewer = Side(context, tmp_path, 1, "domain")
-    assert [*fewer.thread._row_replication_state.record_index.record_states_by_table] == [
-        "domain"
-    ], "the other tables are no longer replicated"
+    assert [*fewer.thread._row_replication_state.record_index.record_states_by_table] == ["domain"], (
+        "the other tables are no longer replicated"
+    )
 
 
 def test_node_announces_checksum_right_after_applying_rows(context, tmp_path, monkeypatch):
@@ -132,14 +122,11 @@ def test_node_announces_checksum_right_after_applying_rows(context, tmp_path, mo
     one, other = Side(context, tmp_path, 1), Side(context, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
     reported, put = [], one.inbox.put
-    one.inbox = SimpleNamespace(
-        empty=one.inbox.empty, put=lambda m: (reported.append(m[1]), put(m))
-    )
+    one.inbox = SimpleNamespace(empty=one.inbox.empty, put=lambda m: (reported.append(m[1]), put(m)))
     exchange(one, other)
     assert (
         encode_checksum_announcement(
-            one.thread._table_names_hash,
-            one.thread._row_replication_state.record_index.overall_checksum,
+            one.thread._table_names_hash, one.thread._row_replication_state.record_index.overall_checksum
         )
         in reported
     )
@@ -170,9 +157,7 @@ def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(context, 
     mismatched.thread._next_data_hash_broadcast_at = 0.0
     exchange(one, mismatched)
     assert one.changes == []
-    assert sum("node replicates different tables" in line for line in lines) == 2, (
-        "each node logs it once"
-    )
+    assert sum("node replicates different tables" in line for line in lines) == 2, "each node logs it once"
     same = Side(context, tmp_path, 2)
     exchange(one, same)
     assert one.changes == [{"subscriber": [["alice", "example.com"]]}]
@@ -189,8 +174,7 @@ def test_timing_of_checksum_announcements_and_requests(context, tmp_path, monkey
         for n in (side.thread._row_replication_state.record_index.overall_checksum, 5, 6)
     )
     part, last = (
-        encode_database_sync_response(mark, DatabaseSyncResponse({}, [], next_bucket))
-        for next_bucket in (77, 0)
+        encode_database_sync_response(mark, DatabaseSyncResponse({}, [], next_bucket)) for next_bucket in (77, 0)
     )
     for second, received, announces, requests in (
         (100.0, same, True, []),
@@ -233,9 +217,7 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(context, tmp_path, m
         return 2, b"?"
 
     thread._peer_message_queue, durations = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
-    thread._row_replication_state.scan_for_changes = lambda _: clock.append(
-        clock[-1] + next(durations)
-    )
+    thread._row_replication_state.scan_for_changes = lambda _: clock.append(clock[-1] + next(durations))
     for _ in range(6):
         thread._run_iteration()
     thread._pause(5.0)
@@ -244,9 +226,7 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(context, tmp_path, m
 
 def test_thread_survives_database_errors(context, tmp_path, lines):
     thread, done = Side(context, tmp_path, 1).thread, []
-    errors = iter(
-        (DatabaseUnavailable(), None, SqlStatementRejected("no"), KeyError(7), SystemExit())
-    )
+    errors = iter((DatabaseUnavailable(), None, SqlStatementRejected("no"), KeyError(7), SystemExit()))
 
     def step(name: str) -> None:
         done.append(name)
@@ -266,18 +246,10 @@ def test_thread_survives_database_errors(context, tmp_path, lines):
 
 
 def test_messages_pass_between_thread_and_process(context):
-    changes, context.clusterer_mailbox, eventfd = (
-        [],
-        IpcMailbox.open(4_096),
-        os.eventfd(0, os.EFD_NONBLOCK),
-    )
-    between = ProvisioningReplicator(
-        context, SimpleNamespace(on_rows_changed=changes.append), eventfd
-    )
+    changes, context.clusterer_mailbox, eventfd = ([], IpcMailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK))
+    between = ProvisioningReplicator(context, SimpleNamespace(on_rows_changed=changes.append), eventfd)
     for _ in range(MAX_QUEUED_PEER_MESSAGES + 1):
-        between.on_peer_message(
-            StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 258, [b"heard"])
-        )
+        between.on_peer_message(StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 258, [b"heard"]))
     assert (between._peer_message_queue.qsize(), between._peer_message_queue.get()) == (
         MAX_QUEUED_PEER_MESSAGES,
         (258, b"heard"),
@@ -285,9 +257,7 @@ def test_messages_pass_between_thread_and_process(context):
     between._post_to_main_loop({"domain": [["a"]]}), between._post_to_main_loop((258, b"said"))
     between.process_sync_thread_output()
     assert (changes, os.eventfd_read(eventfd)) == ([{"domain": [["a"]]}], 2)
-    assert context.clusterer_mailbox.pop_messages(9) == [
-        bytes((InternalMessage.PROVISIONED_ROWS, 2, 1)) + b"said"
-    ]
+    assert context.clusterer_mailbox.pop_messages(9) == [bytes((InternalMessage.PROVISIONED_ROWS, 2, 1)) + b"said"]
     os.close(eventfd)
 
 
@@ -296,10 +266,7 @@ def test_cluster_node_starts_row_replication_thread(context, monkeypatch):
 
     def work(self):
         seen.put(
-            (
-                [*self._row_replication_state.record_index.record_states_by_table],
-                threading.current_thread().daemon,
-            )
+            ([*self._row_replication_state.record_index.record_states_by_table], threading.current_thread().daemon)
         )
 
     monkeypatch.setattr(ProvisioningSyncThread, "run", work)
@@ -324,9 +291,7 @@ def test_changed_row_is_updated_in_place_on_peer(context, tmp_path):
     exchange(one, other)
     for side, attrs, now in ((one, "x=1", 9), (other, "x=2", 1)):
         in_database(side, f"UPDATE domain SET attrs = '{attrs}'")
-        side.thread._row_replication_state.scan_for_changes(
-            now
-        )  # the later change wins despite a slow clock
+        side.thread._row_replication_state.scan_for_changes(now)  # the later change wins despite a slow clock
         side.thread._next_data_hash_broadcast_at = 0.0
         exchange(one, other)
         for each, number in ((one, 1), (other, 7)):
@@ -357,14 +322,9 @@ def test_unshareable_rows_do_not_block_others(context, tmp_path, lines):
     (applied,) = (change["domain"] for change in other.changes if "domain" in change)
     assert sorted(applied) == [["a.example"], ["z.example"]]
     in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), scan(one)
-    assert pull(one, other) == {"domain": [["a.example"]]}, (
-        "only one of the two deletions is replicated"
-    )
+    assert pull(one, other) == {"domain": [["a.example"]]}, "only one of the two deletions is replicated"
     in_database(one, "DROP TABLE domain"), scan(one)
-    assert (
-        one.thread._row_replication_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT).records
-        == []
-    )
+    assert one.thread._row_replication_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT).records == []
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(context, tmp_path, monkeypatch):
@@ -414,9 +374,7 @@ def test_changed_rows_trigger_reload_in_their_readers(context):
     readers.on_rows_changed({"dialplan": [["1"]]})
     messages = [data for *_, data in context.tables.inbox(1).pop_batch(9)]
     lists = (DOMAIN_CACHED_TABLE_ID, ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID)
-    assert sorted(messages) == [
-        bytes((InternalMessage.RELOAD_CACHED_TABLE, number)) for number in lists
-    ]
+    assert sorted(messages) == [bytes((InternalMessage.RELOAD_CACHED_TABLE, number)) for number in lists]
     assert not reloads
     context.config = with_setting(context.config, "media", "table", "rtpengine")
     for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
@@ -431,14 +389,8 @@ def test_changed_rows_trigger_reload_in_their_readers(context):
 @pytest.mark.parametrize(
     ("more", "is_kept"),
     [
-        (
-            {"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_FULL_FLUSH - 2)},
-            True,
-        ),
-        (
-            {"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_FULL_FLUSH - 1)},
-            False,
-        ),
+        ({"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_FULL_FLUSH - 2)}, True),
+        ({"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_FULL_FLUSH - 1)}, False),
         ({"subscriber": [["7"]]}, False),  # a table with other unique columns, or none
         ({"dbaliases": [["7"]]}, False),
     ],
@@ -446,26 +398,18 @@ def test_changed_rows_trigger_reload_in_their_readers(context):
 def test_changed_subscriber_row_invalidates_cache(context, more, is_kept):
     now = int(time.time())
     user_cache = get_subscriber_cache(context, context.tables.access_control_tables)
-    keys = [
-        subscriber_cache_keys(context.config, user, "example.com")[0] for user in ("alice", "bob")
-    ]
+    keys = [subscriber_cache_keys(context.config, user, "example.com")[0] for user in ("alice", "bob")]
     for key in keys:
         user_cache.store_result(key, RESULT_FOUND, b"", now)
     changes = {"subscriber": [["dave", "example.com"], ["alice", "example.com"]]} | more
     readers = RowCacheInvalidator(context, SimpleNamespace(on_reload_requested=lambda _: None))  # type: ignore[arg-type]
     readers.on_rows_changed(changes | {"dispatcher": [["1"]]})
-    assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [
-        False,
-        is_kept,
-    ]
+    assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [False, is_kept]
 
 
 @pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuery), ("uri", AllowedUrisQuery)])
 def test_changed_alias_or_uri_row_invalidates_cache(context, table, kind):
-    now, user_cache = (
-        int(time.time()),
-        get_subscriber_cache(context, context.tables.access_control_tables),
-    )
+    now, user_cache = (int(time.time()), get_subscriber_cache(context, context.tables.access_control_tables))
     keys = [kind(user, b"example.com").cache_key for user in (b"Alice", b"bob")]
     for key in keys:
         user_cache.store_result(key, RESULT_FOUND, b"", now)
@@ -494,12 +438,7 @@ def test_mass_deletion_is_replicated_only_after_a_delay(context, tmp_path, lines
                 in_database(side, f"INSERT INTO domain (id, domain, attrs) VALUES {rows}")
         before = count, content
         assert (
-            len(
-                side.thread._row_replication_state.scan_for_changes(now + second * 1_000).get(
-                    "domain", ()
-                )
-            )
-            == reported
+            len(side.thread._row_replication_state.scan_for_changes(now + second * 1_000).get("domain", ())) == reported
         ), second
     assert sum("many rows are gone table=domain rows=" in line for line in lines) == waits
     assert not any("rows=0" in line for line in lines)
@@ -551,11 +490,7 @@ def test_immediate_undo_of_replicated_change_is_replicated_back(context, tmp_pat
     in_database(one, first), scan(one), scan(other), pull(one, other), scan(other)
     for change, undoing, keys in (
         ("UPDATE domain SET attrs = 'new'", "UPDATE domain SET attrs = 'old'", "a"),
-        (
-            "INSERT INTO domain (domain) VALUES ('b'), ('c')",
-            "DELETE FROM domain WHERE id > 1",
-            "bc",
-        ),
+        ("INSERT INTO domain (domain) VALUES ('b'), ('c')", "DELETE FROM domain WHERE id > 1", "bc"),
         ("DELETE FROM domain", first, "a"),
     ):
         assert scan(other) == scan(one) == {}
@@ -566,10 +501,7 @@ def test_immediate_undo_of_replicated_change_is_replicated_back(context, tmp_pat
 
 @pytest.mark.usefixtures("by_checksums")
 def test_write_during_scan_and_later_undo_are_both_detected(context, tmp_path, monkeypatch):
-    side, traces = (
-        Side(context, tmp_path, 1, "domain"),
-        provisioning_state._read_database_change_token,
-    )
+    side, traces = (Side(context, tmp_path, 1, "domain"), provisioning_state._read_database_change_token)
 
     def come_between(*arguments: Any) -> Any:
         monkeypatch.setattr(provisioning_state, "_read_database_change_token", traces)
@@ -594,20 +526,14 @@ def test_each_response_fits_message_size_limit(context, tmp_path, monkeypatch, r
         in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {values}")
     scan(side)
     if not letters:
-        rows._record_local_changes(
-            "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
-        )
-    full = {
-        record_bucket_index(number) for number in rows.record_index.record_states_by_table["domain"]
-    }
+        rows._record_local_changes("domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms())
+    full = {record_bucket_index(number) for number in rows.record_index.record_states_by_table["domain"]}
     peer_checksums = [int(bucket in full) for bucket in range(SYNC_BUCKET_COUNT)]
     responses = [rows.build_sync_response(0, peer_checksums)]
     while responses[-1].next_bucket_index:
         responses.append(rows.build_sync_response(responses[-1].next_bucket_index, peer_checksums))
     assert max(len(encode_database_sync_response(0, response)) for response in responses) < 3_000
-    assert sorted(record.key for response in responses for record in response.records) == sorted(
-        keys
-    )
+    assert sorted(record.key for response in responses for record in response.records) == sorted(keys)
 
 
 def test_responses_cover_all_tables_bucket_by_bucket(context, tmp_path, monkeypatch):
@@ -690,10 +616,7 @@ def test_table_is_logged_each_time_it_becomes_unshareable(context, tmp_path, lin
         in_database(side, "DROP TABLE dr_groups")
         if columns:
             in_database(side, f"CREATE TABLE dr_groups ({columns})")
-        (
-            scan(side),
-            reported.append(sum("row not replicated table=dr_groups" in line for line in lines)),
-        )
+        (scan(side), reported.append(sum("row not replicated table=dr_groups" in line for line in lines)))
     assert reported == [1, 1, 1, 2, 2, 3]
 
 
@@ -724,12 +647,7 @@ def test_conflicting_rows_converge_on_one_winner(context, tmp_path):
             scan(side, now_ms)
         pull(*sides), pull(*sides[::-1])
         assert [scan(side) for side in sides] == [{}, {}]
-        assert (
-            len(
-                {side.thread._row_replication_state.record_index.overall_checksum for side in sides}
-            )
-            == 1
-        )
+        assert len({side.thread._row_replication_state.record_index.overall_checksum for side in sides}) == 1
         one, other = (in_database(side, "SELECT attrs FROM domain") for side in sides)
         assert one == other
         return one[0][0] if one else ""
@@ -769,17 +687,10 @@ def test_tables_are_scanned_only_when_they_may_have_changed(context, tmp_path, m
     side = Side(context, tmp_path, 1, "domain")
     rows = side.thread._row_replication_state
     for name in "ab":  # a new connection restarts the change counter
-        (
-            rows.read_only_database.drop_connection(),
-            scan(side),
-            rows.read_only_database.drop_connection(),
-        )
+        (rows.read_only_database.drop_connection(), scan(side), rows.read_only_database.drop_connection())
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
         with monkeypatch.context() as patched, pytest.raises(DatabaseUnavailable):
-            (
-                patched.setattr(rows.writable_database, "run_in_transaction", raise_unavailable),
-                scan(side),
-            )
+            (patched.setattr(rows.writable_database, "run_in_transaction", raise_unavailable), scan(side))
         assert scan(side) == {"domain": [[name]]}
     with monkeypatch.context() as patched:
         patched.setattr(ReplicatedSqlTable, "_checksum_row_range", raise_unavailable)

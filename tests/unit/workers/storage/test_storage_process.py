@@ -38,11 +38,7 @@ from proxy.registrar.row_differences import compute_contact_ids_for_bindings
 from proxy.registrar.rows import LocationRow
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.table_ids import (
-    CHANGE_LOG_READER_ID_FOR_STORAGE,
-    DIALOGS_TABLE_ID,
-    LOCATION_TABLE_ID,
-)
+from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE, DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.shm.table_integrity import read_clean_shutdown_marker
 from proxy.sip.address import Address
 from proxy.storage import schema
@@ -109,9 +105,7 @@ class Storage:
         self.context, self.now = context, 100.0
         context.eventfds_of_change_readers = [-1] * 8
         self.begin()
-        self.editor = LocationEditor(
-            context.tables.location, build_registrar_rules(context), HybridClock()
-        )
+        self.editor = LocationEditor(context.tables.location, build_registrar_rules(context), HybridClock())
 
     def begin(self) -> None:
         self.process = StorageProcess(self.context)
@@ -173,14 +167,10 @@ class Storage:
                 raise DBAPIError("", {}, Exception(code, "words"))
 
         pieces = [piece]
-        event.listen(
-            self.process.database_set.databases[0].engine, "before_cursor_execute", fail_matching
-        )
+        event.listen(self.process.database_set.databases[0].engine, "before_cursor_execute", fail_matching)
         return pieces
 
-    def users(
-        self, table: str = "location", column: str = "username", database: int = 0
-    ) -> set[Any]:
+    def users(self, table: str = "location", column: str = "username", database: int = 0) -> set[Any]:
         """Return the values of a column, or an empty set if the table does not exist."""
         if not self.execute("SELECT 1 FROM sqlite_master WHERE name = ?", table, database=database):
             return set()
@@ -197,11 +187,7 @@ class Storage:
         assert self.context.tables.storage_query_inbox.push(0, b"", 0, query)
         self.advance()
         messages = [data for *_, data in self.context.tables.inbox(0).pop_batch(9)]
-        return [
-            decode_query_result_chunk(data[1:])
-            for data in messages
-            if data[0] == InternalMessage.STORAGE_RESULT
-        ]
+        return [decode_query_result_chunk(data[1:]) for data in messages if data[0] == InternalMessage.STORAGE_RESULT]
 
     @property
     def status(self) -> dict[str, Any]:
@@ -255,13 +241,7 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     ring, stores, seen = storage.context.tables.change_ring, storage.process.database_set, []
 
     def record(event: object) -> None:
-        seen.append(
-            (
-                event,
-                ring.position_processed_by_reader(CHANGE_LOG_READER_ID_FOR_STORAGE)
-                == ring.head_position,
-            )
-        )
+        seen.append((event, ring.position_processed_by_reader(CHANGE_LOG_READER_ID_FOR_STORAGE) == ring.head_position))
 
     def flush(table_id: int) -> bool:
         record(table_id)
@@ -269,16 +249,10 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
 
     monkeypatch.setattr(stores, "flush", flush)
     monkeypatch.setattr(
-        storage.process.log_of_writes_rejected_by_db,
-        "publish_rejected_writes",
-        lambda _, at: record(("refused", at)),
+        storage.process.log_of_writes_rejected_by_db, "publish_rejected_writes", lambda _, at: record(("refused", at))
     )
     assert storage.play() == [{"alice"}, set()]
-    assert seen == [
-        (LOCATION_TABLE_ID, False),
-        (("refused", ring.head_position), False),
-        (DIALOGS_TABLE_ID, True),
-    ]
+    assert seen == [(LOCATION_TABLE_ID, False), (("refused", ring.head_position), False), (DIALOGS_TABLE_ID, True)]
     messages = storage.context.tables.inbox(0).pop_batch(9)
     assert messages[-1][-1][0] == InternalMessage.DATABASE_WRITES_COMMITTED
 
@@ -302,21 +276,13 @@ def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage
     storage.call(2), storage.advance(1)
     assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
     stores.mirrored_tables[1].database_rescan_iterator = iter([True])
-    assert [
-        stores.continue_rescan_of_recovered_databases(),
-        stores.continue_rescan_of_recovered_databases(),
-    ] == [
+    assert [stores.continue_rescan_of_recovered_databases(), stores.continue_rescan_of_recovered_databases()] == [
         True,
         False,
     ]
     tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
-    assert [
-        read_clean_shutdown_marker(table)[0] > 0 for table in (tables.location, tables.dialogs)
-    ] == [
-        False,
-        True,
-    ]
+    assert [read_clean_shutdown_marker(table)[0] > 0 for table in (tables.location, tables.dialogs)] == [False, True]
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -334,26 +300,17 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     ) == has_phones
     assert [*store.server.primary.documents] == [b"a@example.com"] * has_phones
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
-    assert (storage.users(database=1), storage.process.database_set.has_active_databases) == (
-        set(),
-        False,
-    )
+    assert (storage.users(database=1), storage.process.database_set.has_active_databases) == (set(), False)
     assert storage.status["loaded"], "workers do not wait any longer to start"
     listed = [(database["in_use"], database["pending"]) for database in storage.status["databases"]]
     assert listed == [(has_phones, 0), (not has_phones, 0)]
     storage.put(opensips_row(2, 5060), database=1), storage.query(QueryKind.SYNC_DIALOGS)
     assert context.tables.dialogs.count == 1 + (not has_phones)
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
-    assert storage.process.idle_sleep_s == 0.1, (
-        "short, so that registrations at other servers are seen quickly"
-    )
-    assert (
-        context.tables.process_table.counter_total(counter_ids.REDIS_TOTAL_QUERIES) > 0
-    ) == has_phones
+    assert storage.process.idle_sleep_s == 0.1, "short, so that registrations at other servers are seen quickly"
+    assert (context.tables.process_table.counter_total(counter_ids.REDIS_TOTAL_QUERIES) > 0) == has_phones
     storage.process.database_set.databases.clear()
-    assert storage.process.database_set.fetch_rows(text("SELECT 1")) == [], (
-        "without an SQL database there are no rows"
-    )
+    assert storage.process.database_set.fetch_rows(text("SELECT 1")) == [], "without an SQL database there are no rows"
 
 
 @pytest.mark.parametrize("settings", [{"mode": WRITE_BACK, "interval_seconds": 4}])
@@ -361,11 +318,7 @@ def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
     storage.play()
     storage.register("alice")
     assert storage.play(3.9)[0] == set()
-    assert [status["pending"] for status in (storage.status, *storage.status["databases"])] == [
-        1,
-        1,
-        0,
-    ]
+    assert [status["pending"] for status in (storage.status, *storage.status["databases"])] == [1, 1, 0]
     assert not storage.status["databases"][0]["current"]
     assert storage.play(0.2)[0] == {"alice"}
     storage.register("bob")
@@ -381,11 +334,7 @@ def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
 
 @pytest.mark.parametrize(
     ("settings", "second"),
-    [
-        ({"policy": "failover"}, set()),
-        ({"policy": "parallel"}, {"a"}),
-        ({"policy": "round-robin"}, set()),
-    ],
+    [({"policy": "failover"}, set()), ({"policy": "parallel"}, {"a"}), ({"policy": "round-robin"}, set())],
 )
 def test_reconnected_database_receives_missed_writes(storage, settings, second):
     def in_use() -> list[bool]:
@@ -396,12 +345,8 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     storage.register("a")
     assert storage.play(1) == [{"a"}, second]
     assert in_use() == [True, bool(second)]
-    forgotten_before = persisted_deletions_watermark(
-        storage.context.tables.storage_status.read(), LOCATION_TABLE_ID
-    )
-    has_all = forgotten_before >= unix_time_to_record_version(
-        started_at - MAX_CHANGE_QUEUEING_DELAY_S
-    )
+    forgotten_before = persisted_deletions_watermark(storage.context.tables.storage_status.read(), LOCATION_TABLE_ID)
+    has_all = forgotten_before >= unix_time_to_record_version(started_at - MAX_CHANGE_QUEUEING_DELAY_S)
     assert has_all == bool(second), "an inactive database may still have the removed rows"
     storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0)
     storage.play(1)
@@ -417,15 +362,10 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     stores, database_list = storage.process.database_set, text("PRAGMA database_list")
     read = {str(stores.fetch_rows(database_list)) for _ in range(4)}
     assert len(read) == (2 if settings["policy"] == "round-robin" else 1)
-    written = {
-        str(stores.run_in_transaction(lambda each: each.execute(database_list).all()))
-        for _ in range(4)
-    }
+    written = {str(stores.run_in_transaction(lambda each: each.execute(database_list).all())) for _ in range(4)}
     assert len(written) == 1
     stores.databases[1].breaker.is_enabled = False
-    assert {str(stores.fetch_rows(database_list)) for _ in range(2)} == written, (
-        "whichever database's turn it is"
-    )
+    assert {str(stores.fetch_rows(database_list)) for _ in range(2)} == written, "whichever database's turn it is"
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -460,11 +400,7 @@ def test_restored_stale_rows_are_replaced_by_newer_state(storage):
     storage.register("a"), storage.play(1)
     for table in ("location", "dialog"):
         storage.execute(f"CREATE TABLE old_{table} AS SELECT * FROM {table}")
-    (
-        storage.register("a"),
-        tracker.match_dialog(in_dialog_request(b"BYE", 2)).on_bye_response(2, 200),
-        storage.play(1),
-    )
+    (storage.register("a"), tracker.match_dialog(in_dialog_request(b"BYE", 2)).on_bye_response(2, 200), storage.play(1))
     latest = storage.users(column="kv_store")
     storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0)
     for table in ("location", "dialog"):
@@ -560,17 +496,12 @@ def test_change_ring_overrun_triggers_full_comparison(storage, lines):
         ring.append_change(99, b"x")
     assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
     storage.register("c"), storage.advance()
-    assert storage.process.database_set.pending_write_count == 0, (
-        "no writes are pending for an inactive database"
-    )
+    assert storage.process.database_set.pending_write_count == 0, "no writes are pending for an inactive database"
     storage.play(1)
     assert sum("change ring overrun" in line for line in lines) == 1
 
 
-ROWS = (
-    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < :most)"
-    " SELECT zeroblob(:size) FROM n"
-)
+ROWS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < :most) SELECT zeroblob(:size) FROM n"
 
 
 @pytest.mark.parametrize(
@@ -659,15 +590,9 @@ def test_unusable_dialog_table_is_skipped_until_restore_command(storage, monkeyp
     storage.execute("ALTER TABLE dialog RENAME TO gone")
     storage.call(), storage.play(1)
     storage.execute("ALTER TABLE gone RENAME TO dialog")
-    for kind, calls in (
-        (QueryKind.FLUSH_PENDING_WRITES, set()),
-        (QueryKind.RESTORE_DIALOGS, {"call-1"}),
-    ):
+    for kind, calls in ((QueryKind.FLUSH_PENDING_WRITES, set()), (QueryKind.RESTORE_DIALOGS, {"call-1"})):
         storage.play(1), storage.query(kind)
-        assert (storage.users("dialog", "callid"), storage.status["written"]) == (
-            calls,
-            bool(calls),
-        )
+        assert (storage.users("dialog", "callid"), storage.status["written"]) == (calls, bool(calls))
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime", "auth": True}])
@@ -680,11 +605,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         (subscriber_preload, "LOOKUP_COUNT_TRIGGERING_PRELOAD", 6),
         (subscriber_preload, "LOOKUP_COUNT_WINDOW_S", inf),
         (subscriber_preload, "ROWS_PER_PAGE", 1),
-        (
-            subscriber_preload,
-            "_SELECT_SUBSCRIBER_BATCH",
-            subscriber_preload._SELECT_SUBSCRIBER_BATCH.limit(1),
-        ),
+        (subscriber_preload, "_SELECT_SUBSCRIBER_BATCH", subscriber_preload._SELECT_SUBSCRIBER_BATCH.limit(1)),
     ):
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr("workers.storage.mirror.ROWS_PER_RESCAN_STEP", 1)
@@ -705,14 +626,8 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         query = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
         context.tables.storage_query_inbox.push(0, b"", 0, encode_storage_query(query))
     storage.advance()
-    messages = [
-        data
-        for *_, data in context.tables.inbox(0).pop_batch(99)
-        if data[0] == InternalMessage.STORAGE_RESULT
-    ]
-    assert [decode_query_result_chunk(data[1:]).rows[0][0].decode() for data in messages] == [
-        *names
-    ]
+    messages = [data for *_, data in context.tables.inbox(0).pop_batch(99) if data[0] == InternalMessage.STORAGE_RESULT]
+    assert [decode_query_result_chunk(data[1:]).rows[0][0].decode() for data in messages] == [*names]
     assert (
         context.tables.process_table.counter_total(counter_ids.QUERIES_TO_STORAGE_PROCESS),
         user_cache.table.count,
@@ -730,9 +645,7 @@ def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
 
 
 def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(storage):
-    storage.context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE] = eventfd = (
-        os.eventfd(0)
-    )
+    storage.context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE] = eventfd = os.eventfd(0)
     storage.end(), storage.begin()
     assert storage.process.provisioning_replicator._wake_fd == eventfd
     inbox = storage.context.tables.inbox(0)
@@ -741,25 +654,19 @@ def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(sto
             pass
     select_one = encode_sql_query("SELECT 1 AS one", {}, 3.0)
     select_one[0] = b"600000"  # milliseconds
-    storage.process.policy_sql_pool.submit(
-        StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, select_one)
-    )
+    storage.process.policy_sql_pool.submit(StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, select_one))
     assert os.eventfd_read(eventfd) == 1
     inbox.clear()
     assert storage.query(QueryKind.FLUSH_PENDING_WRITES) == [[b"one"], [b"1"]]
     os.close(eventfd)
 
 
-@pytest.mark.parametrize(
-    ("settings", "runs"), [({"mode": "single-instance-sql-write-back"}, 2), ({}, 3)]
-)
+@pytest.mark.parametrize(("settings", "runs"), [({"mode": "single-instance-sql-write-back"}, 2), ({}, 3)])
 def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monkeypatch, runs):
     monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 0)
     times = []
     monkeypatch.setattr(storage.process, "_run_background_tasks", times.append)
-    select_one = StorageQuery(
-        QueryKind.POLICY_SQL_QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 3.0)
-    )
+    select_one = StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 3.0))
     for share in (0, 0.5, 1.6):
         storage.context.tables.storage_query_inbox.push(0, b"", 0, encode_storage_query(select_one))
         storage.process.tick(storage.now + 1 + share * process.MIN_BACKGROUND_TASK_INTERVAL_S)
@@ -770,14 +677,9 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
 
 def test_row_replication_messages_pass_to_and_from_clusterer(storage):
     storage.query(QueryKind.PROVISIONING_SYNC_FROM_PEER, b"theirs")
-    assert storage.process.provisioning_replicator._peer_message_queue.get_nowait() == (
-        0,
-        b"theirs",
-    )
+    assert storage.process.provisioning_replicator._peer_message_queue.get_nowait() == (0, b"theirs")
     messages = []
-    storage.context.clusterer_mailbox = SimpleNamespace(
-        put=lambda data: messages.append(data) or True
-    )
+    storage.context.clusterer_mailbox = SimpleNamespace(put=lambda data: messages.append(data) or True)
     storage.process.provisioning_replicator._thread_output_queue.put((2, b"rows"))
     storage.advance()
     assert messages == [bytes([InternalMessage.PROVISIONED_ROWS]) + b"\2\0rows"]
@@ -790,9 +692,7 @@ def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
         for name in names:
             storage.register(name)
         assert storage.play()[0] == names
-    assert storage.process.database_set.mirrored_tables[0].full_row_writes_end_at == 0, (
-        "no other writer was detected"
-    )
+    assert storage.process.database_set.mirrored_tables[0].full_row_writes_end_at == 0, "no other writer was detected"
 
 
 def test_storage_statistics_are_counted(storage):
@@ -820,9 +720,7 @@ def test_storage_statistics_are_counted(storage):
     assert counted() == written | {"transactions": 3, "failures": 2, "rows_refused": 1}
 
 
-@pytest.mark.parametrize(
-    ("settings", "domains"), [({}, {"example.com"}), ({"use_domain": False}, {None})]
-)
+@pytest.mark.parametrize(("settings", "domains"), [({}, {"example.com"}), ({"use_domain": False}, {None})])
 def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, lines, domains):
     monkeypatch.setattr(LocationSqlMirror, "rows_per_page", 1)
     storage.play()
@@ -837,9 +735,7 @@ def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, li
     assert storage.play()[0] == {"a", "b"}
     assert storage.status["loaded"]
     assert table.count == 2
-    loaded = (
-        f"rows loaded table=location database={storage.context.config.storage.urls[0]} records=2"
-    )
+    loaded = f"rows loaded table=location database={storage.context.config.storage.urls[0]} records=2"
     assert sum(loaded in line for line in lines) == 1
     storage.end(), storage.begin()
     assert storage.status["loaded"], "workers do not wait for a third database"
@@ -862,11 +758,7 @@ def test_rows_omit_new_default_domain_after_reload(storage):
 
 @pytest.mark.parametrize(
     ("settings", "expected"),
-    [
-        ({"calls": "realtime"}, [2, 2, 2]),
-        ({"calls": "delayed"}, [0, 2, 2]),
-        ({"calls": "shutdown"}, [0, 0, 0]),
-    ],
+    [({"calls": "realtime"}, [2, 2, 2]), ({"calls": "delayed"}, [0, 2, 2]), ({"calls": "shutdown"}, [0, 0, 0])],
 )
 def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, expected):
     storage.play()
@@ -897,11 +789,7 @@ def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, FieldValues], Q
             time.sleep(0.001)
             parts += [data for *_, data in inbox.pop_batch(99)]
         storage.advance()
-        (part,) = (
-            decode_query_result_chunk(data[1:])
-            for data in parts
-            if data[0] == InternalMessage.STORAGE_RESULT
-        )
+        (part,) = (decode_query_result_chunk(data[1:]) for data in parts if data[0] == InternalMessage.STORAGE_RESULT)
         return part
 
     return ask
@@ -909,9 +797,7 @@ def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, FieldValues], Q
 
 def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monkeypatch):
     limits = []
-    monkeypatch.setattr(
-        Database, "set_query_limits", lambda _, __, *arguments: limits.append(arguments)
-    )
+    monkeypatch.setattr(Database, "set_query_limits", lambda _, __, *arguments: limits.append(arguments))
     storage.execute("CREATE TABLE t (a, b, c, d)")
     values = {"a": "Zoë", "b": 7, "c": 0.5, "d": None}
     change = encode_sql_write("INSERT INTO t VALUES (:a, :b, :c, :d)", values, 1.0)
@@ -919,19 +805,13 @@ def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monke
         17, QueryStatus.ANSWERED, False, [[b"count"], [b"1"]]
     )
     disguised_write = encode_sql_query("WITH x AS (SELECT 1) DELETE FROM t RETURNING a", {}, 1.0)
-    assert query(QueryKind.POLICY_SQL_QUERY, disguised_write) == QueryResultPart(
-        17, QueryStatus.FAILED, False, []
-    )
-    read = query(
-        QueryKind.POLICY_SQL_QUERY, encode_sql_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0)
-    )
+    assert query(QueryKind.POLICY_SQL_QUERY, disguised_write) == QueryResultPart(17, QueryStatus.FAILED, False, [])
+    read = query(QueryKind.POLICY_SQL_QUERY, encode_sql_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0))
     assert read.rows == [[b"a", b"b", b"c", b"d"], ["Zoë".encode(), b"7", b"0.5", None]]
     assert [rows for _, rows in limits] == [1, MAX_SQL_ROWS + 1, MAX_SQL_ROWS + 1], (
         "one extra row is fetched to detect an oversized result"
     )
-    assert all(60 < seconds <= 600 for seconds, _ in limits), (
-        "the timeout is the query's remaining time"
-    )
+    assert all(60 < seconds <= 600 for seconds, _ in limits), "the timeout is the query's remaining time"
 
 
 @pytest.mark.parametrize("settings", [{"mode": "single-instance-no-db", "auth": True}])
@@ -947,9 +827,7 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
     def statuses() -> set[int]:
         return {
             query(QueryKind.POLICY_SQL_QUERY, encode_sql_query("SELECT 1", {}, 1.0)).status,
-            query(
-                QueryKind.POLICY_SQL_WRITE, encode_sql_write("DELETE FROM location", {}, 1.0)
-            ).status,
+            query(QueryKind.POLICY_SQL_WRITE, encode_sql_write("DELETE FROM location", {}, 1.0)).status,
             query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"]).status,
         }
 
@@ -971,9 +849,7 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
         assert status == b"200"
     for port, (user, domain) in enumerate(users, 5071):
         ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, f"{user}@{domain}".encode())
-        assert [binding.contact for binding in decode_bindings(record)] == [
-            f"sip:{user}@127.0.0.1:{port}".encode()
-        ]
+        assert [binding.contact for binding in decode_bindings(record)] == [f"sip:{user}@127.0.0.1:{port}".encode()]
     by_opensips = "kv_store = NULL, attr = 'x' WHERE domain = 'example.com'"
     storage.execute(f"UPDATE location SET {by_opensips}")
     ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, b"alice@example.com")
@@ -995,10 +871,7 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     stale = build_register("alice", 5071, 1, domain="example.com")
     ((status, reason, _),) = storage.query(QueryKind.REGISTER, stale, source, b"127.0.0.1:5060")
     assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is out of order"
-    assert (
-        storage.query_parts(QueryKind.REGISTER, b"no SIP", source, b"")[0].status
-        == QueryStatus.FAILED
-    )
+    assert storage.query_parts(QueryKind.REGISTER, b"no SIP", source, b"")[0].status == QueryStatus.FAILED
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
@@ -1013,10 +886,7 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
         )
         for cseq in (1, 2):
             request = build_register(user, 5071, cseq, domain=domain)
-            assert (
-                storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")[0][0]
-                == b"200"
-            )
+            assert storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")[0][0] == b"200"
             context.reload_prepare_callback(context)()
         assert storage.query(QueryKind.LOOK_UP_BINDINGS, f"{user}@{domain}".encode())
     assert storage.users(column="domain") == {None, "new.example", "next.example"}
@@ -1112,8 +982,7 @@ def test_opensips_columns_are_deleted_with_their_row(storage):
 
 
 @pytest.mark.parametrize(
-    ("settings", "rows"),
-    [({"mode": "sql-only"}, 1), ({"mode": "sql-only", "match_call_id": True}, 2)],
+    ("settings", "rows"), [({"mode": "sql-only"}, 1), ({"mode": "sql-only", "match_call_id": True}, 2)]
 )
 def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
     source = Address.parse(b"127.0.0.1", 5070).sockaddr
@@ -1123,9 +992,7 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
         ((status, *_),) = storage.query(QueryKind.REGISTER, register, source, b"127.0.0.1:5060")
         assert status == b"200"
     ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, b"alice@example.com")
-    as_in_other_modes = {
-        *compute_contact_ids_for_bindings(b"alice@example.com", decode_bindings(record), rows == 2)
-    }
+    as_in_other_modes = {*compute_contact_ids_for_bindings(b"alice@example.com", decode_bindings(record), rows == 2)}
     assert (storage.users(column="contact_id"), len(as_in_other_modes)) == (as_in_other_modes, rows)
     storage.play(11)
     assert storage.users() == {"alice"}
@@ -1154,14 +1021,8 @@ def test_dialog_created_by_opensips_is_adopted(storage):
     ((key, payload),) = context.tables.dialogs.scan(0, 9)[0]
     call = decode_call(key, payload)
     assert (call.call_id, call.node, call.owner_node) == (b"theirs-1", 7, 7)
-    assert (
-        unix_time_to_record_version(now - 60)
-        < call.version
-        <= unix_time_to_record_version(int(time.time()) + 1)
-    )
-    assert context.tables.dialog_profiles.dialog_counts_by_key_prefix(b"", now) == [
-        (b"caller\0alice", 1, 0)
-    ]
+    assert unix_time_to_record_version(now - 60) < call.version <= unix_time_to_record_version(int(time.time()) + 1)
+    assert context.tables.dialog_profiles.dialog_counts_by_key_prefix(b"", now) == [(b"caller\0alice", 1, 0)]
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -1172,26 +1033,17 @@ def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
     (before,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     storage.execute("UPDATE dialog SET vars = NULL, timeout = timeout + 7")
     storage.put(opensips_row(2, 5060, to_tag=""))
-    storage.context.tables.process_table.claim_row(
-        0, os.getpid(), "supervisor", int(time.time()) + 5
-    )
+    storage.context.tables.process_table.claim_row(0, os.getpid(), "supervisor", int(time.time()) + 5)
     storage.end(), storage.begin(), storage.play(1)
     (after,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     assert (after.timeout_at - 7, after.created_ms) == (before.timeout_at, before.created_ms)
-    assert (after.dialog_id_serial_number, after.version > before.version) == (
-        before.dialog_id_serial_number,
-        True,
-    )
+    assert (after.dialog_id_serial_number, after.version > before.version) == (before.dialog_id_serial_number, True)
     assert sum("row not loaded table=dialog key=theirs-2" in line for line in lines) == 1
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_dialog_that_ends_while_row_is_loaded_stays_ended(storage, monkeypatch):
-    tracker, table, encode = (
-        storage.call(),
-        storage.context.tables.dialogs,
-        dialog_mirror.encode_dialog_record,
-    )
+    tracker, table, encode = (storage.call(), storage.context.tables.dialogs, dialog_mirror.encode_dialog_record)
     storage.play(1)
     (call,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     call.version += 1  # by another node
@@ -1205,10 +1057,7 @@ def test_dialog_that_ends_while_row_is_loaded_stays_ended(storage, monkeypatch):
 
     monkeypatch.setattr(dialog_mirror, "encode_dialog_record", come_between)
     storage.query(QueryKind.SYNC_DIALOGS)
-    assert (dialog_mirror.encode_dialog_record, storage.users("dialog", "callid")) == (
-        encode,
-        set(),
-    )
+    assert (dialog_mirror.encode_dialog_record, storage.users("dialog", "callid")) == (encode, set())
 
 
 CALLS = [  # name, owning node, start time, time at which the row was written
@@ -1233,12 +1082,8 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
         record.timeout_at, record.profiles = now + 600, [(b"caller", b"alice")]
         record.flags = FLAG_OPTIONS_PING_CALLER
         record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=up, answered_at_ms=1)]
-        storage.put(
-            dialog_record_to_sql_row(record) | ({"dlg_id": 99} if name == "ours" else {})
-        )  # by 0.1.0
-    context.config = with_setting(
-        context.config, "dialog", "options_ping_interval", 41
-    )  # by a reload
+        storage.put(dialog_record_to_sql_row(record) | ({"dlg_id": 99} if name == "ours" else {}))  # by 0.1.0
+    context.config = with_setting(context.config, "dialog", "options_ping_interval", 41)  # by a reload
     storage.play()
     calls = [decode_call(*row) for row in context.tables.dialogs.scan(0, 9)[0]]
     owners = {b"ours": 7, b"theirs": 9} if is_shared else {b"ours": 7}
@@ -1264,12 +1109,7 @@ def test_each_node_writes_its_cdrs_to_database_once(context, log, lines, tmp_pat
     # as if another version had run `sipherd db create`
     database.run_in_transaction(schema.cdr_export_progress_table.drop)
     detail = {"start": 99.9, "answer": 100.6, "end": 160.601, "code": 200, "phrase": "Done"}
-    detail |= {
-        "phrase": "Done",
-        "caller_tag": "a" * 65,
-        "callee_tag": "b",
-        "variables": {"id": "no row's number"},
-    }
+    detail |= {"phrase": "Done", "caller_tag": "a" * 65, "callee_tag": "b", "variables": {"id": "no row's number"}}
 
     def follow(node: int, *calls: str) -> None:
         file, node_child = tmp_path / f"{node}.jsonl", copy(context)
@@ -1291,9 +1131,7 @@ def test_each_node_writes_its_cdrs_to_database_once(context, log, lines, tmp_pat
     ]
     database.run_in_transaction(lambda connection: connection.execute(text("DROP TABLE acc")))
     follow(9, "fifth")  # retried half a minute later
-    assert (
-        sum(f"cannot write CDRs, will retry database={url} reason=" in line for line in lines) == 1
-    )
+    assert sum(f"cannot write CDRs, will retry database={url} reason=" in line for line in lines) == 1
     database.close()
 
 
@@ -1326,9 +1164,7 @@ def test_cdr_column_keeps_default_when_call_lacks_variable(storage, records):
     assert results == [(call.get("account", "none"), call.get("rate", "none")) for call in calls]
 
 
-def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(
-    storage, records, monkeypatch, lines
-):
+def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(storage, records, monkeypatch, lines):
     monkeypatch.setattr(cdr_reader, "CDRS_PER_SQL_TRANSACTION", 2)
     for number in range(4):
         end_call(records, number)
@@ -1422,9 +1258,7 @@ def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch
 
     def after(seconds: float, calls: str = "") -> list[str]:
         with records.open("ab") as opened:
-            opened.writelines(
-                orjson.dumps(detail | {"did": n, "call_id": n}) + b"\n" for n in calls
-            )
+            opened.writelines(orjson.dumps(detail | {"did": n, "call_id": n}) + b"\n" for n in calls)
         storage.advance(seconds)
         sql = "SELECT callid FROM missed_calls ORDER BY id"
         return ["".join(row[0] for row in storage.execute(sql, database=n)) for n in (0, 1)]
@@ -1437,18 +1271,14 @@ def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch
     storage.execute("ALTER TABLE gone RENAME TO acc", database=1)
     assert [after(29, "8"), after(1)] == [["12345678", "123456"], ["12345678", "12345678"]]
     columns = "DISTINCT method, from_tag, to_tag, sip_code, sip_reason, setuptime, created, time"
-    started_at, ended = (
-        time.strftime("%F %T", time.localtime(detail[at])) for at in ("start", "end")
-    )
+    started_at, ended = (time.strftime("%F %T", time.localtime(detail[at])) for at in ("start", "end"))
     assert storage.execute(f"SELECT {columns} FROM missed_calls") == [
         ("INVITE", "a", "b", "486", "Busy Here", 7, started_at, ended)
     ]
     assert storage.users("acc", "id") == set()
 
 
-@pytest.mark.parametrize(
-    ("settings", "refused"), [({"policy": "failover"}, [1, 0]), ({"policy": "parallel"}, [0, 0])]
-)
+@pytest.mark.parametrize(("settings", "refused"), [({"policy": "failover"}, [1, 0]), ({"policy": "parallel"}, [0, 0])])
 def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     storage.play()
     storage.reject_rows("alice"), storage.reject_rows("bob", database=1)
@@ -1458,9 +1288,9 @@ def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     assert stores.flush(LOCATION_TABLE_ID)
     assert [len(stores.pop_rejected_writes()) for _ in range(2)] == refused
     assert storage.users() == {"bob"}
-    assert not any(
-        mirrored_table.hashes_of_rejected_writes for mirrored_table in stores.mirrored_tables
-    ), "otherwise they would accumulate"
+    assert not any(mirrored_table.hashes_of_rejected_writes for mirrored_table in stores.mirrored_tables), (
+        "otherwise they would accumulate"
+    )
 
 
 def test_process_polls_even_without_wakeups(storage):
@@ -1484,9 +1314,7 @@ def test_process_polls_even_without_wakeups(storage):
 def test_register_response_reflects_database_result(storage, lines):
     source = Address.parse(b"127.0.0.1", 5070).sockaddr
 
-    def register_result(
-        user: str, *arguments: int, agent: str = "x"
-    ) -> tuple[int, list[bytes | None]]:
+    def register_result(user: str, *arguments: int, agent: str = "x") -> tuple[int, list[bytes | None]]:
         request = build_register(user, 5071, *arguments, agent=agent, domain="new.example")
         (part,) = storage.query_parts(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
         return part.status, [row[0] for row in part.rows]
@@ -1494,11 +1322,7 @@ def test_register_response_reflects_database_result(storage, lines):
     storage.context.tables.access_control_tables.domain_and_address_rows.publish_rows(
         DOMAIN_CACHED_TABLE_ID, [[b"new.example", None, b"0"]]
     )
-    assert (
-        register_result("alice")
-        == register_result("bob", agent="Café")
-        == (QueryStatus.ANSWERED, [b"200"])
-    )
+    assert register_result("alice") == register_result("bob", agent="Café") == (QueryStatus.ANSWERED, [b"200"])
     assert storage.users(column="domain || user_agent") == {"new.examplex", "new.exampleCafé"}
     assert register_result("alice", 2, 0) == (QueryStatus.ANSWERED, [b"200"])
     assert storage.users() == {"bob"}
@@ -1506,30 +1330,19 @@ def test_register_response_reflects_database_result(storage, lines):
     assert register_result("carol") == (QueryStatus.ANSWERED, [b"500"])
     storage.reject_rows("Büro", "user_agent")  # as if the database supported only ASCII
     assert register_result("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
-    assert (
-        storage.context.tables.process_table.counter_total(counter_ids.ROWS_REJECTED_BY_DATABASE)
-        == 1
-    )
+    assert storage.context.tables.process_table.counter_total(counter_ids.ROWS_REJECTED_BY_DATABASE) == 1
     storage.execute("ALTER TABLE location RENAME TO gone")
     storage.play(11)  # expired rows cannot be deleted either
     assert register_result("bob", 2) == (QueryStatus.FAILED, [])
-    assert (
-        storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"bob@new.example")[0].status
-        == QueryStatus.FAILED
-    )
+    assert storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"bob@new.example")[0].status == QueryStatus.FAILED
     for number in (0, 1):
         storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, number, 0, 0)
     assert register_result("bob", 3) == (QueryStatus.UNAVAILABLE, [])
-    assert (
-        storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"bob@new.example")[0].status
-        == QueryStatus.UNAVAILABLE
-    )
+    assert storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"bob@new.example")[0].status == QueryStatus.UNAVAILABLE
     assert storage.query_parts(QueryKind.DOMAINS)[0].status == QueryStatus.UNAVAILABLE
     for event_ in ("register failed", "lookup failed", "expired rows not deleted"):
         assert any(f'{event_} error="no such table: location"' in line for line in lines)
-    assert any(
-        "row refused table=location key=carol@new.example error=no" in line for line in lines
-    )
+    assert any("row refused table=location key=carol@new.example error=no" in line for line in lines)
 
 
 def test_sync_command_compares_all_bindings(storage):
@@ -1574,21 +1387,12 @@ def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
 
 
 def assert_invalid_and_excess_queries_fail(storage, monkeypatch) -> None:
-    assert (
-        storage.query_parts(QueryKind.POLICY_SQL_QUERY, b"no query")[0].status == QueryStatus.FAILED
-    )
-    assert (
-        storage.query_parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
-    )
+    assert storage.query_parts(QueryKind.POLICY_SQL_QUERY, b"no query")[0].status == QueryStatus.FAILED
+    assert storage.query_parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
     assert storage.query_parts(QueryKind.LOOK_UP_BINDINGS, b"for another mode") == []
     monkeypatch.setattr(policy_sql_pool, "MAX_QUEUED_QUERIES", 0)
-    (part,) = storage.query_parts(
-        QueryKind.POLICY_SQL_QUERY, *encode_sql_query("SELECT 1", {}, 3.0)
-    )
-    assert (part.status, storage.process.policy_sql_pool.threads) == (
-        QueryStatus.TOO_MANY_QUERIES,
-        [],
-    )
+    (part,) = storage.query_parts(QueryKind.POLICY_SQL_QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
+    assert (part.status, storage.process.policy_sql_pool.threads) == (QueryStatus.TOO_MANY_QUERIES, [])
 
 
 def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines):
@@ -1604,23 +1408,15 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     slow = f"DELETE FROM location WHERE username IN ({ROWS.replace('zeroblob(:size)', 'count(*)')})"
     assert change(slow.replace(":most", str(1 << 40)), 0.05) == (QueryStatus.TIMED_OUT, [])
     assert change("DELETE FROM nowhere") == (QueryStatus.FAILED, [])
-    writers[0].database.run_in_transaction(
-        lambda each: each.exec_driver_sql("PRAGMA query_only = 1")
-    )
-    assert change("DELETE FROM location") == (QueryStatus.FAILED, []), (
-        "no failover, because the policy may be at fault"
-    )
+    writers[0].database.run_in_transaction(lambda each: each.exec_driver_sql("PRAGMA query_only = 1"))
+    assert change("DELETE FROM location") == (QueryStatus.FAILED, []), "no failover, because the policy may be at fault"
     writers[0].database.close()
     assert change("CREATE TABLE t (a)") == (QueryStatus.ANSWERED, [[b"count"], [b"0"]])
     assert change("DELETE FROM location") == (QueryStatus.ANSWERED, [[b"count"], [b"2"]])
-    storage.query(
-        QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0
-    )  # the other database now receives all bindings
+    storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0)  # the other database now receives all bindings
     assert change("DELETE FROM location WHERE username = 'a'")[1] == [[b"count"], [b"1"]]
     readers = [PolicySqlSession(url, storage.context.log, is_read_only=True) for url in urls]
-    job = PolicySqlJob(
-        StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0
-    )
+    job = PolicySqlJob(StorageQuery(QueryKind.POLICY_SQL_QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0)
     assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]]
     queries.databases[0].breaker.is_enabled = True
     readers[0].database.breaker.record_failure(inf)
@@ -1652,9 +1448,7 @@ def test_stripe_notification_covers_current_and_deleted_records(storage):
     storage.register("a"), storage.play(1)
     table, ring = storage.context.tables.location, storage.context.tables.change_ring
     names = (f"b{number}" for number in range(10_000))
-    first = next(
-        n for n in names if not table.hash_key(f"{n}@example.com".encode()) & table.lock_stripe_mask
-    )
+    first = next(n for n in names if not table.hash_key(f"{n}@example.com".encode()) & table.lock_stripe_mask)
     storage.register(first)
     table.commit(b"a@example.com", table.read_with_cas_token(b"a@example.com")[1], None, 0, 0)
     storage.process.table_change_reader.skip_to_ring_head()  # the per-key notifications are lost
@@ -1663,9 +1457,7 @@ def test_stripe_notification_covers_current_and_deleted_records(storage):
     assert storage.play(1)[0] == {first}
 
 
-@pytest.mark.parametrize(
-    ("settings", "has_all"), [({"policy": "parallel"}, True), ({"policy": "failover"}, False)]
-)
+@pytest.mark.parametrize(("settings", "has_all"), [({"policy": "parallel"}, True), ({"policy": "failover"}, False)])
 def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
     """The failed database gets the missed writes when it returns."""
     storage.play()
@@ -1675,10 +1467,7 @@ def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
     storage.process.queue_table_changes_for_db(storage.now)
     assert stores.flush(LOCATION_TABLE_ID) == has_all
     assert storage.users() == ({"a"} if has_all else set())
-    assert [
-        stores.mirrored_databases.index(active_database)
-        for active_database in stores.active_databases
-    ] == [0]
+    assert [stores.mirrored_databases.index(active_database) for active_database in stores.active_databases] == [0]
 
 
 @pytest.mark.parametrize("settings", [{"policy": "parallel", "calls": "realtime"}])
@@ -1709,23 +1498,18 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
     storage.register("a"), storage.register("b")
     stores.changes_queued_until_unix_time = 0
     read = [
-        (
-            storage.process.queue_table_changes_for_db(storage.now),
-            stores.changes_queued_until_unix_time > 0,
-        )
+        (storage.process.queue_table_changes_for_db(storage.now), stores.changes_queued_until_unix_time > 0)
         for _ in range(3)
     ]
-    assert read == [(1, False), (1, False), (0, True)], (
-        "not reported as complete while changes remain"
-    )
+    assert read == [(1, False), (1, False), (0, True)], "not reported as complete while changes remain"
     assert results == [
         [unix_time_to_record_version(now - 500 - MAX_CHANGE_QUEUEING_DELAY_S), cutoff],
         [unix_time_to_record_version(now), cutoff],
     ]
     longest = storage.context.config.dialog.default_timeout
-    assert stores.tombstone_purge_cutoff_by_table(now + longest)[
-        str(DIALOGS_TABLE_ID)
-    ] == unix_time_to_record_version(now)
+    assert stores.tombstone_purge_cutoff_by_table(now + longest)[str(DIALOGS_TABLE_ID)] == unix_time_to_record_version(
+        now
+    )
 
 
 def test_status_shows_state_of_each_database(storage):
@@ -1762,9 +1546,7 @@ def test_removal_by_another_node_is_applied_within_a_second(storage, delay):
     tombstone = make_binding_tombstone(phone(b"sip:a@h"), now, 8)
     tombstone.replication_version = unix_time_to_record_version(now + 2)
     removals = [(b"a@example.com", tombstone)]
-    mirror.database.run_in_transaction(
-        lambda connection: mirror.tombstone_table.write(connection, removals)
-    )
+    mirror.database.run_in_transaction(lambda connection: mirror.tombstone_table.write(connection, removals))
     assert storage.play(0.5)[0] == storage.play(0.1)[0] == {"a"}
     storage.play(0.5)
     assert storage.play(0.1)[0] == set()
@@ -1778,23 +1560,14 @@ def test_removal_by_another_node_is_applied_within_a_second(storage, delay):
         ({"policy": "parallel"}, "stop_fd", False, [set(), set()]),
     ],
 )
-def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
-    storage, monkeypatch, end, leaves, marked_nodes
-):
+def test_shutdown_waits_for_workers_and_writes_shutdown_marker(storage, monkeypatch, end, leaves, marked_nodes):
     """The marker means that rows missing later were removed; it is omitted if a worker remains."""
     context, watched, slept = storage.context, [], []
     context.stop_fd, context.supervisor_liveness_fd = range(90, 92)
 
     def sleep(milliseconds: float) -> list[tuple[int, int]]:
-        slept.append(
-            (
-                milliseconds,
-                context.tables.change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_STORAGE),
-            )
-        )
-        assert {context.stop_fd, context.supervisor_liveness_fd, storage.process.wake_fd} == {
-            *watched
-        }
+        slept.append((milliseconds, context.tables.change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_STORAGE)))
+        assert {context.stop_fd, context.supervisor_liveness_fd, storage.process.wake_fd} == {*watched}
         return [(getattr(context, end), select.POLLIN)] if milliseconds else []
 
     def last_step(*_: object) -> None:  # last action of the worker being waited for
@@ -1810,16 +1583,11 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     poll = SimpleNamespace(register=lambda fd, _: watched.append(fd), poll=sleep)
     monkeypatch.setattr(select, "poll", lambda: poll)
     assert storage.process.serve() == 0
-    assert slept == [
-        (0, False),
-        (1_000 * MAX_IDLE_SLEEP_S, context.config.storage.mode == WRITE_THROUGH),
-    ]
+    assert slept == [(0, False), (1_000 * MAX_IDLE_SLEEP_S, context.config.storage.mode == WRITE_THROUGH)]
     phones = {"before", "a"}
     second = phones if context.config.storage.policy == "parallel" else set()
     assert [storage.users(database=number) for number in (0, 1)] == [phones, second]
-    assert [
-        storage.users("sipherd_removed", "id", database=number) for number in (0, 1)
-    ] == marked_nodes
+    assert [storage.users("sipherd_removed", "id", database=number) for number in (0, 1)] == marked_nodes
     assert (read_clean_shutdown_marker(context.tables.location)[0] > 0) == leaves
 
 
@@ -1834,12 +1602,8 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
         return next(events)
 
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: done.append("beat"))
-    monkeypatch.setattr(
-        select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep)
-    )
-    context.waker_for_table_change_readers = SimpleNamespace(
-        wake_readers=lambda: done.append("wake")
-    )
+    monkeypatch.setattr(select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep))
+    context.waker_for_table_change_readers = SimpleNamespace(wake_readers=lambda: done.append("wake"))
     tables.process_table.release_row(3)  # the last worker
     assert storage.process.serve() == 0
     assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
@@ -1857,10 +1621,7 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
 def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     storage.play()
     assert storage.process._arm_wakeups_before_sleep()
-    assert (
-        storage.context.tables.change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_STORAGE)
-        == is_woken
-    )
+    assert storage.context.tables.change_ring.is_reader_sleeping(CHANGE_LOG_READER_ID_FOR_STORAGE) == is_woken
     storage.register("a")
     assert storage.process._arm_wakeups_before_sleep() != is_woken
     storage.context.tables.storage_query_inbox.push(0, b"", 0, b"no query")
@@ -1871,10 +1632,7 @@ def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
 @pytest.mark.parametrize(
     ("settings", "changed"),
     [
-        (
-            {"mode": "single-instance-no-db", "calls": "realtime"},
-            ("storage", "mode", WRITE_THROUGH),
-        ),
+        ({"mode": "single-instance-no-db", "calls": "realtime"}, ("storage", "mode", WRITE_THROUGH)),
         ({}, ("dialog", "db_mode", "realtime")),
     ],
 )
@@ -1902,18 +1660,13 @@ def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
     context.config = context.config.model_copy(update={"listen": listen})
     for number, absent_ip in enumerate(("", "127.0.0.2", "", "")):
         storage.execute(insert, f"u{number}", int(time.time()) + 600, database=number % 2)
-        arrivals._address_watcher.table.has_address = lambda address, absent_ip=absent_ip: (
-            str(address) != absent_ip
-        )
+        arrivals._address_watcher.table.has_address = lambda address, absent_ip=absent_ip: str(address) != absent_ip
         storage.play(1)
         results.append(context.tables.location.count)
     assert results == [0, 0, 3, 3]
     assert sum("virtual IP acquired address=127.0.0.2" in line for line in lines) == 1
     monkeypatch.setattr(Config, "is_data_kind_replicated", lambda *_: True)
-    assert (
-        process.VirtualIpTakeoverWatcher(context, storage.process.database_set)._address_watcher
-        is None
-    )
+    assert process.VirtualIpTakeoverWatcher(context, storage.process.database_set)._address_watcher is None
 
 
 @pytest.mark.parametrize("settings", [{"policy": "parallel"}])
@@ -1928,13 +1681,8 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.context.tables.storage_query_inbox.push(0, b"", 0, b"a last query")
     storage.process.shut_down()
     (logged,) = (line for line in lines if "changes not written" in line)
-    assert ("records=3" in logged, storage.context.tables.storage_query_inbox.is_empty) == (
-        True,
-        True,
-    )
-    assert not [*storage.context.config.node.runtime_dir.glob("*.db-wal")], (
-        "the database files are closed"
-    )
+    assert ("records=3" in logged, storage.context.tables.storage_query_inbox.is_empty) == (True, True)
+    assert not [*storage.context.config.node.runtime_dir.glob("*.db-wal")], "the database files are closed"
 
 
 def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
@@ -1947,17 +1695,9 @@ def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
 def test_expiry_event_has_domain_of_its_user(storage):
-    source, events = (
-        Address.parse(b"127.0.0.1", 5070).sockaddr,
-        storage.context.tables.history_event_inbox,
-    )
+    source, events = (Address.parse(b"127.0.0.1", 5070).sockaddr, storage.context.tables.history_event_inbox)
     for port, domain in enumerate(("example.com", "b.example"), 5071):
-        storage.query(
-            QueryKind.REGISTER,
-            build_register("alice", port, domain=domain),
-            source,
-            b"127.0.0.1:5060",
-        )
+        storage.query(QueryKind.REGISTER, build_register("alice", port, domain=domain), source, b"127.0.0.1:5060")
     storage.execute("UPDATE location SET expires = 1"), events.pop_batch(9), storage.advance(11)
     users = {HistoryEvent.decode(data).user for *_, data in events.pop_batch(9)}
     assert users == {b"alice@example.com", b"alice@b.example"}
@@ -1979,12 +1719,7 @@ def test_time_zone_is_queried_again_after_connection_loss(tokyo, storage):
     failing = storage.fail("localtime", 2006)
     storage.advance(), failing.clear()
     storage.process.database_set.databases[0].on_success()
-    storage.query(
-        QueryKind.REGISTER,
-        build_register("a", 5071, domain="example.com"),
-        source,
-        b"127.0.0.1:5060",
-    )
+    storage.query(QueryKind.REGISTER, build_register("a", 5071, domain="example.com"), source, b"127.0.0.1:5060")
     assert min(storage.users(column="last_modified")) >= started_at
 
 
@@ -1998,9 +1733,7 @@ def test_only_register_locks_rows_and_wildcard_removes_all(storage):
 
     storage.advance()
     event.listen(storage.process.database_set.databases[0].engine, "before_execute", record_lock)
-    requests = [
-        build_register("a", 5070 + n, n, 600 * (n < 3), domain="example.com") for n in (1, 2, 3)
-    ]
+    requests = [build_register("a", 5070 + n, n, 600 * (n < 3), domain="example.com") for n in (1, 2, 3)]
     for request, rows in zip(requests, (1, 2, 0), strict=True):
         wildcard = request.replace(b"<sip:a@127.0.0.1:5073>", b"*")
         storage.query(QueryKind.REGISTER, wildcard, source, b"127.0.0.1:5060")

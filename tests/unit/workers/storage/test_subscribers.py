@@ -16,12 +16,7 @@ from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage.queries import QueryKind
 from workers.storage import setup
 from workers.storage.query_handlers import BUILTIN_QUERIES
-from workers.storage.subscribers import (
-    add_user,
-    list_subscribers,
-    parse_user_at_domain,
-    remove_user,
-)
+from workers.storage.subscribers import add_user, list_subscribers, parse_user_at_domain, remove_user
 
 HASHES = "ha1, ha1_sha256, ha1_sha512t256, ha1b, password"
 
@@ -95,15 +90,10 @@ def test_schema_of_other_version_is_reported_only_if_unusable(url: str) -> None:
 def test_duplicate_rows_count_in_record_checksum(url: str) -> None:
     setup.create_tables(url)
     change(url, "DROP TABLE uri")
-    change(
-        url, "INSERT INTO address (grp, ip, port) VALUES (1, '192.0.2.1', 1), (1, '192.0.2.1', 1)"
-    )
+    change(url, "INSERT INTO address (grp, ip, port) VALUES (1, '192.0.2.1', 1), (1, '192.0.2.1', 1)")
     before = setup.list_record_checksums(url, ["uri", "address"])
     change(url, "DELETE FROM address WHERE id = 1")
-    assert (len(before), setup.list_record_checksums(url, ["uri", "address"]) != before) == (
-        1,
-        True,
-    )
+    assert (len(before), setup.list_record_checksums(url, ["uri", "address"]) != before) == (1, True)
 
 
 def test_records_are_listed_in_order_and_named_by_their_whole_key(url: str) -> None:
@@ -112,13 +102,8 @@ def test_records_are_listed_in_order_and_named_by_their_whole_key(url: str) -> N
     change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES {rows}")
     lines = setup.list_record_checksums(url, ["uri"])
     assert lines == sorted(lines)
-    full, partial_listing = (
-        setup.parse_db_rows_command_output(lines),
-        setup.parse_db_rows_command_output(lines[1:]),
-    )
-    assert setup.diff_record_listings(full, partial_listing) == [
-        "uri u example.com 36: only on this node"
-    ]
+    full, partial_listing = (setup.parse_db_rows_command_output(lines), setup.parse_db_rows_command_output(lines[1:]))
+    assert setup.diff_record_listings(full, partial_listing) == ["uri u example.com 36: only on this node"]
 
 
 def test_trigger_is_not_created_when_column_is_missing(url: str) -> None:
@@ -130,11 +115,7 @@ def test_check_ignores_custom_columns_and_reports_short_ones(url: str) -> None:
     change(url, "CREATE TABLE uri (own TEXT, username CHAR(9))")
     with create_engine(url).connect() as connection:
         connection.dialect.name = "mysql"  # MySQL enforces declared column sizes
-        (message,) = (
-            problem
-            for problem in setup._schema_problems(connection)
-            if not problem.endswith("missing")
-        )
+        (message,) = (problem for problem in setup._schema_problems(connection) if not problem.endswith("missing"))
     assert message == "column uri.username holds 9 characters but needs 64"
 
 
@@ -172,19 +153,10 @@ def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
     for user in ("", "@example.com", "a@", *invalid, "ü" * (MAX_AOR_BYTES // 2 + 1)):
         with pytest.raises(SipherdError, match=r"is not a valid user|is not allowed in a SIP user"):
             parse_user_at_domain(user, ("example.com",))
-    assert parse_user_at_domain("a" * MAX_AOR_BYTES, ("example.com",)) == (
-        "a" * MAX_AOR_BYTES,
-        "example.com",
-    )
+    assert parse_user_at_domain("a" * MAX_AOR_BYTES, ("example.com",)) == ("a" * MAX_AOR_BYTES, "example.com")
     for length in (0, 1, MAX_PASSWORD_BYTES, MAX_PASSWORD_BYTES + 1):
         with suppress(SipherdError):
-            add_user(
-                url,
-                f"has{length}",
-                "a.example",
-                "a.example",
-                "ü" * (length // 2) + "x" * (length % 2),
-            )
+            add_user(url, f"has{length}", "a.example", "a.example", "ü" * (length // 2) + "x" * (length % 2))
     assert list_subscribers(url) == ["has1@a.example", f"has{MAX_PASSWORD_BYTES}@a.example"]
 
 
@@ -236,9 +208,7 @@ def test_username_differing_only_in_case_is_not_confused(url: str) -> None:
     columns = "id INTEGER PRIMARY KEY, username COLLATE NOCASE, domain, password, ha1"
     change(url, f"CREATE TABLE subscriber ({columns})")
     add_user(url, "bob", "example.com", "example.com", "first")
-    with pytest.raises(
-        SipherdError, match=r"cannot distinguish Bob@example\.com from bob@example\.com"
-    ):
+    with pytest.raises(SipherdError, match=r"cannot distinguish Bob@example\.com from bob@example\.com"):
         add_user(url, "Bob", "example.com", "example.com", "second")
     assert not remove_user(url, "Bob", "example.com")
     assert row(url, "username, ha1") == ["bob", hashes(b"first")[0]]

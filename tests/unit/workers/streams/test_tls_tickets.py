@@ -21,9 +21,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def server_context(
-    directory: Path, key: bytes, verify_mode: ssl.VerifyMode = ssl.CERT_NONE
-) -> ssl.SSLContext:
+def server_context(directory: Path, key: bytes, verify_mode: ssl.VerifyMode = ssl.CERT_NONE) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(directory / "server.crt", directory / "server.key")
     context.verify_mode = verify_mode

@@ -59,9 +59,7 @@ class Machine:
 
     def kill(self, pid: int, number: int) -> None:
         self.sent.append((pid, number))
-        if number == signal.SIGKILL or (
-            not self.ignoring_signals and number != signals.DUMP_STACK_SIGNAL
-        ):
+        if number == signal.SIGKILL or (not self.ignoring_signals and number != signals.DUMP_STACK_SIGNAL):
             self.end(pid, None, number)
 
     def restore_normal_priority(self, pid: int) -> None:
@@ -127,13 +125,9 @@ class FakeResources:
         self.used: Any = None  # the addresses whose sockets were last kept open
         self.done: Counter[str] = Counter()
         record = self._log
-        self.log = SimpleNamespace(
-            debug=record, info=record, notice=record, warning=record, error=record
-        )
+        self.log = SimpleNamespace(debug=record, info=record, notice=record, warning=record, error=record)
         self.config = SimpleNamespace(
-            workers=SimpleNamespace(
-                slow_seconds=3.0, hang_seconds=10.0, udp=2, drain_seconds=drain_s
-            ),
+            workers=SimpleNamespace(slow_seconds=3.0, hang_seconds=10.0, udp=2, drain_seconds=drain_s),
             listen=ListenSettings(udp=(Endpoint("127.0.0.1", 5060),), tcp=(Endpoint("::1", 5060),)),
             limits=SimpleNamespace(timer_c_seconds=181),
         )
@@ -154,9 +148,7 @@ class FakeResources:
         self.systemd_notifier = SystemdNotifier()
         self.live_upgrade_history = LiveUpgradeHistory()
         sink = SimpleNamespace(has_backlog=False, dropped_line_count=0, flush=lambda: None)
-        self.log_output = SimpleNamespace(
-            sink=sink, forward_child_lines=lambda: self.done.update(["passed on"])
-        )
+        self.log_output = SimpleNamespace(sink=sink, forward_child_lines=lambda: self.done.update(["passed on"]))
 
     def _log(self, event: str, **fields: object) -> None:
         self.count_logged.append(f"{event} {fields}")
@@ -197,11 +189,7 @@ class World:
         specs = [
             ChildProcessSpec("control", lambda child: 0, shutdown_grace_s=3.0, upgrade_grace_s=1.0),
             ChildProcessSpec(
-                "worker",
-                lambda child: 0,
-                process_count=2,
-                reads_sip_udp_sockets=True,
-                shutdown_grace_s=5.0,
+                "worker", lambda child: 0, process_count=2, reads_sip_udp_sockets=True, shutdown_grace_s=5.0
             ),
         ]
         children = create_initial_process_slots(specs, self.property.config.listen.udp)
@@ -320,9 +308,7 @@ class System:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
         reload_state = self.property.config_reload_state
-        reload_state.report_readiness_for_revision(
-            slot.row, reload_state.proposed_revision_number, True
-        )
+        reload_state.report_readiness_for_revision(slot.row, reload_state.proposed_revision_number, True)
         if order is WorkerCommand.EXIT and slot.generation in self.lingering:
             return
         if order is WorkerCommand.EXIT:
@@ -334,24 +320,15 @@ class System:
             self.worker_table.report_phase(index, WorkerPhase.SERVING)
         else:
             live = self.calls.get(index, 0)
-            self.worker_table.report_phase(
-                index, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live
-            )
-        if (
-            0
-            < self.worker_table.last_acknowledged_command_number(index)
-            < self.worker_table.latest_command_number
-        ):
+            self.worker_table.report_phase(index, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live)
+        if 0 < self.worker_table.last_acknowledged_command_number(index) < self.worker_table.latest_command_number:
             os.eventfd_read(slot.stop_fd)  # fails unless the worker was notified
-        self.worker_table.acknowledge_supervisor_commands(
-            index, self.worker_table.latest_command_number
-        )
+        self.worker_table.acknowledge_supervisor_commands(index, self.worker_table.latest_command_number)
 
     def assert_sockets_are_read(self) -> None:
         """Assert that a worker is always reading the sockets, except briefly during a handover."""
         reading = any(
-            self.worker_table.get_supervisor_command(index)
-            in {WorkerCommand.SERVE, WorkerCommand.REJECT_NEW_REQUESTS}
+            self.worker_table.get_supervisor_command(index) in {WorkerCommand.SERVE, WorkerCommand.REJECT_NEW_REQUESTS}
             for index in range(MAX_WORKER_SLOTS)
         )
         now = self.machine.clock

@@ -44,13 +44,7 @@ def test_worker_count_is_clamped_to_valid_range(system):
 
 def test_single_worker_is_replaced_like_several(system):
     remove_worker, more = system.send(signal.SIGTTOU), system.send(signal.SIGTTIN)
-    script = [
-        remove_worker,
-        *system.passes(9),
-        more,
-        *system.passes(9),
-        system.send(signal.SIGTERM),
-    ]
+    script = [remove_worker, *system.passes(9), more, *system.passes(9), system.send(signal.SIGTERM)]
     assert system.run(*script) == 0
     assert (len(worker_indexes_of(system)), system.count_logged("workers starting")) == (2, 2)
 
@@ -67,28 +61,17 @@ def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
     """Its slot remains as long as a call is ringing at another worker of its generation."""
     watchdog_times: list[float] = []
     system.property.systemd_notifier.watchdog_ping_interval_s = 2.0
-    system.property.systemd_notifier.notify_watchdog = lambda: watchdog_times.append(
-        system.machine.clock
-    )
+    system.property.systemd_notifier.notify_watchdog = lambda: watchdog_times.append(system.machine.clock)
     system.calls = {1: 1}
     kill = lambda: system.kill_random_worker(lambda: system.generations.draining_generations[0])  # noqa: E731
-    script = [
-        system.send(signal.SIGTTIN),
-        *system.passes(2),
-        kill,
-        *system.passes(4),
-        watchdog_times.clear,
-    ]
+    script = [system.send(signal.SIGTTIN), *system.passes(2), kill, *system.passes(4), watchdog_times.clear]
     assert system.run(*script, *system.passes(8), system.send(signal.SIGQUIT)) == 0
     assert len(watchdog_times) >= 4
 
 
 def test_worker_that_exits_during_handover_is_replaced(system):
     system.mute = {1003, 1004, 1005}
-    assert (
-        system.run(system.send(signal.SIGTTIN), *system.passes(20), system.send(signal.SIGTERM))
-        == 0
-    )
+    assert system.run(system.send(signal.SIGTTIN), *system.passes(20), system.send(signal.SIGTERM)) == 0
     assert system.machine.forks == 3 + 3 + 3
     assert len(worker_indexes_of(system)) == 3
     assert not system.count_logged("giving up")
@@ -98,16 +81,10 @@ def revision(count: int | None, *endpoints: Endpoint) -> ConfigRevision:
     listen = SimpleNamespace(udp=endpoints)
     fields_set = frozenset() if count is None else frozenset({"udp"})
     workers = SimpleNamespace(
-        udp=count,
-        model_fields_set=fields_set,
-        slow_seconds=3.0,
-        hang_seconds=10.0,
-        drain_seconds=20.0,
+        udp=count, model_fields_set=fields_set, slow_seconds=3.0, hang_seconds=10.0, drain_seconds=20.0
     )
     limits = SimpleNamespace(timer_c_seconds=181)
-    return ConfigRevision(
-        SimpleNamespace(listen=listen, workers=workers, limits=limits), marshal.dumps("policy")
-    )  # type: ignore[arg-type]
+    return ConfigRevision(SimpleNamespace(listen=listen, workers=workers, limits=limits), marshal.dumps("policy"))  # type: ignore[arg-type]
 
 
 @pytest.fixture(autouse=True)
@@ -157,9 +134,7 @@ def test_signal_storm_leaves_limited_number_of_generations(system):
     storm = [system.send(signal.SIGTTIN), *pause, system.send(signal.SIGTTOU), *pause] * 20
     assert system.run(*storm, system.send(signal.SIGTERM)) == 0
     assert peak == MAX_DRAINING_GENERATIONS
-    exited = [
-        line for line in system.property.count_logged if line.startswith("old workers exited")
-    ]
+    exited = [line for line in system.property.count_logged if line.startswith("old workers exited")]
     assert exited[:20] == [f"old workers exited {{'generation': {n}}}" for n in range(1, 21)]
 
 
@@ -199,23 +174,9 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
 
 def test_call_at_old_worker_may_ring_until_timer_c(system):
     system.property.config.limits.timer_c_seconds, system.calls, exit_counts = 30, {1: 1}, []
-    observe = [
-        *system.passes(2),
-        lambda: exit_counts.append(system.count_logged("old workers exited")),
-    ]
-    script = [
-        system.send(signal.SIGTTIN),
-        *observe,
-        system.world.later(85),
-        *observe,
-        *observe,
-        *observe,
-    ]
-    assert (system.run(*script, system.send(signal.SIGTERM)), exit_counts[:2], exit_counts[3]) == (
-        0,
-        [0, 0],
-        1,
-    )
+    observe = [*system.passes(2), lambda: exit_counts.append(system.count_logged("old workers exited"))]
+    script = [system.send(signal.SIGTTIN), *observe, system.world.later(85), *observe, *observe, *observe]
+    assert (system.run(*script, system.send(signal.SIGTERM)), exit_counts[:2], exit_counts[3]) == (0, [0, 0], 1)
 
 
 def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
@@ -235,11 +196,7 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
         generations.abandon_new_generation("workers failed")
     family = ChildProcesses(system.supervisor.child_process_slots, generations.all_generations)
     after = RollingWorkerRestart(system.property, system.machine, family, id)
-    assert (
-        after.target_worker_count,
-        after.serving_generation.number,
-        after.draining_generations,
-    ) == (
+    assert (after.target_worker_count, after.serving_generation.number, after.draining_generations) == (
         2,
         1,
         generations.draining_generations,
@@ -261,14 +218,8 @@ def test_exited_workers_leak_no_descriptors(system):
 
 
 def test_sigterm_drains_calls_until_drain_timeout():
-    moved_address = (
-        "192.0.2.1"  # an address that has moved to another node, so no response could be sent
-    )
-    for host, hang_up_s, expected_s in (
-        ("127.0.0.1", 3.0, 3.0),
-        ("::1", 100.0, 20.0),
-        (moved_address, 9, 0),
-    ):
+    moved_address = "192.0.2.1"  # an address that has moved to another node, so no response could be sent
+    for host, hang_up_s, expected_s in (("127.0.0.1", 3.0, 3.0), ("::1", 100.0, 20.0), (moved_address, 9, 0)):
         system = System()
         system.property.config.listen = ListenSettings(udp=(Endpoint(host, 5060),))
         system.calls = {0: 1}
@@ -316,21 +267,15 @@ def event_step(system: System, event: str) -> None:
     generations = system.generations
     if event.startswith("HUP"):
         others = revision(3, OTHER)
-        system.verdict = (
-            others if event == "HUP to others" else revision(2, Endpoint("127.0.0.1", 5060))
-        )
+        system.verdict = others if event == "HUP to others" else revision(2, Endpoint("127.0.0.1", 5060))
         system.send(signal.SIGHUP)()
     elif event == "kill old":
         system.kill_random_worker(
-            lambda: (
-                generations.draining_generations[0] if generations.draining_generations else None
-            )
+            lambda: generations.draining_generations[0] if generations.draining_generations else None
         )
         system.kill_random_worker(lambda: generations.serving_generation)
     elif event == "kill new":
-        system.kill_random_worker(
-            lambda: generations.starting_generation or generations.serving_generation
-        )
+        system.kill_random_worker(lambda: generations.starting_generation or generations.serving_generation)
     else:
         system.send(getattr(signal, f"SIG{event}"))()
 
@@ -346,9 +291,7 @@ def test_every_pair_of_events_at_every_moment(first):
         def observe(system: System = system) -> None:
             starting = system.generations.starting_generation
             steps_seen.add(starting.state if starting else None)
-            steps_seen.update(
-                generation.state for generation in system.generations.draining_generations
-            )
+            steps_seen.update(generation.state for generation in system.generations.draining_generations)
 
         def hang_up(system: System = system) -> None:
             system.calls.clear()
@@ -364,9 +307,7 @@ def test_every_pair_of_events_at_every_moment(first):
         )
         assert status == 0, (second, delay_steps, system.property.count_logged)
         assert not system.machine.running, (second, delay_steps)
-        commands = {
-            system.worker_table.get_supervisor_command(index) for index in range(MAX_WORKER_SLOTS)
-        }
+        commands = {system.worker_table.get_supervisor_command(index) for index in range(MAX_WORKER_SLOTS)}
         assert commands <= {WorkerCommand.NO_WORKER, WorkerCommand.EXIT}, (second, delay_steps)
         system.world.close()
     gc.collect()  # free the shared memory mappings
@@ -385,12 +326,8 @@ class MemoryFaultInjector:
     def __init__(self, system: System, fails: int) -> None:
         self.left = fails
         resources = system.property
-        resources.tables.worker_table = system.generations._worker_table = self.guarded(
-            system.worker_table
-        )
-        resources.tables.worker_by_call_id_shard = self.guarded(
-            resources.tables.worker_by_call_id_shard
-        )
+        resources.tables.worker_table = system.generations._worker_table = self.guarded(system.worker_table)
+        resources.tables.worker_by_call_id_shard = self.guarded(resources.tables.worker_by_call_id_shard)
         for name in (
             "open_worker_sockets_and_files",
             "close_unused_sockets",
@@ -438,28 +375,10 @@ def test_new_generation_takes_over_despite_any_single_failure():
             left = system.scarce.left
             system.scarce.left = 0
             pids = {slot.pid for slot in slots}
-            observed.append(
-                (
-                    left,
-                    generations.starting_generation,
-                    generations.draining_generations,
-                    len(slots),
-                )
-            )
-            observed.append(
-                (
-                    len(generations.serving_generation.running_workers),
-                    pids == {*system.machine.running},
-                )
-            )
+            observed.append((left, generations.starting_generation, generations.draining_generations, len(slots)))
+            observed.append((len(generations.serving_generation.running_workers), pids == {*system.machine.running}))
 
-        script = [
-            begin,
-            *system.steps(20),
-            *system.passes(20),
-            observe,
-            system.send(signal.SIGTERM),
-        ]
+        script = [begin, *system.steps(20), *system.passes(20), observe, system.send(signal.SIGTERM)]
         assert system.run(*script) == 0, fails
         (left, *rest), serving = observed
         assert (rest, serving) == ([None, [], 4], (3, True)), fails

@@ -52,9 +52,7 @@ RECORDED_WORKER_TABLE_METHODS = (
     "increment_command_number",
     "set_stopping",
 )
-COUNTER_NAME_BY_COLUMN = {
-    column: name for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()
-}
+COUNTER_NAME_BY_COLUMN = {column: name for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items()}
 FIELDS = (  # substitutions that normalize the fields of a log line
     (re.escape(VERSION), "VERSION"),
     (re.escape(INSTALLATION_DIRECTORY), "FOLDER"),
@@ -113,15 +111,9 @@ class RecordedSupervisor(System):
         self.trial_arguments: tuple[Any, ...] = ()  # arguments of the last trial run
         resources, machine, rows = self.property, self.machine, self.property.rows
         for name in RECORDED_RESOURCE_METHODS:
-            setattr(
-                resources,
-                name,
-                getattr(RecordingProxy(resources, RECORDED_RESOURCE_METHODS, self.record), name),
-            )
+            setattr(resources, name, getattr(RecordingProxy(resources, RECORDED_RESOURCE_METHODS, self.record), name))
         resources.count_logged = SimpleNamespace(append=self.record_line)  # type: ignore[assignment]
-        resources.systemd_notifier._notify = lambda text, _=(): self.record(
-            "tell", text.partition("\nMONO")[0]
-        )
+        resources.systemd_notifier._notify = lambda text, _=(): self.record("tell", text.partition("\nMONO")[0])
         resources.tables.worker_table = self.generations._worker_table = RecordingProxy(
             self.worker_table, RECORDED_WORKER_TABLE_METHODS, self.record
         )
@@ -133,9 +125,7 @@ class RecordedSupervisor(System):
         self.fork, machine.fork = machine.fork, self.record_fork  # type: ignore[method-assign]
         self.kill, machine.kill = machine.kill, self.record_kill  # type: ignore[method-assign]
         self.end, machine.end = machine.end, self.record_exit  # type: ignore[method-assign]
-        machine.restore_normal_priority = lambda pid: self.record(
-            "normal priority for", self.title(pid)
-        )  # type: ignore[method-assign]
+        machine.restore_normal_priority = lambda pid: self.record("normal priority for", self.title(pid))  # type: ignore[method-assign]
         resources.log_output.sink.reopen = lambda: "" if self.installed_version else "No space left"
 
     def record(self, *items: object) -> None:
@@ -145,17 +135,13 @@ class RecordedSupervisor(System):
         """
         name, *rest = map(format_value, items)
         last = self.iteration_actions[-1].split(" ") if self.iteration_actions else []
-        if name in {"set_command", "init_slot", "set_listeners_of_draining_worker"} and last[
-            :1
-        ] + last[2:] == [
+        if name in {"set_command", "init_slot", "set_listeners_of_draining_worker"} and last[:1] + last[2:] == [
             name,
             *rest[1:],
         ]:
             self.iteration_actions[-1] = " ".join([name, f"{last[1]}+{rest[0]}", *rest[1:]])
         elif rest != ["WATCHDOG=1"]:
-            self.iteration_actions.append(
-                " ".join([name, *rest]).replace("\n", " ").replace(VERSION, "VERSION")
-            )
+            self.iteration_actions.append(" ".join([name, *rest]).replace("\n", " ").replace(VERSION, "VERSION"))
 
     def record_line(self, line: str) -> None:
         """Record a log line, dropping the repeated "is up" reports of simulated children."""
@@ -179,9 +165,7 @@ class RecordedSupervisor(System):
         if not hasattr(first, "process_title"):
             self.trials[pid] = f"trial by {first.func.__name__}", os.dup(child.args[1])
             self.trial_arguments = first.args
-        self.record(
-            "fork", first.process_title if hasattr(first, "process_title") else self.trials[pid][0]
-        )
+        self.record("fork", first.process_title if hasattr(first, "process_title") else self.trials[pid][0])
         return pid
 
     def record_kill(self, pid: int, number: int) -> None:
@@ -196,24 +180,15 @@ class RecordedSupervisor(System):
         self.end(pid, code, number)
 
     def step_children(self) -> None:
-        gauges, cleared = (
-            self.property.rows.gauges,
-            dict.fromkeys(counters.SHM_COLUMNS_OF_GAUGES, 0),
-        )
+        gauges, cleared = (self.property.rows.gauges, dict.fromkeys(counters.SHM_COLUMNS_OF_GAUGES, 0))
         if gauges:
             self.record("no gauges of", sorted(row for row in gauges if gauges[row] == cleared))
             gauges.clear()
         if self.iteration_actions:
-            self.lines.append(
-                f"{self.machine.clock - 100:.2f}  {'; '.join(self.iteration_actions)}"
-            )
+            self.lines.append(f"{self.machine.clock - 100:.2f}  {'; '.join(self.iteration_actions)}")
             self.iteration_actions.clear()
         for slot in self.slots:  # children that were asked to stop do so
-            if (
-                slot.pid
-                and slot.exit_deadline is not None
-                and slot.generation not in self.lingering
-            ):
+            if slot.pid and slot.exit_deadline is not None and slot.generation not in self.lingering:
                 os.eventfd_read(slot.stop_fd)  # fails unless the child was notified
                 self.machine.end(slot.pid, ExitCode.OK)
         super().step_children()
@@ -237,9 +212,7 @@ class RecordedSupervisor(System):
         if name == "trial by _exec_dry_run":
             os.write(
                 output,
-                b'{"version": "%b"}' % self.installed_version.encode()
-                if self.installed_version
-                else b"SyntaxError",
+                b'{"version": "%b"}' % self.installed_version.encode() if self.installed_version else b"SyntaxError",
             )
             self.machine.end(pid, ExitCode.OK if self.installed_version else ExitCode.CRASHED)
         else:
@@ -272,22 +245,16 @@ class RecordedSupervisor(System):
         self.calls = {**self.calls, int(index): int(calls)}
 
     def on_crash(self, *title: str) -> None:
-        slot = next(
-            child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title)
-        )
+        slot = next(child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title))
         self.machine.end(slot.pid, None, signal.SIGKILL)
 
     def on_exit(self, *title: str) -> None:
-        slot = next(
-            child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title)
-        )
+        slot = next(child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title))
         self.machine.end(slot.pid, ExitCode.OK)
 
     def on_crashloop(self, *title: str) -> None:
         """Crash a process after many earlier crashes, so that its restart delay is long."""
-        slot = next(
-            child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title)
-        )
+        slot = next(child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title))
         slot.failures.extend([self.machine.clock] * 12)
         self.machine.end(slot.pid, ExitCode.CRASHED)
 
@@ -325,9 +292,7 @@ class RecordedSupervisor(System):
         """Remove the new program between its trial run and the exec."""
         self.is_gone = True
 
-    def become(
-        self, program: ServerCommandLine, state: list[str], environment: dict[str, str]
-    ) -> NoReturn:
+    def become(self, program: ServerCommandLine, state: list[str], environment: dict[str, str]) -> NoReturn:
         assert environment is self.property.systemd_notifier.environment
         assert (program, state[0]) == (self.trial_arguments[0], self.trial_arguments[1][0])
         if self.is_gone:
@@ -341,13 +306,9 @@ class RecordedSupervisor(System):
     def on_upgraded_from(self, version: str, missing_role: str = "") -> None:
         """Start as if just upgraded from `version`, or rolled back if it is "back"."""
         known_roles = [
-            SimpleNamespace(role=child_slot.role)
-            for child_slot in self.slots
-            if child_slot.role != missing_role
+            SimpleNamespace(role=child_slot.role) for child_slot in self.slots if child_slot.role != missing_role
         ]
-        command = ServerCommandLine(
-            executable="the one before", arguments=(), path="", version=version
-        )
+        command = ServerCommandLine(executable="the one before", arguments=(), path="", version=version)
         before = SimpleNamespace(command=command, config_reload_state_fd=os.dup(0))
         history, config, recorder = (
             self.property.live_upgrade_history,
@@ -383,10 +344,7 @@ def over(recorder: RecordedSupervisor, *items: object) -> NoReturn:
 
 def state_of(_: object, family: ChildProcesses, is_reload_requested: bool) -> list[str]:
     """Describe the state that an upgrade hands over, as words for the transcript."""
-    running = [
-        [slot.process_title for slot in generation.running_workers]
-        for generation in family.generations
-    ]
+    running = [[slot.process_title for slot in generation.running_workers] for generation in family.generations]
     return ["with", ", ".join(map(format_value, running)), *["and reload"] * is_reload_requested]
 
 
@@ -396,12 +354,8 @@ def recorder(monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordedSupervisor]:
     recorder.property.live_upgrade_history.start_command = "the program that is there"  # type: ignore[assignment]
     monkeypatch.setattr("workers.supervisor.reload.changed_settings", lambda old, new: [])
     monkeypatch.setattr(upgrade, "build_upgrade_state", state_of)
-    monkeypatch.setattr(
-        upgrade, "build_rollback_state", lambda state, _, reason: [f"({reason})", *state]
-    )
-    monkeypatch.setattr(
-        upgrade, "unset_pure_python_env_var", lambda: recorder.record("end permission")
-    )
+    monkeypatch.setattr(upgrade, "build_rollback_state", lambda state, _, reason: [f"({reason})", *state])
+    monkeypatch.setattr(upgrade, "unset_pure_python_env_var", lambda: recorder.record("end permission"))
     monkeypatch.setattr(upgrade, "exec_with_state", recorder.become)
     yield recorder
     recorder.world.close()
@@ -411,9 +365,7 @@ SECTIONS = sections(RECORDING_FILE)
 
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
-def test_supervisor_actions_match_transcript(
-    title: str, text: str, recorder: RecordedSupervisor, request: Any
-) -> None:
+def test_supervisor_actions_match_transcript(title: str, text: str, recorder: RecordedSupervisor, request: Any) -> None:
     happens = text.partition("\n")[0]
     first, *steps = recorder.steps_of(happens)
     first()
@@ -421,18 +373,8 @@ def test_supervisor_actions_match_transcript(
     with suppress(ScenarioEnded):
         recorder.record("end with", recorder.supervisor.run())
     recorder.step_children()
-    counted = [
-        f"{COUNTER_NAME_BY_COLUMN[column]} {n}"
-        for column, n in recorder.property.rows.counts.items()
-    ]
-    rows = (
-        row
-        for line in recorder.lines + counted
-        for row in wrap(line, 140, subsequent_indent="      ")
-    )
+    counted = [f"{COUNTER_NAME_BY_COLUMN[column]} {n}" for column, n in recorder.property.rows.counts.items()]
+    rows = (row for line in recorder.lines + counted for row in wrap(line, 140, subsequent_indent="      "))
     actual = "\n".join([happens, *rows])
-    assert (
-        "end permission" not in actual
-        or recorder.property.live_upgrade_history.rollback_target is None
-    )
+    assert "end permission" not in actual or recorder.property.live_upgrade_history.rollback_target is None
     assert actual == recorded(request, RECORDING_FILE, title, text, actual)

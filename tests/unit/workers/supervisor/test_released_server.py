@@ -21,18 +21,10 @@ from workers.settings.sections import Config
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.slots import ChildProcesses
 from workers.supervisor.systemd import SystemdNotifier
-from workers.supervisor.upgrade_restore import (
-    adopt_inherited_children,
-    adopt_inherited_resources,
-    build_upgrade_state,
-)
+from workers.supervisor.upgrade_restore import adopt_inherited_children, adopt_inherited_resources, build_upgrade_state
 from workers.supervisor.upgrade_state import build_rollback_state
 from workers.tables import shared_files
-from workers.tables.file_specs import (
-    SharedFileSpec,
-    TableSetupContext,
-    make_reopen_function_for_upgrade,
-)
+from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 from workers.tables.inherited import inherit_tables
 
 pytestmark = pytest.mark.compiled
@@ -70,8 +62,7 @@ def test_upgrade_adopts_all_tables_and_children(running):
     assert tables.process_table.counter_total(counters.REGISTERS_ACCEPTED) == 3
     assert (
         tables.process_table.counter_total(
-            measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
-            + measures.COUNTED_SIP_METHODS.index("REGISTER")
+            measures.BASE_COLUMN_OF_REQUESTS_RECEIVED + measures.COUNTED_SIP_METHODS.index("REGISTER")
         )
         == 3
     )
@@ -100,9 +91,7 @@ def test_rollback_state_uses_format_of_released_version(running):
 def test_released_version_can_take_over_again(running):
     """The released version refuses if the state names a counter that it lacks."""
     config = running.config
-    now = build_upgrade_state(
-        *take_over(running, config, child_specs(config)), is_reload_pending=True
-    )
+    now = build_upgrade_state(*take_over(running, config, child_specs(config)), is_reload_pending=True)
     assert now.is_reload_pending
     assert now.counters == tuple(running.raw_state["counters"][: len(now.counters)])
 
@@ -111,28 +100,16 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     """The additions are a shared file, a process role and counters."""
     config = running.config
     added = SharedFileSpec(
-        "further",
-        "further.state",
-        create_further_file,
-        make_reopen_function_for_upgrade(shared_files.SharedByteString),
+        "further", "further.state", create_further_file, make_reopen_function_for_upgrade(shared_files.SharedByteString)
     )
     monkeypatch.setattr(shared_files, "SharedTables", WithMore)
-    monkeypatch.setattr(
-        "workers.tables.inherited.SHARED_FILE_SPECS", (*shared_files.SHARED_FILE_SPECS, added)
-    )
+    monkeypatch.setattr("workers.tables.inherited.SHARED_FILE_SPECS", (*shared_files.SHARED_FILE_SPECS, added))
     monkeypatch.setattr(shared_files, "SHARED_FILE_SPECS", (*shared_files.SHARED_FILE_SPECS, added))
-    monkeypatch.setattr(
-        measures, "SHM_COLUMNS_FOR_ALL_METRICS", measures.SHM_COLUMNS_FOR_ALL_METRICS + 5
-    )
+    monkeypatch.setattr(measures, "SHM_COLUMNS_FOR_ALL_METRICS", measures.SHM_COLUMNS_FOR_ALL_METRICS + 5)
     specs = [ChildProcessSpec("further", lambda child: 0), *child_specs(config)]
     resources, family = take_over(running, config, specs)
-    assert (
-        resources.tables.process_table.counters_per_process == measures.SHM_COLUMNS_FOR_ALL_METRICS
-    )
-    assert {path.name for path in (running.directory / "new").iterdir()} >= {
-        "further.state",
-        "processes-2.table",
-    }
+    assert resources.tables.process_table.counters_per_process == measures.SHM_COLUMNS_FOR_ALL_METRICS
+    assert {path.name for path in (running.directory / "new").iterdir()} >= {"further.state", "processes-2.table"}
     now = build_upgrade_state(resources, family, is_reload_pending=False)
     assert "further.state" in now.files
     assert "further" in {child.role for child in now.children}
@@ -153,9 +130,7 @@ def test_policy_tables_are_created_by_upgrade_and_inherited(running):
 
 
 def create_further_file(opening: TableSetupContext) -> shared_files.SharedByteString:
-    return shared_files.SharedByteString.create(
-        opening.delete_old_file_and_get_path("further.state")
-    )
+    return shared_files.SharedByteString.create(opening.delete_old_file_and_get_path("further.state"))
 
 
 class WithMore(shared_files.SharedTables):

@@ -17,11 +17,7 @@ from tests.support.workers.reload_supervisor import CODE, NEW, NEW_CODE, OLD, Pr
 from workers.runtime.child import ExitCode
 from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME
 from workers.runtime.reload_outcome import ReloadOutcome
-from workers.runtime.revision import (
-    CONFIG_RELOAD_SHM_BYTES,
-    ConfigReloadCoordinator,
-    ConfigRevision,
-)
+from workers.runtime.revision import CONFIG_RELOAD_SHM_BYTES, ConfigReloadCoordinator, ConfigRevision
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import (
@@ -47,25 +43,14 @@ from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, 
 
 def test_supervisor_applies_new_revision(context):
     """Configured pipes are declared, and all processes use the new log level."""
-    resources: Any = SimpleNamespace(
-        config=context.config, tables=context.tables, log_output=context
-    )
+    resources: Any = SimpleNamespace(config=context.config, tables=context.tables, log_output=context)
     settings = {"log": {"level": "error"}, "ratelimit": {"pipes": [{"name": "new", "limit": 3}]}}
-    SupervisorResources.apply_config_revision(
-        resources, ConfigRevision(Config.model_validate(settings), NEW_CODE)
-    )
+    SupervisorResources.apply_config_revision(resources, ConfigRevision(Config.model_validate(settings), NEW_CODE))
     assert [pipe[0] for pipe in list_pipes(context.tables.rate_limits, 1_000)] == [b"new"]
-    assert (context.log_levels.get_level(5), resources.policy_bytecode) == (
-        LEVEL_NUMBER_BY_NAME["error"],
-        NEW_CODE,
-    )
+    assert (context.log_levels.get_level(5), resources.policy_bytecode) == (LEVEL_NUMBER_BY_NAME["error"], NEW_CODE)
     context.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"])
-    SupervisorResources.apply_config_revision(
-        resources, ConfigRevision(Config.model_validate(settings), NEW_CODE)
-    )
-    assert context.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"], (
-        "the level set by a command is kept"
-    )
+    SupervisorResources.apply_config_revision(resources, ConfigRevision(Config.model_validate(settings), NEW_CODE))
+    assert context.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"], "the level set by a command is kept"
 
 
 def test_revision_is_committed_once_all_children_accept():
@@ -74,11 +59,7 @@ def test_revision_is_committed_once_all_children_accept():
     world.request_reload(ConfigRevision(NEW, NEW_CODE))
     world.poll_children(first)
     first.poll()
-    assert (world.config, first.config, world.config_reload_state.committed_revision_number) == (
-        OLD,
-        OLD,
-        1,
-    )
+    assert (world.config, first.config, world.config_reload_state.committed_revision_number) == (OLD, OLD, 1)
     world.poll_children(second)
     assert world.config == NEW
     assert first.config is OLD  # until it polls
@@ -87,9 +68,7 @@ def test_revision_is_committed_once_all_children_accept():
         child.poll()
         assert (child.config, child.policy_bytecode, child.commits) == (NEW, NEW_CODE, 1)
     assert [world.config_reload_state.get_active_revision(row) for row in (1, 2)] == [2, 2]
-    assert world.log_lines == [
-        ("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})
-    ]
+    assert world.log_lines == [("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})]
 
 
 def test_long_list_of_changes_is_truncated():
@@ -107,9 +86,7 @@ def test_one_rejecting_child_fails_reload_for_all():
     world.children[1].accepts_reload = False
     world.request_reload(ConfigRevision(NEW, CODE))
     world.poll_children()
-    assert world.rejection_reasons == [
-        "process 2 cannot apply the configuration: see its log message"
-    ]
+    assert world.rejection_reasons == ["process 2 cannot apply the configuration: see its log message"]
     for child in world.children:
         child.poll()
         assert (child.config, child.commits) == (OLD, 0)
@@ -118,9 +95,7 @@ def test_one_rejecting_child_fails_reload_for_all():
         world.config_reload_state.last_committed_or_aborted_revision
         == world.config_reload_state.proposed_revision_number
     ), "a restarted child has no revision to prepare"
-    assert ReloadOutcome.read(world.tables.reload_outcome).edition == 1, (
-        "the previous configuration stays in use"
-    )
+    assert ReloadOutcome.read(world.tables.reload_outcome).edition == 1, "the previous configuration stays in use"
 
 
 def test_reload_waits_for_slow_child():
@@ -145,9 +120,7 @@ def test_unresponsive_child_fails_reload_for_all():
     world.tick(RELOAD_PREPARE_TIMEOUT_S - 1)
     assert world.rejection_reasons == []
     world.tick(2)
-    assert world.rejection_reasons == [
-        f"process 2 did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s"
-    ]
+    assert world.rejection_reasons == [f"process 2 did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s"]
     first.poll()
     second.poll()  # too late: the offer has been withdrawn
     assert (first.commits, second.commits, second.config) == (0, 0, OLD)
@@ -245,11 +218,7 @@ def test_offer_after_rejected_one_gets_new_number():
     for child in world.children:
         child.poll()
     assert [child.commits for child in world.children] == [1, 1]
-    assert (
-        world.config_reload_state.get_active_revision(1)
-        == world.config_reload_state.committed_revision_number
-        == 3
-    )
+    assert world.config_reload_state.get_active_revision(1) == world.config_reload_state.committed_revision_number == 3
 
 
 @pytest.mark.parametrize(
@@ -303,9 +272,7 @@ def test_reload_works_again_after_unexpected_error():
 def test_reload_command_receives_first_errors():
     """The errors are limited in number and length, because they share one page of memory."""
     world = World()
-    world.request_reload(
-        None, ExitCode.CONFIG_ERROR, b"".join(b"%d%b\n" % (n, b"x" * 2_000) for n in range(30))
-    )
+    world.request_reload(None, ExitCode.CONFIG_ERROR, b"".join(b"%d%b\n" % (n, b"x" * 2_000) for n in range(30)))
     refused = ReloadOutcome.read(world.tables.reload_outcome).refused
     assert [reason[:2] for reason in refused] == [*(f"{n}x" for n in range(MAX_REPORTED_ERRORS))]
     assert {len(reason) for reason in refused} == {MAX_ERROR_MESSAGE_CHARS}
@@ -331,18 +298,14 @@ def test_any_failure_in_trial_gives_an_exit_status(where, error, status, output,
         raise error
 
     entered: list[bool] = []
-    monkeypatch.setattr(
-        "workers.supervisor.signals.init_child_signals", partial(entered.append, True)
-    )
+    monkeypatch.setattr("workers.supervisor.signals.init_child_signals", partial(entered.append, True))
     for name in ("signal.alarm", "memory.set_memory_limit"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", lambda *args: None)
     monkeypatch.setattr(f"workers.supervisor.reload.{where}", failing)
     os.set_blocking(write := os.memfd_create("said"), False)
     work = partial(validate_config_files, ConfigReloadCoordinator(), OLD, b"", 0)
     assert (run_validation(work, write), entered) == (status, [True])
-    assert os.get_blocking(write), (
-        "blocking, so that a trial with much output waits instead of failing"
-    )
+    assert os.get_blocking(write), "blocking, so that a trial with much output waits instead of failing"
     assert os.pread(write, 2 * MAX_OUTPUT_BYTES, 0).decode().endswith(output)
     os.close(write)
 
@@ -352,15 +315,12 @@ def test_trial_has_time_and_memory_limits_and_idle_priority(monkeypatch):
     for name in ("signal.alarm", "memory.set_memory_limit", "priority.use_idle_scheduling"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", partial(limits.__setitem__, name))
     monkeypatch.setattr("workers.supervisor.reload.load_config_revision", lambda *_: None)
-    assert (
-        validate_config_files(SimpleNamespace(store_revision=bool), OLD, b"", 7, -1) == ExitCode.OK
-    )
+    assert validate_config_files(SimpleNamespace(store_revision=bool), OLD, b"", 7, -1) == ExitCode.OK
     assert [limits[name] for name in sorted(limits)] == [OLD.workers.memory_mb, 7, 30]
 
 
 @pytest.mark.parametrize(
-    ("error", "reason"),
-    [(OSError(11, ""), "Resource temporarily unavailable"), (MemoryError(), "out of memory")],
+    ("error", "reason"), [(OSError(11, ""), "Resource temporarily unavailable"), (MemoryError(), "out of memory")]
 )
 def test_fork_failure_rejects_reload(error, reason):
     world = World()
@@ -386,9 +346,7 @@ def test_requests_during_reload_cause_one_more_reload():
 def test_continuous_reloads_do_not_starve_upgrade(monkeypatch):
     trials = []
     monkeypatch.setattr(
-        LiveUpgradeProcedure,
-        "dry_run_and_exec",
-        lambda _: trials.append(world.validation_count) or iter(()),
+        LiveUpgradeProcedure, "dry_run_and_exec", lambda _: trials.append(world.validation_count) or iter(())
     )
     world = World()
     world.request_reload(ConfigRevision(NEW, CODE))
@@ -412,12 +370,8 @@ def test_changed_settings_that_need_restart_are_reported(tmp_path):
     other = Config.model_validate({"node": {"id": 2}, "location": {"capacity": 99}, "log": {}})
     assert restart_required_errors(restart_only_settings(OLD), NEW) == []
     assert [
-        sentence.split(" cannot")[0]
-        for sentence in restart_required_errors(restart_only_settings(OLD), other)
-    ] == [
-        "[node] id",
-        "[location] capacity",
-    ]
+        sentence.split(" cannot")[0] for sentence in restart_required_errors(restart_only_settings(OLD), other)
+    ] == ["[node] id", "[location] capacity"]
 
 
 def test_live_settings_exist():
@@ -428,9 +382,7 @@ def test_live_settings_exist():
 
 def test_identical_files_have_no_changes(tmp_path):
     file = tmp_path / "a.toml"
-    file.write_text(
-        '[ratelimit]\npipes = [{name = "a", limit = 3}]\n[flood]\ntrusted = ["::/64"]\n'
-    )
+    file.write_text('[ratelimit]\npipes = [{name = "a", limit = 3}]\n[flood]\ntrusted = ["::/64"]\n')
     assert changed_settings(load_config(file), load_config(file)) == []
     file.write_text('[listen]\nudp = ["127.0.0.1=192.0.2.1"]\n')
     current = load_config(file)
@@ -450,14 +402,11 @@ def test_changed_gateway_set_is_reported_and_reloadable(tmp_path):
     assert restart_required_errors(restart_only_settings(before), load_config(file)) == []
     file.write_text(f"{text.format(1)}[gateways.more]\n")
     more = load_config(file)
-    assert (
-        changed_settings(before, more) == changed_settings(more, before) == [("gateways", "more")]
-    )
+    assert changed_settings(before, more) == changed_settings(more, before) == [("gateways", "more")]
 
 
 @pytest.mark.parametrize(
-    ("pipe", "more", "lint_errors"),
-    [("old", "", []), ("other", "", ["old"]), ("old", "x = 1", ["new"])],
+    ("pipe", "more", "lint_errors"), [("old", "", []), ("other", "", ["old"]), ("old", "x = 1", ["new"])]
 )
 def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, lint_errors, tmp_path):
     file, policy = tmp_path / "s.toml", tmp_path / "policy.py"

@@ -34,11 +34,7 @@ from workers.supervisor.resources import LogOutput, SupervisorResources
 from workers.supervisor.slots import ChildProcesses, WorkerGeneration, WorkerGenerationState
 from workers.supervisor.sockets import fd_store_name, open_socket_group
 from workers.supervisor.systemd import SystemdNotifier
-from workers.supervisor.upgrade_restore import (
-    adopt_inherited_children,
-    adopt_inherited_resources,
-    build_upgrade_state,
-)
+from workers.supervisor.upgrade_restore import adopt_inherited_children, adopt_inherited_resources, build_upgrade_state
 from workers.supervisor.upgrade_state import UpgradeState, build_rollback_state
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 from workers.tables.runtime_dir import RuntimeDirInUse
@@ -58,16 +54,10 @@ def resources(config: Config, tmp_path: Path) -> Iterator[SupervisorResources]:
     sections["listen"] = {"udp": addresses, "tcp": addresses, "receive_buffer": 65_536}
     sections["cluster"] = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}}
     sections["log"] = {"format": "json", "file": tmp_path / "log", "level": "notice"}
-    config = Config.model_validate(
-        {**sections, "lookups": {"enabled": True}, "workers": {"udp": 3}}
-    )
+    config = Config.model_validate({**sections, "lookups": {"enabled": True}, "workers": {"udp": 3}})
     opened = SupervisorResources.open(config, LogOutput.open(config), SystemdNotifier(), {})
     yield opened
-    for fd in (
-        *opened.inbox_eventfds,
-        *opened.eventfds_of_change_readers,
-        opened.runtime_dir_lock_fd,
-    ):
+    for fd in (*opened.inbox_eventfds, *opened.eventfds_of_change_readers, opened.runtime_dir_lock_fd):
         os.close(fd)
     opened.stream_tables.stop_listening()
 
@@ -83,12 +73,7 @@ def setup_calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object, ...]]:
     """Record a child's process-wide setup calls instead of applying them to the test process."""
     calls: list[tuple[object, ...]] = []
     faults = ("faulthandler.enable", "faulthandler.register")
-    for name in (
-        "set_process_title",
-        "signals.init_child_signals",
-        *faults,
-        "priority.restore_priority",
-    ):
+    for name in ("set_process_title", "signals.init_child_signals", *faults, "priority.restore_priority"):
         record = lambda *arguments, name=name, **_: calls.append((name, *arguments))  # noqa: E731
         monkeypatch.setattr(f"workers.supervisor.resources.{name}", record)
     return calls
@@ -96,18 +81,14 @@ def setup_calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object, ...]]:
 
 def assert_context_shares_resources(context, resources) -> None:
     assert (context.config, context.tables is resources.tables) == (resources.config, True)
-    assert is_same_policy_bytecode(
-        context.policy_bytecode, compile_script(resources.config.routing.script)
-    )
+    assert is_same_policy_bytecode(context.policy_bytecode, compile_script(resources.config.routing.script))
     shared = (
         "lookups_mailbox clusterer_mailbox stream_tables inbox_eventfds eventfds_of_change_readers "
         "policy_bytecode config_reload_state"
     )
     assert context.secret == resources.node_secret
     assert context.wakeup_fd == resources.eventfd_for_waking_children
-    assert [
-        name for name in shared.split() if getattr(context, name) != getattr(resources, name)
-    ] == []
+    assert [name for name in shared.split() if getattr(context, name) != getattr(resources, name)] == []
 
 
 def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, setup_calls):
@@ -128,33 +109,15 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
     assert (context.index, context.is_first_process_of_role) == (1, False)
     assert (context.process_table_row, context.predecessor_last_heartbeat_at) == (slot.row, 77.0)
     assert (context.role, context.log_levels) == ("udp worker", output.log_levels)
-    assert (context.sockets, context.other_worker_sockets_by_fd) == (
-        [group.fds[1:2]],
-        [group.fds[2:]],
-    )
-    assert [is_open(child_slot.stop_fd) for child_slot in family.slots] == [
-        False,
-        False,
-        True,
-        False,
-    ]
+    assert (context.sockets, context.other_worker_sockets_by_fd) == ([group.fds[1:2]], [group.fds[2:]])
+    assert [is_open(child_slot.stop_fd) for child_slot in family.slots] == [False, False, True, False]
     assert [*map(is_open, group.fds)] == [False, True, True]
     assert not any(
-        map(
-            is_open,
-            (
-                resources.supervisor_liveness_pipe[1],
-                resources.readiness_pipe[0],
-                output.pipe.reader,
-            ),
-        )
+        map(is_open, (resources.supervisor_liveness_pipe[1], resources.readiness_pipe[0], output.pipe.reader))
     )
     assert [listener.fd for listener in resources.stream_tables.listeners] == [-1]
     assert_context_shares_resources(context, resources)
-    assert (context.stop_fd, context.supervisor_liveness_fd) == (
-        slot.stop_fd,
-        resources.supervisor_liveness_pipe[0],
-    )
+    assert (context.stop_fd, context.supervisor_liveness_fd) == (slot.stop_fd, resources.supervisor_liveness_pipe[0])
     context.log.error("nobody reads this")
     assert resources.tables.process_table.counters(slot.row).get(LOG_LINES_DROPPED) == 1
     context.heartbeat()
@@ -173,26 +136,12 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
 def test_streams_process_keeps_its_listeners_and_no_udp_socket(resources, setup_calls):
     family = create_initial_process_slots(SPECS, resources.config.listen.udp)
     resources.open_worker_sockets_and_files([Endpoint("127.0.0.2", find_free_port())], [3])
-    events = [
-        *resources.inbox_eventfds,
-        *resources.eventfds_of_change_readers,
-        resources.eventfd_for_waking_children,
-    ]
-    assert (len(events), any(map(os.get_blocking, events))) == (
-        MAX_WORKER_SLOTS + MAX_RING_READERS + 1,
-        False,
-    )
-    assert not any(
-        map(
-            os.get_inheritable,
-            (*events, *resources.supervisor_liveness_pipe, *resources.readiness_pipe),
-        )
-    )
+    events = [*resources.inbox_eventfds, *resources.eventfds_of_change_readers, resources.eventfd_for_waking_children]
+    assert (len(events), any(map(os.get_blocking, events))) == (MAX_WORKER_SLOTS + MAX_RING_READERS + 1, False)
+    assert not any(map(os.get_inheritable, (*events, *resources.supervisor_liveness_pipe, *resources.readiness_pipe)))
     context = resources.init_forked_child(family.slots[0], family.slots, family.generations)
     assert (context.sockets, is_open(context.stream_tables.listeners[0].fd)) == ([], True)
-    assert not any(
-        is_open(fd) for group in resources.reuseport_groups_by_endpoint.values() for fd in group.fds
-    )
+    assert not any(is_open(fd) for group in resources.reuseport_groups_by_endpoint.values() for fd in group.fds)
 
 
 def test_closed_stop_fd_is_cleared_even_if_new_one_fails(monkeypatch):
@@ -205,10 +154,7 @@ def test_closed_stop_fd_is_cleared_even_if_new_one_fails(monkeypatch):
 
 
 def test_later_generation_worker_uses_its_number_and_own_addresses(resources, setup_calls):
-    (old,), other = (
-        create_initial_process_slots(SPECS, resources.config.listen.udp).generations,
-        find_free_port(),
-    )
+    (old,), other = (create_initial_process_slots(SPECS, resources.config.listen.udp).generations, find_free_port())
     slots = [create_worker_process_slot(SPECS[1], 3 + number, 2, number) for number in range(2)]
     endpoints = (Endpoint("127.0.0.2", other), Endpoint("127.0.0.3", other))
     new = WorkerGeneration(2, endpoints, slots, WorkerGenerationState.PREPARING)
@@ -218,19 +164,8 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
         77.0,
     )
     context = resources.init_forked_child(slots[0], slots, [old, new])
-    assert (
-        context.index,
-        context.is_first_process_of_role,
-        context.predecessor_last_heartbeat_at,
-    ) == (
-        3,
-        True,
-        0.0,
-    )
-    assert (context.sockets, context.other_worker_sockets_by_fd) == (
-        [one[:1], two[:1]],
-        [one[1:], two[1:]],
-    )
+    assert (context.index, context.is_first_process_of_role, context.predecessor_last_heartbeat_at) == (3, True, 0.0)
+    assert (context.sockets, context.other_worker_sockets_by_fd) == ([one[:1], two[:1]], [one[1:], two[1:]])
     assert [listener.hostport.decode() for listener in context.listeners] == [*map(str, endpoints)]
     assert context.listener_ids_by_draining_worker == dict.fromkeys(range(3), (-1, -1))
     for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
@@ -251,14 +186,9 @@ def test_kernel_steers_calls_to_owner_for_any_worker_count(resources):
             if workers != resources.config.workers.udp:
                 resources.open_worker_sockets_and_files(endpoints, [*range(3, 3 + workers)])
                 resources.bind_sockets(workers)
-            for (endpoint, group), sent in product(
-                resources.reuseport_groups_by_endpoint.items(), messages
-            ):
+            for (endpoint, group), sent in product(resources.reuseport_groups_by_endpoint.items(), messages):
                 phone.sendto(sent, (endpoint.host, endpoint.port))
-                assert (
-                    os.read(group.fds[datagram_call_id_hash(sent) % SHARD_COUNT % workers], 999)
-                    == sent
-                )
+                assert os.read(group.fds[datagram_call_id_hash(sent) % SHARD_COUNT % workers], 999) == sent
     assert [*resources.reuseport_groups_by_endpoint] == endpoints
     resources.close_unused_sockets(set())
     assert resources.reuseport_groups_by_endpoint == {}
@@ -280,10 +210,7 @@ def test_socket_failure_for_more_workers_gives_readable_error(resources, tmp_pat
 def test_child_logs_through_supervisor_with_own_name_and_level(resources, tmp_path):
     slot, output = create_worker_process_slot(SPECS[1], 4, 2, 0), resources.log_output
     assert output.log_levels.get_level(slot.row) == LEVEL_NUMBER_BY_NAME["notice"]
-    (
-        output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 0),
-        resources.log.debug("of the supervisor"),
-    )
+    (output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 0), resources.log.debug("of the supervisor"))
     assert "of the supervisor" in (tmp_path / "log").read_text()
     output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], slot.row)
     output.create_child_log(slot, int).debug("its own")
@@ -299,25 +226,16 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
     config = config.model_copy(update={"listen": listen})
     stored_group, manager = open_socket_group(listen.udp[0], 1, 65_536, []), SystemdNotifier()
     resources = SupervisorResources.open(
-        config,
-        LogOutput.open(config),
-        manager,
-        {fd_store_name(stored_group.endpoint): stored_group.fds},
+        config, LogOutput.open(config), manager, {fd_store_name(stored_group.endpoint): stored_group.fds}
     )
-    assert (
-        resources.reuseport_groups_by_endpoint[stored_group.endpoint].fds[:1],
-        resources.systemd_notifier,
-    ) == (
+    assert (resources.reuseport_groups_by_endpoint[stored_group.endpoint].fds[:1], resources.systemd_notifier) == (
         stored_group.fds,
         manager,
     )
-    state = build_upgrade_state(
-        resources, create_initial_process_slots(SPECS, listen.udp), is_reload_pending=True
-    )
+    state = build_upgrade_state(resources, create_initial_process_slots(SPECS, listen.udp), is_reload_pending=True)
     adopted = adopt_inherited_resources(config, state, SystemdNotifier(), tmp_path)
     assert [
-        (version.lookups_mailbox, version.clusterer_mailbox, version.stream_tables)
-        for version in (resources, adopted)
+        (version.lookups_mailbox, version.clusterer_mailbox, version.stream_tables) for version in (resources, adopted)
     ] == [(None, None, None)] * 2
     assert state.is_reload_pending
     # a listener that the previous program did not have
@@ -333,35 +251,21 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
         ({"settings": {"node": {"id": 8}, "location": {"capacity": 9}}}, "id can.*capacity can"),
     ):
         with pytest.raises(SipherdError, match=error):
-            adopt_inherited_resources(
-                config, state.model_copy(update=change), SystemdNotifier(), tmp_path
-            )
+            adopt_inherited_resources(config, state.model_copy(update=change), SystemdNotifier(), tmp_path)
     resources.close_unused_sockets(set())
-    for fd in (
-        *resources.inbox_eventfds,
-        *resources.eventfds_of_change_readers,
-        resources.runtime_dir_lock_fd,
-    ):
+    for fd in (*resources.inbox_eventfds, *resources.eventfds_of_change_readers, resources.runtime_dir_lock_fd):
         os.close(fd)
 
 
 def test_upgrade_state_preserves_generations_and_children(resources):
     first = create_initial_process_slots(SPECS, resources.config.listen.udp)
-    (old,), slots = (
-        first.generations,
-        [create_worker_process_slot(SPECS[1], 5 + n, 4, n) for n in range(2)],
-    )
+    (old,), slots = (first.generations, [create_worker_process_slot(SPECS[1], 5 + n, 4, n) for n in range(2)])
     old.state, old.deadline, old.version = WorkerGenerationState.STOPPING_MESSAGE_DELIVERY, 99.5, 7
     endpoints = (Endpoint("127.0.0.3", 5070), Endpoint("127.0.0.2", 5060))
     new = WorkerGeneration(4, endpoints, slots, WorkerGenerationState.SERVING)
     family = ChildProcesses([*first.slots, *slots], [old, new])
     for n, slot in enumerate(family.slots):
-        slot.pid, slot.stop_fd, slot.program_number, slot.is_expected_to_exit = (
-            100 + n,
-            50 + n,
-            n,
-            slot in old.slots,
-        )
+        slot.pid, slot.stop_fd, slot.program_number, slot.is_expected_to_exit = (100 + n, 50 + n, n, slot in old.slots)
         slot.started_at, slot.ready_at, slot.heartbeat_at, slot.respawn_at = n, n + 1, n + 2, n + 3
         slot.failures.extend([1.5, n])
     text = build_upgrade_state(resources, family, is_reload_pending=False).to_json()
@@ -371,8 +275,7 @@ def test_upgrade_state_preserves_generations_and_children(resources):
 
 def assert_same_inherited_resources(adopted, resources) -> None:
     eventfds = [
-        [box.eventfd for box in version.stream_tables.outgoing_message_queues]
-        for version in (resources, adopted)
+        [box.eventfd for box in version.stream_tables.outgoing_message_queues] for version in (resources, adopted)
     ]
     assert eventfds[0] == eventfds[1]
     same = [
@@ -382,20 +285,15 @@ def assert_same_inherited_resources(adopted, resources) -> None:
         "readiness_pipe",
         "node_secret",
     ]
-    same += [
-        "inbox_eventfds",
-        "eventfds_of_change_readers",
-        "runtime_dir_lock_fd",
-        "systemd_notifier",
-    ]
+    same += ["inbox_eventfds", "eventfds_of_change_readers", "runtime_dir_lock_fd", "systemd_notifier"]
     assert [getattr(adopted, name) for name in same] == [getattr(resources, name) for name in same]
 
 
 def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     family = create_initial_process_slots(SPECS, resources.config.listen.udp)
     resources.child_nice_value, resources.policy_bytecode = 3, b"of this program"
-    resources.live_upgrade_history.symlink_free_start_command = (
-        resources.live_upgrade_history.start_command.model_copy(update={"path": "/opt/1"})
+    resources.live_upgrade_history.symlink_free_start_command = resources.live_upgrade_history.start_command.model_copy(
+        update={"path": "/opt/1"}
     )
     resources.config_reload_state.ask_processes_to_prepare_reload()
     resources.config_reload_state.commit_or_abort_reload(should_commit=True)
@@ -404,14 +302,10 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     resources.lookups_mailbox.put(b"a query"), resources.clusterer_mailbox.put(b"an order")
     state = build_upgrade_state(resources, family, is_reload_pending=False)
     assert state.command == resources.live_upgrade_history.start_command
-    assert (
-        state.rollback_target.command == resources.live_upgrade_history.symlink_free_start_command
-    )
+    assert state.rollback_target.command == resources.live_upgrade_history.symlink_free_start_command
     state = state.model_copy(update={"log_backlog": '"\xc3\xa4 waits"\n'})
     del state.files["trace-off.state"]  # as handed over by a version without this file
-    adopted = adopt_inherited_resources(
-        resources.config, state, resources.systemd_notifier, tmp_path
-    )
+    adopted = adopt_inherited_resources(resources.config, state, resources.systemd_notifier, tmp_path)
     assert (tmp_path / "trace-off.state").exists()
     assert_same_inherited_resources(adopted, resources)
     resources.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 5)
@@ -421,15 +315,10 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     assert state.counters == COUNTER_NAMES[:163]
     assert adopted.lookups_mailbox.pop_messages(9) == [b"a query"]
     assert adopted.clusterer_mailbox.pop_messages(9) == [b"an order"]
-    assert (
-        adopted.stream_tables.listener_descriptors()
-        == resources.stream_tables.listener_descriptors()
-    )
+    assert adopted.stream_tables.listener_descriptors() == resources.stream_tables.listener_descriptors()
     assert adopted.config_reload_state.committed_revision_number == 3
     assert adopted.config_reload_state.get_active_revision(family.slots[1].row) == 1
-    assert is_same_policy_bytecode(
-        adopted.policy_bytecode, compile_script(resources.config.routing.script)
-    )
+    assert is_same_policy_bytecode(adopted.policy_bytecode, compile_script(resources.config.routing.script))
     now = build_upgrade_state(adopted, family, is_reload_pending=False)
     assert (now.rollback_target, now.log_backlog) == (state.rollback_target, state.log_backlog)
     assert (adopted.live_upgrade_history.exec_sequence_number, now.program_number) == (2, 3)

@@ -20,12 +20,7 @@ from loadtests.machine.ports import find_free_port as free_tcp_port
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.limits import measures
 from proxy.limits.counters import OVERLOAD_EPISODES, SHED_BY_KERNEL_FILTER
-from proxy.limits.overload import (
-    REQUEST_KIND_REGISTER_REFRESH,
-    LoadShedder,
-    OverloadRules,
-    load_shedding_hash,
-)
+from proxy.limits.overload import REQUEST_KIND_REGISTER_REFRESH, LoadShedder, OverloadRules, load_shedding_hash
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import datagram_call_id_hash
@@ -108,17 +103,12 @@ def test_narrowing_group_keeps_bound_sockets(group):
     assert len(group.fds) == 5
     with socket.socket(fileno=os.dup(group.fds[4])) as last:
         assert last.getsockname() == ("127.0.0.1", group.endpoint.port)
-        assert (
-            last.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 2 * group.receive_buffer_bytes
-        )
+        assert last.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 2 * group.receive_buffer_bytes
     with socket.socket() as stream:
         stream.bind(("127.0.0.1", 0))
         with pytest.raises(SocketError, match="is not the socket for udp"):
             open_socket_group(Endpoint(*stream.getsockname()), 1, 65_536, [stream.fileno()])
-    with (
-        socket.socket(type=socket.SOCK_DGRAM) as other,
-        pytest.raises(SocketError, match="is not the socket"),
-    ):
+    with socket.socket(type=socket.SOCK_DGRAM) as other, pytest.raises(SocketError, match="is not the socket"):
         adopt_inherited_socket_group(group.endpoint, [group.fds[0], other.fileno()])
     duplicate = os.dup(group.fds[0])
     os.set_blocking(duplicate, True)  # as a service manager passes it
@@ -132,9 +122,7 @@ def test_narrowing_group_keeps_bound_sockets(group):
 def worker_of(generation: int, number: int) -> ChildProcessSlot:
     """Return a worker slot whose position differs from its number."""
     spec = ChildProcessSpec("udp worker", int)
-    return ChildProcessSlot(
-        spec, 2 * generation + number, 0, generation=generation, position_in_generation=number
-    )
+    return ChildProcessSlot(spec, 2 * generation + number, 0, generation=generation, position_in_generation=number)
 
 
 def test_each_worker_reads_own_and_neighbour_sockets():
@@ -145,8 +133,7 @@ def test_each_worker_reads_own_and_neighbour_sockets():
     generation = WorkerGeneration(1, (one, two), slots, WorkerGenerationState.SERVING)
     resources: Any = SimpleNamespace(reuseport_groups_by_endpoint=groups)
     results = [
-        [SupervisorResources._worker_socket_fds(resources, slot, generation, n) for n in (0, 1, 2)]
-        for slot in slots
+        [SupervisorResources._worker_socket_fds(resources, slot, generation, n) for n in (0, 1, 2)] for slot in slots
     ]
     even, uneven = [[10, 12], [20]], [[11, 13], [21]]
     assert results == [[even, uneven, []], [uneven, even, []]]
@@ -166,9 +153,7 @@ def test_wake_all_signals_shared_and_worker_eventfds():
     shared_fd, *own = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(4))
     worker_table = SimpleNamespace(active_slots=lambda: [1, 2])
     resources: Any = SimpleNamespace(
-        eventfd_for_waking_children=shared_fd,
-        inbox_eventfds=own,
-        tables=SimpleNamespace(worker_table=worker_table),
+        eventfd_for_waking_children=shared_fd, inbox_eventfds=own, tables=SimpleNamespace(worker_table=worker_table)
     )
     SupervisorResources.wake_all_children(resources)
     assert [os.eventfd_read(fd) for fd in (shared_fd, *own[1:])] == [1, 1, 1]
@@ -185,66 +170,45 @@ def test_kernel_steers_datagram_to_owner_of_call_id(group):
             client.sendto(sent := message_with(call_id, before=at * 5), address)
             owner = (datagram_call_id_hash(sent) % SHARD_COUNT) % 3
             assert members[owner].recv(2_000) == sent, call_id
-        for unusual in (
-            message_with("a", "i: "),
-            message_with("a" * 96),
-            b"REGISTER x",
-            b"\r\n\r\n",
-        ):
+        for unusual in (message_with("a", "i: "), message_with("a" * 96), b"REGISTER x", b"\r\n\r\n"):
             client.sendto(unusual, address)  # any socket may get it
             assert any(poll_one(member) for member in members), unusual
     for member in members:
         member.close()
 
 
-LOOKALIKES = (
-    'From: "Caller" <sip:a@b>',
-    "Call-Info: <http://a/b>",
-    "Session-ID: ab5",
-    "Cart-ID: 7",
-)
+LOOKALIKES = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: ab5", "Cart-ID: 7")
 
 
 @pytest.mark.parametrize("reach", CALL_ID_SEARCH_LIMITS_TO_TRY)
 def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
     bpf.attach_bpf_program(
-        group.fds[0],
-        bpf.SO_ATTACH_REUSEPORT_CBPF,
-        steering.build_bpf_program_to_select_worker(3, reach),
+        group.fds[0], bpf.SO_ATTACH_REUSEPORT_CBPF, steering.build_bpf_program_to_select_worker(3, reach)
     )
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for at in range(4 * 8 * 6):  # each header at all eight alignments, and for several workers
             name = f"{LOOKALIKES[at % 4]}\r\nCall-ID: "
             client.sendto(
-                sent := message_with(f"{at}@192.0.2.1", name, at // 4 % 8),
-                ("127.0.0.1", group.endpoint.port),
+                sent := message_with(f"{at}@192.0.2.1", name, at // 4 % 8), ("127.0.0.1", group.endpoint.port)
             )
             owner = (datagram_call_id_hash(sent) % SHARD_COUNT) % 3
             assert members[owner].recv(2_000) == sent, sent
         far = (
             (0, "Call-ID: "),
-            (
-                393,
-                LOOKALIKES[1]
-                + "a" * (reach.max_bytes_after_partial_name_match - 48)
-                + "\r\nCall-ID: ",
-            ),
+            (393, LOOKALIKES[1] + "a" * (reach.max_bytes_after_partial_name_match - 48) + "\r\nCall-ID: "),
         )
         for number, (less, name) in product(range(9), far):  # at the limit of the search range
             call_id = f"{number}".ljust(reach.max_call_id_bytes - 1, "a")
             sent = message_with(call_id, name, reach.max_bytes_from_message_start - 80 - less)
             client.sendto(sent, ("127.0.0.1", group.endpoint.port))
-            assert members[(datagram_call_id_hash(sent) % SHARD_COUNT) % 3].recv(2_000) == sent, (
-                sent
-            )
+            assert members[(datagram_call_id_hash(sent) % SHARD_COUNT) % 3].recv(2_000) == sent, sent
     for member in members:
         member.close()
 
 
 @pytest.mark.parametrize(
-    ("errors", "expected"),
-    [((ENOMEM,), []), ((ENOMEM, ENOMEM), [ENOMEM]), ((errno.EPERM,), [errno.EPERM])],
+    ("errors", "expected"), [((ENOMEM,), []), ((ENOMEM, ENOMEM), [ENOMEM]), ((errno.EPERM,), [errno.EPERM])]
 )
 def test_shorter_bpf_program_is_tried_after_enomem(group, errors, expected, monkeypatch):
     def attach_program(fd: int, option: int, code: list[bpf.Instruction]) -> None:
@@ -259,9 +223,7 @@ def test_shorter_bpf_program_is_tried_after_enomem(group, errors, expected, monk
         steering.build_bpf_program_to_select_worker(3, limit)
         for limit in CALL_ID_SEARCH_LIMITS_TO_TRY[: 1 + (ENOMEM in errors)]
     ]
-    assert [event[2] for event in log.events] == [
-        {"reason": os.strerror(error)} for error in expected
-    ]
+    assert [event[2] for event in log.events] == [{"reason": os.strerror(error)} for error in expected]
 
 
 def test_steering_works_with_small_optmem_max():
@@ -287,9 +249,7 @@ def poll_one(member: socket.socket) -> bool:
     return False
 
 
-@pytest.mark.parametrize(
-    ("workers", "method"), [(0, b""), (1, b""), (3, b""), (3, b"REGISTER"), (3, b"OPTIONS")]
-)
+@pytest.mark.parametrize(("workers", "method"), [(0, b""), (1, b""), (3, b""), (3, b"REGISTER"), (3, b"OPTIONS")])
 def test_datagrams_are_spread(group, workers, method):
     sent = message_with("a").replace(b"INVITE", method) if method else b"\r\n\r\n"
     if workers:  # datagrams without a Call-ID or a transaction keep the default distribution
@@ -332,9 +292,7 @@ def test_is_reachable_requires_listen_addresses_to_be_local():
     assert not is_any_listen_address_local([local, Endpoint("2001:db8::77", 5060)])
 
 
-@pytest.mark.parametrize(
-    ("number", "expected"), [(errno.EMFILE, True), (errno.EAFNOSUPPORT, False)]
-)
+@pytest.mark.parametrize(("number", "expected"), [(errno.EMFILE, True), (errno.EAFNOSUPPORT, False)])
 def test_is_reachable_has_result_when_probe_socket_fails(number, expected, monkeypatch):
     """A server without free descriptors must still stop when told; a kernel may lack IPv6."""
 
@@ -351,10 +309,7 @@ def test_ipv6_sockets_are_v6only():
     except OSError:
         pytest.skip("no IPv6 here")
     opened = open_socket_group(Endpoint("::1", port), 1, 65_536, [])
-    assert (
-        adopt_inherited_socket_group(opened.endpoint, opened.fds),
-        fd_store_name(opened.endpoint),
-    ) == (
+    assert (adopt_inherited_socket_group(opened.endpoint, opened.fds), fd_store_name(opened.endpoint)) == (
         opened,
         f"udp-..1-{port}",
     )
@@ -395,10 +350,7 @@ def test_stream_listener_uses_advertised_address():
     ("number", "message"),
     [
         (errno.EADDRINUSE, "udp x is already in use by another program."),
-        (
-            errno.EACCES,
-            "udp x is a privileged port: grant CAP_NET_BIND_SERVICE or use a port above 1023.",
-        ),
+        (errno.EACCES, "udp x is a privileged port: grant CAP_NET_BIND_SERVICE or use a port above 1023."),
         (errno.ENODEV, "udp x cannot be bound: No such device."),
     ],
 )
@@ -429,10 +381,7 @@ HALF = 32_768
 
 
 def request(method: bytes, number: int, size: int = 400) -> bytes:
-    head = b"%b sip:example.com SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK%d\r\n" % (
-        method,
-        number,
-    )
+    head = b"%b sip:example.com SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK%d\r\n" % (method, number)
     return head.ljust(size, b"x")
 
 
@@ -523,11 +472,7 @@ def overload(shedder: LoadShedder) -> None:
     for number in range(100):
         shedder.decide_admission(REQUEST_KIND_REGISTER_REFRESH, 0)
         shedder.observe_queue_delay(1.0, 1.0, 1.0 + number * 0.05)
-    assert (
-        shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH)
-        * shedder.silent_drop_fraction
-        > HALF
-    )
+    assert shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction > HALF
 
 
 def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
@@ -546,13 +491,8 @@ def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
     early.update_filters(100.05)  # too soon
     assert received_datagrams(sock, sent) == sent
     early.update_filters(100.2)
-    below = int(
-        shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH)
-        * shedder.silent_drop_fraction
-    )
-    assert received_datagrams(sock, sent) == [
-        data for data in sent if load_shedding_hash(data, SALT) >> 16 >= below
-    ]
+    below = int(shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction)
+    assert received_datagrams(sock, sent) == [data for data in sent if load_shedding_hash(data, SALT) >> 16 >= below]
     counting.dropped += 50
     early.update_filters(100.3)
     assert counters.get(SHED_BY_KERNEL_FILTER) == shedder.shed_request_count == 50
@@ -565,35 +505,24 @@ def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
     assert counters.get(SHED_BY_KERNEL_FILTER) == 55
     counting.fd = os.eventfd(0)  # a descriptor that accepts no filter
     early.update_filters(101.0), os.close(counting.fd)
-    assert [(event[1], [*event[2]]) for event in log.events] == [
-        ("cannot attach overload filter", ["reason"])
-    ]
+    assert [(event[1], [*event[2]]) for event in log.events] == [("cannot attach overload filter", ["reason"])]
 
 
 def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
     sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
-    (
-        shedder.hash_salt,
-        shedder.hash_threshold_for_shedding,
-        shedder.add_kernel_drops_to_shed_count,
-    ) = (
+    (shedder.hash_salt, shedder.hash_threshold_for_shedding, shedder.add_kernel_drops_to_shed_count) = (
         SALT,
         lambda kind: 65_536,
         int,
     )
-    counters, reading = (
-        ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0),
-        [],
-    )
+    counters, reading = (ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0), [])
     early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
     reading += [DropCountingSocket(sock), DropCountingSocket(sock)]
     for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.5)):
         early.update_filters(now)
         for counting in reading:
             counting.dropped += 3
-    assert received_datagrams(sock, sent) == [
-        data for data in sent if load_shedding_hash(data, SALT) >> 16 >= 32_768
-    ]
+    assert received_datagrams(sock, sent) == [data for data in sent if load_shedding_hash(data, SALT) >> 16 >= 32_768]
     reading.clear()  # other workers read them now
     early.update_filters(3.0)
     assert counters.get(SHED_BY_KERNEL_FILTER) == 6
@@ -602,9 +531,7 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
 def test_every_socket_gets_filter_and_loses_it_after_overload(sock):
     sent, results = [request(b"REGISTER", 1)], []
     shedder: Any = SimpleNamespace(
-        hash_salt=SALT,
-        hash_threshold_for_shedding=lambda kind: 65_536,
-        add_kernel_drops_to_shed_count=int,
+        hash_salt=SALT, hash_threshold_for_shedding=lambda kind: 65_536, add_kernel_drops_to_shed_count=int
     )
     counters = ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
@@ -618,9 +545,7 @@ def test_every_socket_gets_filter_and_loses_it_after_overload(sock):
 
 def test_socket_filter_does_not_close_descriptors(sock, shedder):
     counters = ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
-    early = LoadSheddingSocketFilter(
-        shedder, lambda: [DropCountingSocket(sock)], counters, RecordingLog()
-    )  # type: ignore
+    early = LoadSheddingSocketFilter(shedder, lambda: [DropCountingSocket(sock)], counters, RecordingLog())  # type: ignore
     del early
     assert os.fstat(sock.fileno())
 
@@ -632,9 +557,7 @@ def test_reload_creates_configured_sockets_and_releases_unused_ones():
     forgotten: list[str] = []
     resources: Any = SupervisorResources.__new__(SupervisorResources)
     resources.config, resources.reuseport_groups_by_endpoint = Config.model_validate(settings), {}
-    resources.tables = SimpleNamespace(
-        prepare_worker_slot=lambda index, _, size: files.append((index, size))
-    )
+    resources.tables = SimpleNamespace(prepare_worker_slot=lambda index, _, size: files.append((index, size)))
     resources.systemd_notifier = SimpleNamespace(remove_stored_fds=forgotten.append)
     resources.open_worker_sockets_and_files([endpoint], [3, 4])
     group = resources.reuseport_groups_by_endpoint[endpoint]
@@ -653,13 +576,7 @@ def test_overload_start_and_end_are_logged_once(log, lines):
     shedder: Any = SimpleNamespace(shed_fraction=0.0, standing_queue_delay_s=0.2496)
     counters: Any = SimpleNamespace(add=lambda column, n: counted.append((column, n)))
     watch = OverloadLogger(shedder, counters, log)
-    for shedder.shed_fraction in (
-        0.0,
-        0.4,
-        0.0,
-        0.6,
-        *[0.0] * (OVERLOAD_ENDS_AFTER_NO_SHEDDING_S + 3),
-    ):
+    for shedder.shed_fraction in (0.0, 0.4, 0.0, 0.6, *[0.0] * (OVERLOAD_ENDS_AFTER_NO_SHEDDING_S + 3)):
         watch.log_overload_start_or_end()
     started, ended = lines
     assert "overloaded delay_ms=250 turned_away=40%" in started
@@ -684,16 +601,12 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
         phone = socket.create_connection(listener.getsockname())
         listener.setblocking(True)
         with phone, listener.accept()[0] as accepted:
-            options = {
-                option: accepted.getsockopt(socket.IPPROTO_TCP, option) for option in expected
-            }
+            options = {option: accepted.getsockopt(socket.IPPROTO_TCP, option) for option in expected}
             assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
     assert options == expected
     with socket.socket() as sock:  # outgoing connections get the same options
         StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).bind_outgoing_socket(sock)
-        assert {
-            option: sock.getsockopt(socket.IPPROTO_TCP, option) for option in expected
-        } == expected
+        assert {option: sock.getsockopt(socket.IPPROTO_TCP, option) for option in expected} == expected
         assert sock.getsockname()[1] == 0, "no port is bound yet, so one port can serve many peers"
 
 
@@ -701,9 +614,7 @@ def test_stream_port_is_reusable_but_cannot_be_bound_twice():
     with open_listening_socket(WS, Endpoint("127.0.0.1", 0)) as listener:
         assert listener.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)
         endpoint = Endpoint(*listener.getsockname())
-        with pytest.raises(
-            SocketError, match=rf"^ws {endpoint} is already in use by another program"
-        ):
+        with pytest.raises(SocketError, match=rf"^ws {endpoint} is already in use by another program"):
             open_listening_socket(WS, endpoint)
 
 
@@ -716,10 +627,7 @@ def test_each_listener_of_streams_has_a_number_of_its_own():
     listeners = open_stream_listeners(Config.model_validate({"listen": listen}))
     for listener in listeners:
         listener.sock.close()
-    assert [
-        (listener.listener_id - FIRST_STREAM_LISTENER_ID, listener.transport)
-        for listener in listeners
-    ] == [
+    assert [(listener.listener_id - FIRST_STREAM_LISTENER_ID, listener.transport) for listener in listeners] == [
         (0, TCP),
         (1, WS),
     ]

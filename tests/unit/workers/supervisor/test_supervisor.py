@@ -52,9 +52,7 @@ def test_awaited_children_are_forked_before_workers_and_others_after(world):
     children = create_initial_process_slots(specs, ())
     world.supervisor = Supervisor(children, world.property, world.machine)
     world.supervisor._spawn_all()
-    forked = [
-        (slot.process_title, slot.row) for slot in sorted(children.slots, key=lambda slot: slot.pid)
-    ]
+    forked = [(slot.process_title, slot.row) for slot in sorted(children.slots, key=lambda slot: slot.pid)]
     assert forked == [("storage", 3), ("worker 1", FIRST_ROW), ("streams 1", 1), ("streams 2", 2)]
 
 
@@ -86,9 +84,7 @@ def test_watchdog_is_fed_while_all_children_are_alive(world):
 def test_pending_restart_does_not_starve_watchdog(world):
     watchdog_times: list[float] = []
     world.property.systemd_notifier.watchdog_ping_interval_s = 1.5
-    world.property.systemd_notifier.notify_watchdog = lambda: watchdog_times.append(
-        world.machine.clock
-    )
+    world.property.systemd_notifier.notify_watchdog = lambda: watchdog_times.append(world.machine.clock)
 
     def kill() -> None:
         world.machine.fork_fails = 100
@@ -107,10 +103,7 @@ def test_worker_killed_after_drain_is_not_replaced_and_stop_is_clean(system):
 
     system.lingering, system.calls = {1}, {1: 1}
     more, stop = system.send(signal.SIGTTIN), system.send(signal.SIGTERM)
-    assert (
-        system.run(relapse, more, *system.passes(2), system.calls.clear, *system.passes(7), stop)
-        == 0
-    )
+    assert system.run(relapse, more, *system.passes(2), system.calls.clear, *system.passes(7), stop) == 0
     assert (system.machine.forks, system.machine.sent) == (3 + 3, [(1_001, signal.SIGKILL)])
     assert system.property.closed == [True]
 
@@ -183,10 +176,7 @@ def fail_once(world: World, holder: Any, name: str, error: Exception, times: int
     [
         (OSError(24, ""), "cannot fork {'what': 'worker 2', 'reason': 'Too many open files'}"),
         (MemoryError(), "cannot fork {'what': 'worker 2', 'reason': 'out of memory'}"),
-        (
-            SystemError("x"),
-            "cannot fork {'what': 'worker 2', 'reason': 'possibly out of memory: x'}",
-        ),
+        (SystemError("x"), "cannot fork {'what': 'worker 2', 'reason': 'possibly out of memory: x'}"),
         (ValueError("?"), "supervisor recovered from error {'error': \"ValueError('?')\""),
     ],
 )
@@ -212,13 +202,7 @@ def test_signal_is_handled_in_next_iteration_after_memory_error(world):
     world.machine.script = [world.all_up, term, *nothing, world.all_end]
     assert world.supervisor.run() == 0
     assert world.property.closed == [True]
-    assert (
-        sum(
-            line.startswith("supervisor recovered from error")
-            for line in world.property.count_logged
-        )
-        == 3
-    )
+    assert sum(line.startswith("supervisor recovered from error") for line in world.property.count_logged) == 3
 
 
 @pytest.mark.parametrize("name", ["release_row", "counters"])
@@ -239,9 +223,7 @@ def test_readiness_is_recorded_in_next_iteration_after_error(world):
     assert sum(line.startswith("running ") for line in world.property.count_logged) == 1
 
 
-@pytest.mark.parametrize(
-    "name", ["store_sockets_in_systemd", "count_aors_and_bindings", "notify_ready"]
-)
+@pytest.mark.parametrize("name", ["store_sockets_in_systemd", "count_aors_and_bindings", "notify_ready"])
 def test_ready_notification_is_retried_after_error(world, name):
     notifications: list[str] = []
     manager = world.property.systemd_notifier
@@ -255,36 +237,19 @@ def test_ready_notification_is_retried_after_error(world, name):
 
 def test_event_that_always_fails_is_dropped_without_blocking_others(world):
     def hang_up() -> None:
-        fail_once(
-            world,
-            world.supervisor,
-            "_on_signal",
-            ValueError("?"),
-            times=MAX_FAILED_LOOP_ITERATIONS + 1,
-        )
+        fail_once(world, world.supervisor, "_on_signal", ValueError("?"), times=MAX_FAILED_LOOP_ITERATIONS + 1)
         world.machine.signals = [signal.SIGHUP]
 
     def end() -> None:
-        fail_once(
-            world,
-            world.supervisor,
-            "_on_child_exit",
-            ValueError("?"),
-            times=MAX_FAILED_LOOP_ITERATIONS + 1,
-        )
+        fail_once(world, world.supervisor, "_on_child_exit", ValueError("?"), times=MAX_FAILED_LOOP_ITERATIONS + 1)
         world.machine.ended.append(ProcessExit(world.pids[1], 1))
 
     rest = [*[lambda: None] * MAX_FAILED_LOOP_ITERATIONS, world.later(1.0)]
     logged: list[str] = []
-    assert (
-        world.run(hang_up, *rest, end, *rest, lambda: logged.extend(world.property.count_logged))
-        == 0
-    )
+    assert world.run(hang_up, *rest, end, *rest, lambda: logged.extend(world.property.count_logged)) == 0
     assert world.machine.forks == 3
     failed = [line for line in logged if line.startswith("supervisor recovered from error")]
-    assert len(failed) == 2 * (MAX_FAILED_LOOP_ITERATIONS + 1), (
-        "each event has used all its attempts"
-    )
+    assert len(failed) == 2 * (MAX_FAILED_LOOP_ITERATIONS + 1), "each event has used all its attempts"
 
 
 def test_long_traceback_is_logged_from_its_end(world):
@@ -301,10 +266,7 @@ def test_long_traceback_is_logged_from_its_end(world):
 
 def test_children_that_run_already_are_neither_forked_nor_announced_again(world):
     """This is the state after an upgrade that adds one new child."""
-    slots, serving = (
-        world.supervisor.child_process_slots,
-        world.supervisor.worker_generations.serving_generation,
-    )
+    slots, serving = (world.supervisor.child_process_slots, world.supervisor.worker_generations.serving_generation)
     for slot in serving.slots:
         slot.pid = world.machine.fork(int)
     world.supervisor = Supervisor(ChildProcesses(slots, [serving]), world.property, world.machine)
@@ -321,14 +283,11 @@ def test_hang_timer_restarts_when_slow_child_becomes_ready(world):
 def test_error_closing_tables_does_not_prevent_exit(world):
     fail_once(world, world.property.tables, "close", MemoryError())
     assert world.run() == 0
-    assert any(
-        line.startswith("supervisor recovered from error") for line in world.property.count_logged
-    )
+    assert any(line.startswith("supervisor recovered from error") for line in world.property.count_logged)
 
 
 @pytest.mark.parametrize(
-    ("setting", "number"),
-    [("slow_seconds", signals.DUMP_STACK_SIGNAL), ("hang_seconds", signal.SIGABRT)],
+    ("setting", "number"), [("slow_seconds", signals.DUMP_STACK_SIGNAL), ("hang_seconds", signal.SIGABRT)]
 )
 def test_slow_and_hang_timeouts_follow_settings(world, setting, number):
     settings, sent = world.property.config.workers, []

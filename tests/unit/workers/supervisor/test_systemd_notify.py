@@ -48,30 +48,16 @@ def make_notifier() -> Iterator[NotifierFactory]:
 
 @pytest.mark.parametrize(
     ("pid", "period", "seconds"),
-    [
-        ("", "3000000", 1.5),
-        ("ours", "3000000", 1.5),
-        ("1", "3000000", 0.0),
-        ("", "x", 0.0),
-    ],
+    [("", "3000000", 1.5), ("ours", "3000000", 1.5), ("1", "3000000", 0.0), ("", "x", 0.0)],
 )
-def test_watchdog_interval_is_half_of_period_if_pid_matches(
-    pid, period, seconds, listener, make_notifier
-):
+def test_watchdog_interval_is_half_of_period_if_pid_matches(pid, period, seconds, listener, make_notifier):
     address, pid = listener.getsockname(), pid.replace("ours", str(os.getpid()))
-    environment = {
-        "NOTIFY_SOCKET": address,
-        "WATCHDOG_PID": pid,
-        "WATCHDOG_USEC": period,
-        "HOME": "/",
-    }
+    environment = {"NOTIFY_SOCKET": address, "WATCHDOG_PID": pid, "WATCHDOG_USEC": period, "HOME": "/"}
     manager = make_notifier(environment)
     assert manager.watchdog_ping_interval_s == seconds
     assert environment == {"HOME": "/"}, "children do not inherit the systemd variables"
     again = make_notifier(dict(manager.environment))
-    assert again.watchdog_ping_interval_s == seconds, (
-        "an upgraded server keeps the watchdog interval"
-    )
+    assert again.watchdog_ping_interval_s == seconds, "an upgraded server keeps the watchdog interval"
 
 
 @pytest.mark.parametrize(
@@ -99,9 +85,7 @@ def test_abstract_notify_socket_works_and_never_blocks(make_notifier):
 
 
 def test_missing_or_closed_notify_socket_is_ignored(listener, make_notifier, tmp_path):
-    managers = [
-        make_notifier({"NOTIFY_SOCKET": str(tmp_path / name)}) for name in ("notify", "nowhere")
-    ]
+    managers = [make_notifier({"NOTIFY_SOCKET": str(tmp_path / name)}) for name in ("notify", "nowhere")]
     listener.close()
     for manager in managers:
         manager.notify_ready("up")
@@ -116,10 +100,7 @@ def test_reloading_notification_has_time_in_microseconds(listener, make_notifier
 
 def test_fd_store_is_cleared_before_sockets_are_stored(listener, make_notifier):
     endpoints = [Endpoint("127.0.0.1", port) for port in (5060, 5070)]
-    groups = {
-        endpoint: ReuseportSocketGroup(endpoint, [listener.fileno()] * 2, 0, 2)
-        for endpoint in endpoints
-    }
+    groups = {endpoint: ReuseportSocketGroup(endpoint, [listener.fileno()] * 2, 0, 2) for endpoint in endpoints}
     manager = make_notifier({"NOTIFY_SOCKET": listener.getsockname()})
     holdings: Any = SimpleNamespace(reuseport_groups_by_endpoint=groups, systemd_notifier=manager)
     SupervisorResources.store_sockets_in_systemd(holdings)
@@ -161,11 +142,7 @@ def test_passed_descriptors_are_grouped_by_name(listener, monkeypatch):
     monkeypatch.setattr("workers.supervisor.systemd.SD_LISTEN_FDS_START", first)
     environment = {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": "4", "LISTEN_FDNAMES": "a:b:a"}
     assert take_systemd_fds({**environment, "LISTEN_FDS": ""}) == {}
-    assert take_systemd_fds(environment) == {
-        "a": [first, first + 2],
-        "b": [first + 1],
-        "": [first + 3],
-    }
+    assert take_systemd_fds(environment) == {"a": [first, first + 2], "b": [first + 1], "": [first + 3]}
     for fd in fds:
         assert not os.get_inheritable(fd)
         os.close(fd)
@@ -190,9 +167,7 @@ def test_kept_sockets_of_another_address_are_closed(log, lines):
     listen = {"udp": [f"127.0.0.1:{free_port()}"], "receive_buffer": 65_536}
     fds = [os.eventfd(0) for _ in range(3)]
     stored = {"a": fds[:2], "b": fds[2:]}
-    (group,) = _open_reuseport_socket_groups(
-        Config.model_validate({"listen": listen}), log, stored
-    ).values()
+    (group,) = _open_reuseport_socket_groups(Config.model_validate({"listen": listen}), log, stored).values()
     assert (any(map(is_open, fds)), lines) == (False, [])
     for fd in group.fds:
         os.close(fd)

@@ -24,10 +24,7 @@ from workers.supervisor import upgrade_state
 from workers.supervisor.slots import ProcessExit
 from workers.supervisor.upgrade import parse_version_from_upgrade_dry_run
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
-from workers.supervisor.upgrade_restore import (
-    adopt_inherited_children,
-    capture_state_for_rollback,
-)
+from workers.supervisor.upgrade_restore import adopt_inherited_children, capture_state_for_rollback
 from workers.supervisor.upgrade_state import (
     LiveUpgradeHistory,
     PreviousServerVersion,
@@ -41,9 +38,7 @@ from workers.system.version import VERSION
 
 
 def command(version: str = "1") -> ServerCommandLine:
-    return ServerCommandLine(
-        executable="/opt/a/bin/python", arguments=("-m", "x"), path="", version=version
-    )
+    return ServerCommandLine(executable="/opt/a/bin/python", arguments=("-m", "x"), path="", version=version)
 
 
 def saved_child(row: int, **values: Any) -> SavedChildProcessState:
@@ -60,18 +55,8 @@ def build_state(**values: Any) -> UpgradeState:
         "pid": os.getpid(),
     }
     defaults |= {"image": 2, "command": command(), "before": None, "own": None, "failed": ""}
-    defaults |= {
-        "reload_asked": False,
-        "settings": {"node": {"id": 1}},
-        "counters": counters.COUNTER_NAMES,
-    }
-    defaults |= {
-        "edition": 3,
-        "nice": 0,
-        "lock": create_memfd(64),
-        "sockets": {},
-        "backlog": "\xff\n",
-    }
+    defaults |= {"reload_asked": False, "settings": {"node": {"id": 1}}, "counters": counters.COUNTER_NAMES}
+    defaults |= {"edition": 3, "nice": 0, "lock": create_memfd(64), "sockets": {}, "backlog": "\xff\n"}
     defaults |= {"files": {"x.table": create_memfd(64)}, "events": {"readers": (os.eventfd(0),)}}
     serving = {"number": 1, "endpoints": ("127.0.0.1:5060",), "step": "serving", "version": 0}
     generations = (SavedWorkerGeneration(**serving, deadline=float("inf")),)
@@ -115,10 +100,7 @@ def test_unknown_fields_of_other_version_are_ignored():
         (lambda: {"counters": counters.COUNTER_NAMES[1::-1]}, "incompatible counters"),
         (lambda: {"lock": os.eventfd(0)}, "should be / but"),
         (lambda: {"events": {"a": (), "readers": os.pipe()}}, "should be anon"),
-        (
-            lambda: {"pipes": {"a": os.pipe(), "b": (os.eventfd(0), os.eventfd(0))}},
-            "should be pipe",
-        ),
+        (lambda: {"pipes": {"a": os.pipe(), "b": (os.eventfd(0), os.eventfd(0))}}, "should be pipe"),
         (lambda: {"sockets": {"127.0.0.1:1": (create_memfd(1),)}}, "should be socket"),
         (lambda: {"children": (saved_child(1, stop_fd=create_memfd(1)),)}, "should be anon"),
         (lambda: {"streams": {"16": create_memfd(1)}}, "should be socket"),
@@ -154,40 +136,26 @@ def test_state_is_valid_for_one_process_only():
     with pytest.raises(SipherdError, match="belongs to another process"):
         upgrade_state.read_upgrade_state({**environment, UPGRADE_DRY_RUN_ENV_VAR: "1"})
     parents = {
-        UPGRADE_STATE_FD_ENV_VAR: str(
-            upgrade_state.write_upgrade_state(build_state(pid=os.getppid()))
-        ),
+        UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(build_state(pid=os.getppid()))),
         UPGRADE_DRY_RUN_ENV_VAR: "1",
     }
     assert upgrade_state.read_upgrade_state(parents).pid == os.getppid()
 
 
 def test_program_record_contains_its_configuration_revision():
-    lineage, reload_state = (
-        LiveUpgradeHistory(3, command("2"), command("3")),
-        SimpleNamespace(fd=create_memfd(64)),
-    )
+    lineage, reload_state = (LiveUpgradeHistory(3, command("2"), command("3")), SimpleNamespace(fd=create_memfd(64)))
     resources: Any = SimpleNamespace(
-        config=Config(),
-        policy_bytecode=b"code",
-        live_upgrade_history=lineage,
-        config_reload_state=reload_state,
+        config=Config(), policy_bytecode=b"code", live_upgrade_history=lineage, config_reload_state=reload_state
     )
     image = capture_state_for_rollback(resources)
-    assert (image.program_number, image.command, image.config_reload_state_fd) == (
-        3,
-        command("3"),
-        reload_state.fd,
-    )
+    assert (image.program_number, image.command, image.config_reload_state_fd) == (3, command("3"), reload_state.fd)
     edition = ConfigRevision.from_bytes(base64.b64decode(image.config_revision))
     assert edition == ConfigRevision(resources.config, b"code")
 
 
 def test_rollback_state_uses_format_of_previous_program():
     before = previous(create_memfd(64))
-    received = build_state(
-        before=before, counters=counters.COUNTER_NAMES[:9], settings={"node": {"id": 1}}
-    )
+    received = build_state(before=before, counters=counters.COUNTER_NAMES[:9], settings={"node": {"id": 1}})
     now = received.model_copy(
         update={
             "counters": counters.COUNTER_NAMES,
@@ -199,11 +167,7 @@ def test_rollback_state_uses_format_of_previous_program():
         }
     )
     rollback = upgrade_state.build_rollback_state(now, received, "version 2: too bad")
-    assert (rollback.program_number, rollback.rollback_target, rollback.restored_program) == (
-        1,
-        None,
-        before,
-    )
+    assert (rollback.program_number, rollback.rollback_target, rollback.restored_program) == (1, None, before)
     same = ("counters", "settings", "eventfds", "streams")
     assert all(getattr(rollback, name) == getattr(received, name) for name in same)
     assert [(child.role, child.pid) for child in rollback.children] == [("control", 7)]
@@ -226,10 +190,7 @@ def test_pinned_program_resolves_symlinks_as_of_start(tmp_path):
     link.symlink_to("1")
     script = str(link / "bin" / "sipherd")
     program = ServerCommandLine(
-        executable=str(link / "bin" / "python"),
-        arguments=(script, "run"),
-        path=str(link),
-        version="1",
+        executable=str(link / "bin" / "python"), arguments=(script, "run"), path=str(link), version="1"
     )
     before, sys.argv[0] = sys.argv[0], script
     try:
@@ -266,9 +227,7 @@ def test_next_program_starts_at_normal_priority():
     if not pid:
         try:
             os.dup2(write, 1)
-            program = ServerCommandLine(
-                executable="/bin/sh", arguments=("-c", "nice"), path="", version="2"
-            )
+            program = ServerCommandLine(executable="/bin/sh", arguments=("-c", "nice"), path="", version="2")
             upgrade_state.exec_with_state(program, build_state(nice=nice), {})
         finally:
             os._exit(1)
@@ -280,10 +239,7 @@ def test_next_program_starts_at_normal_priority():
 def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkeypatch):
     def execve(executable: str, arguments: list[str], variables: dict[str, str]) -> None:
         assert (arguments, variables.get("PYTHONPATH")) == ([executable, "-m", "x"], path or None)
-        assert (upgrade_state.read_upgrade_state(variables), variables["NOTIFY_SOCKET"]) == (
-            state,
-            "@it",
-        )
+        assert (upgrade_state.read_upgrade_state(variables), variables["NOTIFY_SOCKET"]) == (state, "@it")
         assert all(map(os.get_inheritable, (int(variables[UPGRADE_STATE_FD_ENV_VAR]), *fds)))
         raise FileNotFoundError
 
@@ -302,15 +258,11 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
     variables = {UPGRADE_STATE_FD_ENV_VAR: str(fd := upgrade_state.write_upgrade_state(state))}
     upgrade_state.close_or_adopt_inherited_fds(state, variables)
     assert (variables, os.get_inheritable(state.lock_fd)) == ({}, False)
-    assert not any(
-        os.path.exists(f"/proc/self/fd/{descriptor}") for descriptor in (fd, *state.files.values())
-    )
+    assert not any(os.path.exists(f"/proc/self/fd/{descriptor}") for descriptor in (fd, *state.files.values()))
 
 
 def test_trial_run_reports_its_version():
-    assert (
-        parse_version_from_upgrade_dry_run(ProcessExit(1, 0), ["noise", '{"version":"2"}']) == "2"
-    )
+    assert parse_version_from_upgrade_dry_run(ProcessExit(1, 0), ["noise", '{"version":"2"}']) == "2"
 
 
 @pytest.mark.parametrize(
@@ -345,25 +297,16 @@ def test_settings_are_compared_where_both_versions_know_them():
     old["node"]["new"] = old["cluster"]["further"][0]["new"] = 1
     assert restart_required_errors(old, config) == []
     old["node"]["id"] = 7
-    assert restart_required_errors(old, config)[0].startswith(
-        "[node] id cannot be changed while the server is running"
-    )
+    assert restart_required_errors(old, config)[0].startswith("[node] id cannot be changed while the server is running")
     one, two = ({"listen": {"tcp": ["127.0.0.1", "127.0.0.2"][:n]}} for n in (1, 2))
-    [error] = restart_required_errors(
-        restart_only_settings(Config.model_validate(one)), Config.model_validate(two)
-    )
+    [error] = restart_required_errors(restart_only_settings(Config.model_validate(one)), Config.model_validate(two))
     assert error.startswith("[listen] tcp cannot be changed")
 
 
 def test_changing_policy_tables_requires_restart():
     config = Config.model_validate({"tables": {"a": {"seconds": 5, "capacity": 9}, "b": {}}})
-    before = restart_only_settings(
-        Config.model_validate({"tables": {"a": {"capacity": 9}, "c": {}}})
-    )
-    assert [error.partition("]")[0] for error in restart_required_errors(before, config)] == [
-        "[tables.b",
-        "[tables.c",
-    ]
+    before = restart_only_settings(Config.model_validate({"tables": {"a": {"capacity": 9}, "c": {}}}))
+    assert [error.partition("]")[0] for error in restart_required_errors(before, config)] == ["[tables.b", "[tables.c"]
     assert len(restart_required_errors(restart_only_settings(Config()), config)) == 2, (
         "a reload cannot add the first table either"
     )
@@ -371,13 +314,9 @@ def test_changing_policy_tables_requires_restart():
     assert restart_required_errors(before, config) == []
 
 
-@pytest.mark.parametrize(
-    "values", [{"id": 3}, {"tags": {}}, {"tags": {"vip": "backup", "b": "backup"}}]
-)
+@pytest.mark.parametrize("values", [{"id": 3}, {"tags": {}}, {"tags": {"vip": "backup", "b": "backup"}}])
 def test_nested_setting_is_compared(values):
-    [error] = restart_required_errors(
-        restart_only_settings(of_two_clusters()), of_two_clusters(**values)
-    )
+    [error] = restart_required_errors(restart_only_settings(of_two_clusters()), of_two_clusters(**values))
     assert error.startswith("[cluster] further cannot be changed")
 
 
@@ -391,19 +330,13 @@ def test_enabling_wrong_password_bans_alone_requires_restart():
     )
     assert restart_required_errors(restart_only_settings(bans_only), many) == []
     assert (
-        restart_required_errors(
-            restart_only_settings(flood(enabled=True)), flood(enabled=True, wrong_passwords=20)
-        )
+        restart_required_errors(restart_only_settings(flood(enabled=True)), flood(enabled=True, wrong_passwords=20))
         == []
     )
 
 
 def test_new_process_roles_get_rows_after_inherited_ones():
-    inherited = (
-        saved_child(1),
-        saved_child(2, role="storage"),
-        saved_child(16, role="udp worker", generation=1),
-    )
+    inherited = (saved_child(1), saved_child(2, role="storage"), saved_child(16, role="udp worker", generation=1))
     specs = [
         ChildProcessSpec("control", int),
         ChildProcessSpec("tracer", int, process_count=2),
@@ -418,15 +351,10 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         ("tracer", 0, 3, 0),
         ("tracer", 1, 4, 0),
     ]
-    assert all(slot.was_ever_ready for slot in family.slots), (
-        "a failure of a new role does not stop the server"
-    )
+    assert all(slot.was_ever_ready for slot in family.slots), "a failure of a new role does not stop the server"
     assert [slot.respawn_at for slot in family.slots] == [None, None, None, 0.0, 0.0]
     assert family.slots[0].failures.maxlen == family.slots[-1].failures.maxlen
     (generation,) = family.generations
-    assert ([slot.row for slot in generation.slots], generation.endpoints) == (
-        [16],
-        (Endpoint("127.0.0.1", 5060),),
-    )
+    assert ([slot.row for slot in generation.slots], generation.endpoints) == ([16], (Endpoint("127.0.0.1", 5060),))
     with pytest.raises(SipherdError, match="this version has no storage"):
         adopt_inherited_children(build_state(children=inherited), specs[:-1])

@@ -11,14 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.workers.netlink import (
-    RUNNING,
-    address,
-    attribute,
-    link,
-    message,
-    table_after_dump,
-)
+from tests.support.workers.netlink import RUNNING, address, attribute, link, message, table_after_dump
 from workers.system import kernel_addresses as module
 from workers.system.kernel_addresses import LocalAddressTable, NetlinkAddressWatcher
 
@@ -49,9 +42,7 @@ def test_an_address_counts_while_its_interface_is_up_and_has_a_carrier():
     table.feed_netlink_datagram(link(2))
     assert not table.has_address(VIP)
     table.feed_netlink_datagram(link(2, kind=module.RTM_DELLINK) + address(VIP))
-    assert not table.has_address(VIP), (
-        "a new interface with the same index starts in an unknown state"
-    )
+    assert not table.has_address(VIP), "a new interface with the same index starts in an unknown state"
 
 
 def test_an_interface_that_leaves_a_bridge_keeps_its_addresses():
@@ -69,21 +60,11 @@ def test_address_remains_while_any_interface_has_it():
 
 def test_an_address_that_was_given_with_two_networks_stays_until_both_are_gone():
     table = table_after_dump(link(2), address(VIP, prefix=32), address(VIP))
-    observed = [
-        (
-            table.has_address(VIP),
-            table.interface_index_of_address(VIP),
-            str(table.network_of_address(VIP)),
-        )
-    ]
+    observed = [(table.has_address(VIP), table.interface_index_of_address(VIP), str(table.network_of_address(VIP)))]
     for prefix in (24, 32):
         table.feed_netlink_datagram(address(VIP, kind=module.RTM_DELADDR, prefix=prefix))
         observed.append(
-            (
-                table.has_address(VIP),
-                table.interface_index_of_address(VIP),
-                str(table.network_of_address(VIP)),
-            )
+            (table.has_address(VIP), table.interface_index_of_address(VIP), str(table.network_of_address(VIP)))
         )
     assert observed == [(True, 2, "192.0.2.0/24"), (True, 2, "192.0.2.10/32"), (False, 0, "None")]
 
@@ -93,9 +74,7 @@ def test_the_local_address_of_a_point_to_point_link_is_ours():
     peer = ipaddress.ip_address("192.0.2.99")
     label = attribute(3, b"ppp0\0")  # attribute and message lengths need not be multiples of four
     unaligned = message(module.RTM_NEWLINK, b"odd")
-    table.feed_netlink_datagram(
-        unaligned + address(peer, attributes=label + attribute(module.IFA_LOCAL, VIP.packed))
-    )
+    table.feed_netlink_datagram(unaligned + address(peer, attributes=label + attribute(module.IFA_LOCAL, VIP.packed)))
     assert table.has_address(VIP)
     assert not table.has_address(peer)
 
@@ -107,9 +86,7 @@ def test_ipv6_address_counts_after_duplicate_address_detection():
     long_flags = attribute(module.IFA_FLAGS, struct.pack("=I", 0x08))
     table.feed_netlink_datagram(address(VIP6, attributes=long_flags))
     assert not table.has_address(VIP6)
-    table.feed_netlink_datagram(
-        address(VIP6, attributes=attribute(module.IFA_FLAGS, struct.pack("=I", 0x80)))
-    )
+    table.feed_netlink_datagram(address(VIP6, attributes=attribute(module.IFA_FLAGS, struct.pack("=I", 0x80))))
     assert table.has_address(VIP6)
 
 
@@ -127,9 +104,7 @@ def test_interrupted_dump_is_requested_again():
     assert table.has_netlink_dump_failed
     assert not table.is_initial_netlink_dump_complete
     table.start_netlink_dump()
-    assert table.feed_netlink_datagram(
-        message(module.NLMSG_DONE, bytes(4), 4) + message(module.RTM_NEWLINK, b"", 4)
-    )
+    assert table.feed_netlink_datagram(message(module.NLMSG_DONE, bytes(4), 4) + message(module.RTM_NEWLINK, b"", 4))
     table.feed_netlink_datagram(address(VIP))
     assert not table.has_address(VIP), "interfaces from before the dump are forgotten too"
 

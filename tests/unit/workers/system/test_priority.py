@@ -31,8 +31,7 @@ def can_raise_priority() -> bool:
 
 
 @pytest.mark.parametrize(
-    ("hard", "megabytes", "soft"),
-    [(2 << 30, 1_024, 1 << 30), (2 << 30, 4_096, 2 << 30), (1 << 50, 1 << 31, 1 << 50)],
+    ("hard", "megabytes", "soft"), [(2 << 30, 1_024, 1 << 30), (2 << 30, 4_096, 2 << 30), (1 << 50, 1 << 31, 1 << 50)]
 )
 def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
     def action() -> None:
@@ -42,9 +41,7 @@ def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
     with forked_process(action) as pid:
         assert resource.prlimit(pid, resource.RLIMIT_DATA) == (soft, hard)
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        assert read_private_memory_stats(pid)["total_size"] == min(soft, installed), (
-            "as reported in the metrics"
-        )
+        assert read_private_memory_stats(pid)["total_size"] == min(soft, installed), "as reported in the metrics"
 
 
 @pytest.mark.parametrize(("module", "section"), [(streams, "streams"), (udp, "workers")])

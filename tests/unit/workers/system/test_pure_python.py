@@ -31,9 +31,6 @@ def test_plain_sources_are_used_only_until_all_is_compiled(is_compiled, monkeypa
     monkeypatch.setattr(sys, "meta_path", [None])
     monkeypatch.setenv(PURE_PYTHON_ENV_VAR, "1")
     use_pure_python_unless_fully_compiled(), unset_pure_python_env_var()
-    observed = (
-        isinstance(sys.meta_path[0], PurePythonImportFinder),
-        PURE_PYTHON_ENV_VAR in os.environ,
-    )
+    observed = (isinstance(sys.meta_path[0], PurePythonImportFinder), PURE_PYTHON_ENV_VAR in os.environ)
     monkeypatch.undo()
     assert observed == (not is_compiled, not is_compiled)

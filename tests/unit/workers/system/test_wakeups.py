@@ -14,12 +14,7 @@ from tests.support.workers.child_fixtures import is_readable
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.periodic_loop import run_periodic_loop
-from workers.system.wakeups import (
-    ChangeLogNotifier,
-    EventfdWakeupListener,
-    signal_eventfd,
-    wake_inbox_owners,
-)
+from workers.system.wakeups import ChangeLogNotifier, EventfdWakeupListener, signal_eventfd, wake_inbox_owners
 from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 
 NOW = 1_700_000_000
@@ -88,9 +83,7 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(context):
         return 20
 
     iterations, ring = [], context.tables.change_ring
-    context.stop_fd, context.supervisor_liveness_fd, wakeup_fd, reader = fds = [
-        os.eventfd(0) for _ in range(4)
-    ]
+    context.stop_fd, context.supervisor_liveness_fd, wakeup_fd, reader = fds = [os.eventfd(0) for _ in range(4)]
     context.waker_for_table_change_readers.reader_eventfds.append(reader)
     assert run_periodic_loop(context, iteration, wakeup_fd) == 0
     assert (len(iterations), iterations[2] - iterations[1] > 0.015) == (3, True)
@@ -110,12 +103,8 @@ def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(context, has_complete_fee
         return 3_600_000
 
     iterations = []
-    monkeypatch.setattr(
-        ChildProcessContext, "max_idle_between_heartbeats_s", 3_600 if has_complete_feed else 0.03
-    )
-    context.stop_fd, context.supervisor_liveness_fd, wakeup_fd = fds = [
-        os.eventfd(0) for _ in range(3)
-    ]
+    monkeypatch.setattr(ChildProcessContext, "max_idle_between_heartbeats_s", 3_600 if has_complete_feed else 0.03)
+    context.stop_fd, context.supervisor_liveness_fd, wakeup_fd = fds = [os.eventfd(0) for _ in range(3)]
     assert (run_periodic_loop(context, iteration, wakeup_fd), len(iterations)) == (0, 2)
     assert has_complete_feed or iterations[1] - iterations[0] > 0.025
     for fd in fds:
@@ -130,15 +119,7 @@ def test_an_owner_is_woken_once_for_each_sleep():
     wake_inbox_owners(sleepers := {1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
     assert (os.eventfd_read(eventfd), sleepers) == (2, {})
     wake_inbox_owners({1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
-    assert (mailbox.prepare_to_sleep(), mailbox.pop_messages(9), mailbox.put(b"x")) == (
-        True,
-        [],
-        True,
-    )
+    assert (mailbox.prepare_to_sleep(), mailbox.pop_messages(9), mailbox.put(b"x")) == (True, [], True)
     assert not is_readable(eventfd), "reading the mailbox clears the wakeup"
-    assert (mailbox.put(b"y"), mailbox.pop_messages(1), mailbox.prepare_to_sleep()) == (
-        True,
-        [b"x"],
-        False,
-    )
+    assert (mailbox.put(b"y"), mailbox.pop_messages(1), mailbox.prepare_to_sleep()) == (True, [b"x"], False)
     os.close(eventfd)

@@ -25,9 +25,7 @@ def open_table(tmp_path, log):
 
     def opened(capacity=64, boot=BOOT, now=100.0):
         opening = TableSetupContext(tmp_path, Config(), log, boot)
-        table = open_and_resize_table(
-            opening, "location.table", LocationTable, capacity, lambda payload: 1
-        )
+        table = open_and_resize_table(opening, "location.table", LocationTable, capacity, lambda payload: 1)
         init_intact_since_timestamp(table, now)
         return table
 
@@ -64,9 +62,7 @@ def test_power_failure_resets_timestamp_once(open_table):
     table = open_table(boot=b"the next", now=200.5)
     assert read_clean_shutdown_marker(table) == (0, 0)
     set_intact_since_timestamp_if_unset(table, 300)
-    assert table_intact_since_ms(table) == 200_500, (
-        "a restart of the storage process changes nothing"
-    )
+    assert table_intact_since_ms(table) == 200_500, "a restart of the storage process changes nothing"
 
 
 def test_dropping_corrupt_record_resets_timestamp(open_table):
@@ -74,17 +70,10 @@ def test_dropping_corrupt_record_resets_timestamp(open_table):
     table = open_table()
     assert table.commit(b"alice", 0, b"record", 0, 1)
     write_clean_shutdown_marker(table, 5, 120)
-    table.arena.put(
-        table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(b"alice"))) + 40,
-        b"?",
-    )
+    table.arena.put(table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(b"alice"))) + 40, b"?")
     table.close(is_clean_shutdown=True)
     table = open_table(now=200)
-    assert (table.count, table_intact_since_ms(table), read_clean_shutdown_marker(table)) == (
-        0,
-        200_000,
-        (0, 0),
-    )
+    assert (table.count, table_intact_since_ms(table), read_clean_shutdown_marker(table)) == (0, 200_000, (0, 0))
 
 
 def test_resized_table_keeps_timestamp(open_table):

@@ -25,11 +25,7 @@ def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log,
     for _ in range(2):
         (tmp_path / "processes-2.table").touch()
         tables = open_shared_tables(config, log)
-        seeds |= {
-            tables.dialog_profiles.hash_seed,
-            tables.rate_limits.hash_seed,
-            tables.flood_sources.seed,
-        }
+        seeds |= {tables.dialog_profiles.hash_seed, tables.rate_limits.hash_seed, tables.flood_sources.seed}
         assert not (tmp_path / "processes-2.table").exists()
         tables.close(is_clean_shutdown=True)
     assert len(seeds) == 6
@@ -40,9 +36,7 @@ def test_upgrade_inherits_inbox_of_every_worker(config, log, tmp_path):
     tables = open_shared_tables(config, log)
     tables.inbox(2).push(0, b"", 0, b"late")
     fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
-    assert (
-        inherit_tables(fds, TableSetupContext(tmp_path, config, log)).inbox(2).pop_next() == b"late"
-    )
+    assert inherit_tables(fds, TableSetupContext(tmp_path, config, log)).inbox(2).pop_next() == b"late"
     tables.close(is_clean_shutdown=True)
 
 
@@ -59,13 +53,9 @@ def test_capacity_change_outcome_is_logged(config, log, lines):
     for capacity in (300, 100, 400):
         tables = open_shared_tables(with_all(config, location={"capacity": capacity}), log)
         for number in range(tables.location.count, 101):
-            tables.location.commit(
-                b"%d" % number, 0, encode_bindings([Binding(b"sip:a@b")]), 2**31, 1
-            )
+            tables.location.commit(b"%d" % number, 0, encode_bindings([Binding(b"sip:a@b")]), 2**31, 1)
         tables.close(is_clean_shutdown=True)
-    not_resized, resized = (
-        line for line in lines if "table not resized" in line or "table resized" in line
-    )
+    not_resized, resized = (line for line in lines if "table not resized" in line or "table resized" in line)
     assert "have=101 want=100" in not_resized
     assert "records=101 capacity=400" in resized
 
@@ -74,21 +64,13 @@ def test_every_stream_listener_is_handed_over_and_closed(config):
     hosts = [f"127.0.0.{number}:{find_free_port()}" for number in (1, 2)]
     config = with_all(config, listen={"tcp": hosts})
     streams = StreamListenersAndQueues.open(config)
-    assert (
-        len(streams.outgoing_message_queues)
-        == len(streams.flow_tables.tables)
-        == MAX_STREAMS_PROCESSES
-    )
-    assert all(streams.outgoing_message_queues[0].put(bytes(30_000)) for _ in range(9)), (
-        "a burst fits"
-    )
+    assert len(streams.outgoing_message_queues) == len(streams.flow_tables.tables) == MAX_STREAMS_PROCESSES
+    assert all(streams.outgoing_message_queues[0].put(bytes(30_000)) for _ in range(9)), "a burst fits"
     sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
     eventfds = tuple(mailbox.eventfd for mailbox in streams.outgoing_message_queues)
     for stream_tables in (
         streams,
-        StreamListenersAndQueues.from_descriptors(
-            config, sockets, streams.file_descriptors(), eventfds
-        ),
+        StreamListenersAndQueues.from_descriptors(config, sockets, streams.file_descriptors(), eventfds),
     ):
         assert [address.hostport.decode() for address in stream_tables.listen_addresses] == hosts
         stream_tables.stop_listening()

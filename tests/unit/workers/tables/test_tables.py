@@ -47,11 +47,7 @@ from workers.tables.runtime_dir import (
     read_boot_id,
     supervisor_pid,
 )
-from workers.tables.shared_files import (
-    HISTORY_EVENT_QUEUE_BYTES,
-    HISTORY_EVENT_QUEUE_FILE,
-    open_shared_tables,
-)
+from workers.tables.shared_files import HISTORY_EVENT_QUEUE_BYTES, HISTORY_EVENT_QUEUE_FILE, open_shared_tables
 from workers.tables.streams import StreamListenersAndQueues
 
 
@@ -142,9 +138,7 @@ def test_removed_policy_entries_stay_uncounted_after_resize(config, log):
         tables = open_shared_tables(Config.model_validate({**sections, **settings}), log)
         records = tables.script_tables["notes"]
         if not records.count:
-            writer = KeyValueTableContext(
-                1, HybridClock(), wall_ms, tables.process_table.counters(0)
-            )
+            writer = KeyValueTableContext(1, HybridClock(), wall_ms, tables.process_table.counters(0))
             notes = ScriptTable("notes", records, 60, writer)
             for name in ("alice", "bob"):
                 notes.set(name, b"away")
@@ -159,16 +153,9 @@ def test_dialog_gauges_are_preserved_by_resize(config, log):
         tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
         states = (DialogState.EARLY, *[DialogState.CONFIRMED] * 2, DialogState.DELETED)
         for number, state in enumerate(states if capacity == 100 else ()):
-            call = DialogRecord(
-                key=b"%d\0a" % number, node=7, dialog_id_serial_number=number, state=state
-            )
-            tables.dialogs.commit(
-                call.key, 0, encode_dialog(call), 2**31, packed_early_and_active_count(state)
-            )
-        assert (tables.dialogs.capacity, tables.dialogs.count_early_and_active()) == (
-            capacity,
-            (1, 2),
-        )
+            call = DialogRecord(key=b"%d\0a" % number, node=7, dialog_id_serial_number=number, state=state)
+            tables.dialogs.commit(call.key, 0, encode_dialog(call), 2**31, packed_early_and_active_count(state))
+        assert (tables.dialogs.capacity, tables.dialogs.count_early_and_active()) == (capacity, (1, 2))
         tables.close(is_clean_shutdown=True)
 
 
@@ -182,20 +169,17 @@ def test_profiles_without_values_have_room_for_all_calls_too(config, log):
 def test_table_records_unclean_shutdown(config, log):
     open_shared_tables(config, log).close(is_clean_shutdown=False)
     tables = open_shared_tables(config, log)
-    assert (
-        tables.location.crash_recovery_result.was_clean,
-        tables.location.crash_recovery_result.same_boot,
-    ) == (False, True)
+    assert (tables.location.crash_recovery_result.was_clean, tables.location.crash_recovery_result.same_boot) == (
+        False,
+        True,
+    )
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     assert read_boot_id() == UUID(boot_id).bytes
     tables.close(is_clean_shutdown=True)
 
 
 def test_each_table_reports_changes_under_its_id(config, log):
-    settings = {
-        "dialog": {"enabled": True, "capacity": 100},
-        "tables": {"notes": {"capacity": 100}},
-    }
+    settings = {"dialog": {"enabled": True, "capacity": 100}, "tables": {"notes": {"capacity": 100}}}
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     tables = open_shared_tables(Config.model_validate({**sections, **settings}), log)
     table_by_id = {
@@ -214,8 +198,7 @@ def test_each_table_reports_changes_under_its_id(config, log):
 
 
 @pytest.mark.parametrize(
-    ("hours", "url", "is_kept"),
-    [(0, "", False), (1, "", True), (0, "http://192.0.2.9/events", True)],
+    ("hours", "url", "is_kept"), [(0, "", False), (1, "", True), (0, "http://192.0.2.9/events", True)]
 )
 def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, hours, url, is_kept):
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
@@ -228,9 +211,7 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
         assert (tables.history_event_inbox is not None) == is_kept
         if is_kept:
             assert tables.history_event_inbox.capacity_bytes == HISTORY_EVENT_QUEUE_BYTES
-            assert tables.history_event_inbox.is_empty == is_fresh_start, (
-                "the events survive a restart"
-            )
+            assert tables.history_event_inbox.is_empty == is_fresh_start, "the events survive a restart"
             tables.history_event_inbox.push(0, b"", 0, b"event")
             tables.history_event_inbox.arena.close()
         tables.close(is_clean_shutdown=True)
@@ -238,9 +219,7 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
 
 def test_reused_worker_position_starts_empty(config, log, tmp_path):
     tables = open_shared_tables(config, log)
-    assert {tables.worker_by_call_id_shard.owning_worker(call) for call in range(9)} == {0, 1}, (
-        "both workers own calls"
-    )
+    assert {tables.worker_by_call_id_shard.owning_worker(call) for call in range(9)} == {0, 1}, "both workers own calls"
     assert tables.inbox(0).push(0, b"", 0, b"late")
     assert tables.calls_of_draining_workers[0].add(7)
     tables.prepare_worker_slot(0, tmp_path, 4_096)
@@ -273,47 +252,31 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
         assert (
             tables.process_table.counters_per_process,
             tables.process_table.counter_total(SHM_COLUMNS_FOR_ALL_METRICS - 1),
-        ) == (
-            SHM_COLUMNS_FOR_ALL_METRICS,
-            number,
-        )
+        ) == (SHM_COLUMNS_FOR_ALL_METRICS, number)
         fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
         assert {*fds} == {path.name for path in tmp_path.iterdir()} >= {"processes-3.table"}
-    assert (tables.inbox(1).pop_next(), tables.calls_of_draining_workers[1].contains_call(7)) == (
-        b"late",
-        True,
-    )
+    assert (tables.inbox(1).pop_next(), tables.calls_of_draining_workers[1].contains_call(7)) == (b"late", True)
     assert (tables.script_tables["notes"].read(b"key"), tables.inboxes[2]) == (b"record", None)
     with pytest.raises(ShmError, match="is not a location file: restart the server instead"):
-        inherit_tables(
-            {"location.table": fds["shards.table"]}, TableSetupContext(tmp_path, config, log)
-        )
+        inherit_tables({"location.table": fds["shards.table"]}, TableSetupContext(tmp_path, config, log))
 
 
 def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
     assert StreamListenersAndQueues.open(config) is None
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    config = Config.model_validate(
-        {**sections, "listen": {"tcp": [f"127.0.0.1:{find_free_port()}"]}}
-    )
+    config = Config.model_validate({**sections, "listen": {"tcp": [f"127.0.0.1:{find_free_port()}"]}})
     numbers = set()
     for _ in range(2):
         streams = StreamListenersAndQueues.open(config)
         assert streams is not None
-        numbers |= {
-            table.add_connection(0, 0, 0, False, 0, b"") for table in streams.flow_tables.tables
-        }
+        numbers |= {table.add_connection(0, 0, 0, False, 0, b"") for table in streams.flow_tables.tables}
         sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
         eventfds = tuple(mailbox.eventfd for mailbox in streams.outgoing_message_queues)
         streams.outgoing_message_queues[-1].put(b"late")
-        upgraded = StreamListenersAndQueues.from_descriptors(
-            config, sockets, streams.file_descriptors(), eventfds
-        )
+        upgraded = StreamListenersAndQueues.from_descriptors(config, sockets, streams.file_descriptors(), eventfds)
         assert upgraded.listen_addresses == streams.listen_addresses
         assert upgraded.outgoing_message_queues[-1].pop_messages(9) == [b"late"]
-        assert [table.process_index for table in upgraded.flow_tables.tables] == [
-            *range(len(eventfds))
-        ]
+        assert [table.process_index for table in upgraded.flow_tables.tables] == [*range(len(eventfds))]
         streams.stop_listening(), upgraded.stop_listening()
     assert len({number & 0xFFFF_FFFF for number in numbers}) == 2 * len(streams.flow_tables.tables)
 
@@ -331,29 +294,18 @@ def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
     """Undeclared profiles, and entries that no longer match the profile's kind, are skipped."""
     dialog = {"enabled": True, "capacity": 100, "profiles": ["trunk"], "profiles_no_value": ["all"]}
     config = config.model_copy(update={"dialog": DialogSettings(**dialog)})
-    memberships = [
-        (b"trunk", b"a"),
-        (b"trunk", b""),
-        (b"all", b""),
-        (b"all", b"b"),
-        (b"other", b"c"),
-    ]
+    memberships = [(b"trunk", b"a"), (b"trunk", b""), (b"all", b""), (b"all", b"b"), (b"other", b"c")]
     tables = open_shared_tables(config, log)
     for number, state in enumerate((DialogState.CONFIRMED, DialogState.EARLY, DialogState.DELETED)):
         key, leg = b"call%d\0a" % number, Leg(state=state)
-        record = DialogRecord(
-            key=key, node=7, dialog_id_serial_number=number, state=state, callees=[leg]
-        )
+        record = DialogRecord(key=key, node=7, dialog_id_serial_number=number, state=state, callees=[leg])
         record.profiles = memberships
         assert tables.dialogs.commit(key, 0, encode_dialog(record), 2**31, 0)
     for number in range(50):
         assert tables.dialogs.commit(b"damaged%d" % number, 0, b"", 2**31, 0)
     tables.close(is_clean_shutdown=True)
     again = open_shared_tables(config, log)
-    assert sorted(again.dialog_profiles.dialog_counts_by_key_prefix(b"", 0)) == [
-        (b"all\0", 2, 0),
-        (b"trunk\0a", 2, 0),
-    ]
+    assert sorted(again.dialog_profiles.dialog_counts_by_key_prefix(b"", 0)) == [(b"all\0", 2, 0), (b"trunk\0a", 2, 0)]
     assert sorted(again.dialog_profiles.list_dialog_hashes(b"all\0")) == sorted(
         again.dialogs.hash_key(b"call%d\0a" % number) for number in (0, 1)
     )
@@ -390,10 +342,7 @@ def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, 
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     for capacity in (before, now):
         storage = {"urls": ["sqlite:///a.db"], "list_bytes": 64 * capacity}
-        settings = {
-            "auth": {"enabled": True, "cache": capacity, "nonces": capacity},
-            "storage": storage,
-        }
+        settings = {"auth": {"enabled": True, "cache": capacity, "nonces": capacity}, "storage": storage}
         tables = open_shared_tables(Config.model_validate(sections | settings), log)
         assert tables.query_cache.capacity == capacity <= tables.nonces.capacity < 2 * capacity
         assert tables.domain_and_address_rows.max_list_bytes >= 64 * max(before, capacity), (
@@ -408,10 +357,7 @@ def test_nonce_older_than_new_table_file_is_rejected(config, log):
     before_ms = wall_ms() - 1_000
     tables = open_shared_tables(Config.model_validate(sections | settings), log)
     now_ms = wall_ms() + 1
-    used = [
-        tables.nonces.check_and_record_nonce_count(at, at, 1, 1, now_ms // 1_000)
-        for at in (before_ms, now_ms)
-    ]
+    used = [tables.nonces.check_and_record_nonce_count(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
     assert used == [NONCE_TOO_OLD, NONCE_ACCEPTED]
     tables.close(is_clean_shutdown=True)
 
@@ -536,9 +482,7 @@ def test_node_secret_is_generated_stored_and_replaced_if_corrupt(config, tmp_pat
         node = config.node.model_copy(update=node)
         values.add(load_or_create_node_secret(config.model_copy(update={"node": node})))
     key = blake2b(b"0123456789abcdef", digest_size=32).digest()
-    assert values == {key}, (
-        "nodes of any version with the same secret can continue each other's calls"
-    )
+    assert values == {key}, "nodes of any version with the same secret can continue each other's calls"
     assert values.isdisjoint({generated, load_or_create_node_secret(config)})
 
 

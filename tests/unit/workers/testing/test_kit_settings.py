@@ -98,9 +98,7 @@ def test_configured_addresses_domains_and_timeouts_apply(kit):
 @pytest.mark.parametrize("algorithm", ["MD5", "MD5-sess", "SHA-256", "SHA-512-256-sess"])
 @pytest.mark.parametrize("qop", ["auth,auth-int", "auth-int"])
 def test_digest_challenge_follows_auth_settings(kit, algorithm, qop):
-    policy = (
-        "async def on_request(request):\n    if await request.authorize(): request.reply(202)\n"
-    )
+    policy = "async def on_request(request):\n    if await request.authorize(): request.reply(202)\n"
     more = f'[auth]\nenabled = true\nrealm = "ours"\nalgorithms = ["{algorithm}"]\nqop = "{qop}"\n'
     harness = kit(more, policy, users={"alice": "secret"})
     caller = "sip:alice@office.example"
@@ -108,9 +106,7 @@ def test_digest_challenge_follows_auth_settings(kit, algorithm, qop):
     assert 'realm="ours", ' in challenge.header("Proxy-Authenticate")
     harness.advance(20)  # the nonce is still valid
     method_and_uri = ("MESSAGE", "sip:office.example")
-    authorization = credentials(challenge.message, *method_and_uri, "alice", "secret", 10).split(
-        ": ", 1
-    )
+    authorization = credentials(challenge.message, *method_and_uri, "alice", "secret", 10).split(": ", 1)
     assert f"qop={qop.split(',')[0]}, nc=0000000a, " in authorization[1]
     (response,) = harness.request(*method_and_uri, caller=caller, headers=dict([authorization]))
     assert response.line.startswith("202")
@@ -120,19 +116,13 @@ def test_digest_challenge_follows_auth_settings(kit, algorithm, qop):
 
 def test_tcp_call_is_relayed_to_tcp_gateway(kit):
     policy = (
-        "async def on_request(request):\n"
-        "    request.log(request.transport)\n    await request.relay_to('carriers')\n"
+        "async def on_request(request):\n    request.log(request.transport)\n    await request.relay_to('carriers')\n"
     )
     more = '[gateways.carriers.members]\nnorth = { uri = "sip:north.example;transport=tcp" }\n'
     harness = kit(more, policy, names={"north.example": ["192.0.2.50:5060"]})
-    trying, invite = harness.request(
-        "INVITE", "sip:1@office.example", source="192.0.2.1:40000;transport=tcp"
-    )
+    trying, invite = harness.request("INVITE", "sip:1@office.example", source="192.0.2.1:40000;transport=tcp")
     assert harness.log[0].startswith("tcp ")
-    assert (trying.to.hostport_with_uri_params, trying.listener) == (
-        b"192.0.2.1:40000;transport=tcp",
-        invite.listener,
-    )
+    assert (trying.to.hostport_with_uri_params, trying.listener) == (b"192.0.2.1:40000;transport=tcp", invite.listener)
     assert invite.to.hostport_with_uri_params == b"192.0.2.50:5060;transport=tcp"
     assert invite.header("Via").startswith("SIP/2.0/TCP 203.0.113.5:5060;")
     assert trying.header("Via").startswith("SIP/2.0/TCP 192.0.2.1:40000;")
@@ -183,9 +173,7 @@ def test_call_media_is_anchored_at_media_relay(kit, media, sdp_address):
 
 
 def test_kit_controls_gateway_load_and_route_order(kit):
-    members = {
-        name: {"uri": f"sip:192.0.2.{at}", "calls": 2} for at, name in ((50, "a"), (51, "b"))
-    }
+    members = {name: {"uri": f"sip:192.0.2.{at}", "calls": 2} for at, name in ((50, "a"), (51, "b"))}
     harness = kit("", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["b", "a"]})
 
     results = []
@@ -201,12 +189,7 @@ def test_address_without_mask_matches_only_itself(kit):
     for host in hosts[:2]:
         harness.add_address(2, host)
     group_of = harness.world.worker.features[AddressGroups].group_id_for_address
-    assert [group_of(parse_address(host.encode(), 5060)) == 2 for host in hosts] == [
-        True,
-        True,
-        False,
-        False,
-    ]
+    assert [group_of(parse_address(host.encode(), 5060)) == 2 for host in hosts] == [True, True, False, False]
 
 
 def test_call_to_push_binding_sends_push_notification(kit):
@@ -230,14 +213,9 @@ def test_tables_bans_and_sql_have_real_server_limits(kit):
         "ROWS = 'WITH t(i) AS (SELECT 1 UNION SELECT i + 1 FROM t WHERE i < :n) SELECT i FROM t'\n"
     )
     for bans in (False, True):
-        harness = kit(
-            f"[tables.seen]\nseconds = 3\n[flood]\nenabled = {str(bans).lower()}\n", policy
-        )
+        harness = kit(f"[tables.seen]\nseconds = 3\n[flood]\nenabled = {str(bans).lower()}\n", policy)
         for rows, expected in ((200, "200 1"), (201, "0 2"), (1, "1 1")):
-            assert (
-                harness.request("OPTIONS", f"sip:{rows}@office.example")[-1].line
-                == f"299 {expected}"
-            )
+            assert harness.request("OPTIONS", f"sip:{rows}@office.example")[-1].line == f"299 {expected}"
             harness.advance(2)
         assert harness.banned == ({"192.0.2.9": 7.5} if bans else {})
 
@@ -263,9 +241,7 @@ def test_kit_registers_contacts_and_reports_misuse(kit):
 
 def policy_replying(expression: str, before: str = "pass") -> str:
     """Return a policy whose reason phrase is the value of the expression `expression`."""
-    return (
-        f"async def on_request(request):\n    {before}\n    request.reply(299, str({expression}))\n"
-    )
+    return f"async def on_request(request):\n    {before}\n    request.reply(299, str({expression}))\n"
 
 
 def reason_phrase(kit: PolicyKit, user: str = "bob", **more) -> str:
@@ -305,9 +281,7 @@ def test_policy_counters_must_be_declared_only_with_config_file(kit, tmp_path):
 
 def test_kit_supports_many_large_gateways(kit):
     members = {f"g{at}": {"uri": f"sip:192.0.2.50:{at}", "calls": 5_000} for at in range(1, 301)}
-    harness = kit(
-        "", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["g300", "g1"]}
-    )
+    harness = kit("", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["g300", "g1"]})
     for calls, port in ((4_999, 300), (5_000, 1)):
         harness.gateway("g300", calls=calls)
         assert harness.request("INVITE", "sip:1@office.example")[-1].to.port == port
@@ -329,9 +303,7 @@ def test_kit_acts_as_compliant_caller_and_callee(kit):
     (ok,) = harness.answer(invite, 200, headers={"Contact": "<sip:his@10.0.0.2>"})
     assert ok.message.named(b"Contact") == [b"<sip:his@10.0.0.2>"]
     sent = [harness.follow_up(ok, method, listener=1)[0] for method in ("ACK", "INFO", "BYE")]
-    assert {(datagram.to.host, datagram.header("Route")) for datagram in sent} == {
-        (b"10.0.0.2", None)
-    }
+    assert {(datagram.to.host, datagram.header("Route")) for datagram in sent} == {(b"10.0.0.2", None)}
     assert {(datagram.listener, datagram.header("Contact")) for datagram in sent} == {(0, None)}
     ack, info, bye = (datagram.message.cseq for datagram in sent)
     assert invite.message.cseq == ack < info < bye
@@ -347,15 +319,11 @@ def test_kit_acts_as_compliant_caller_and_callee(kit):
 def test_kit_caller_acks_failures_and_hangs_up_on_same_listener(kit):
     harness = kit(listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
     harness.register("sip:bob@office.example", "sip:bob@10.0.0.2")
-    invites = [
-        harness.request("INVITE", "sip:bob@office.example", listener=1)[-1] for _ in range(3)
-    ]
+    invites = [harness.request("INVITE", "sip:bob@office.example", listener=1)[-1] for _ in range(3)]
     assert harness.answer(invites[0], 302)[-1].line.startswith("302")
     assert {datagram.listener for datagram in harness.hang_up()} == {1}
     sent = [datagram for _ in range(200) for datagram in harness.advance(0.4)]
-    assert sum(datagram.to.host == b"192.0.2.1" for datagram in sent) == 2, (
-        "no response is retransmitted"
-    )
+    assert sum(datagram.to.host == b"192.0.2.1" for datagram in sent) == 2, "no response is retransmitted"
 
 
 def test_kit_arguments_override_config_file(kit, tmp_path):
@@ -373,9 +341,7 @@ def test_kit_arguments_override_config_file(kit, tmp_path):
     assert response.line == "299 (True, 'c')"
 
 
-@pytest.mark.parametrize(
-    ("seconds", "host", "is_good"), [(8, 1, True), (99, 1, False), (0, 2, False)]
-)
+@pytest.mark.parametrize(("seconds", "host", "is_good"), [(8, 1, True), (99, 1, False), (0, 2, False)])
 def test_nonce_lifetime_and_source_binding_follow_settings(kit, seconds, host, is_good):
     policy = policy_replying("'in'", "if not await request.authorize(): return")
     harness = kit("[auth]\nenabled = true\nnonce_lifetime = 10\nbind_source = true\n", policy)
@@ -384,9 +350,7 @@ def test_nonce_lifetime_and_source_binding_follow_settings(kit, seconds, host, i
     (challenge,) = harness.request(*method_and_uri, caller=caller)
     harness.advance(seconds)
     for count in (1, 2):
-        login = dict(
-            [credentials(challenge.message, *method_and_uri, "alice", "x", count).split(": ", 1)]
-        )
+        login = dict([credentials(challenge.message, *method_and_uri, "alice", "x", count).split(": ", 1)])
         reason = reason_phrase(harness, caller=caller, headers=login, source=f"192.0.2.{host}:5060")
         assert (reason == "in") == is_good
 
@@ -403,9 +367,7 @@ def test_kit_sends_credentials_only_when_challenged_on_same_listener(kit):
 
 def test_policy_sees_addresses_bans_and_database_of_kit(kit):
     seen = "(request.ban('192.0.2.9', 7), request.check_source_address(2).context_info, failure)"
-    policy = policy_replying(
-        seen, "failure = (await request.sql_query('SELECT :a FROM t', a=1)).failure"
-    )
+    policy = policy_replying(seen, "failure = (await request.sql_query('SELECT :a FROM t', a=1)).failure")
     harness = kit("[flood]\nenabled = true\n", policy)
     harness.add_address(2, "192.0.2.0/24", info="trunk")
     assert reason_phrase(harness) == "(True, 'trunk', 'the database has refused the statement')"
@@ -503,10 +465,7 @@ def test_kit_uses_all_dns_addresses_and_dialplan_rules(kit):
     harness.add_rule("^1", "local")
     invite = harness.request("INVITE", "sip:1@office.example")[-1]
     assert "+49301" in harness.log[0]
-    assert (
-        harness.answer(invite, 503)[-1].to.hostport_with_uri_params
-        == b"192.0.2.9:5060;transport=tcp"
-    )
+    assert harness.answer(invite, 503)[-1].to.hostport_with_uri_params == b"192.0.2.9:5060;transport=tcp"
 
 
 def test_a_kit_leaves_no_files_behind(kit, tmp_path, monkeypatch):

@@ -19,9 +19,7 @@ def test_counters_are_shared_across_processes_by_name():
             counters.increment(names[7], 1)
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(3)]] == [0, 0, 0]
-    assert PolicyCounters(shared_integers, names).values() == dict.fromkeys(names, 0) | {
-        names[7]: 3_000
-    }
+    assert PolicyCounters(shared_integers, names).values() == dict.fromkeys(names, 0) | {names[7]: 3_000}
 
 
 def test_new_counter_names_reuse_slots_of_old_ones():
@@ -35,10 +33,7 @@ def test_new_counter_names_reuse_slots_of_old_ones():
 
 def test_policy_increments_declared_counters_only(tmp_path):
     script, settings = tmp_path / "policy.py", tmp_path / "sipherd.toml"
-    script.write_text(
-        "async def on_request(request):\n"
-        "    request.count(request.uri.user)\n    request.reply(404)\n"
-    )
+    script.write_text("async def on_request(request):\n    request.count(request.uri.user)\n    request.reply(404)\n")
     settings.write_text('[routing]\nscript = "policy.py"\n[metrics]\ncounters = ["abroad"]\n')
     for kit in (PolicyKit(script), PolicyKit(settings=settings)):
         kit.request("OPTIONS", "sip:abroad@example.com")

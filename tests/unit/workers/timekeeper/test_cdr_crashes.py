@@ -42,9 +42,7 @@ class EndedCalls:
 
     def __init__(self, directory: Path) -> None:
         self.table = DialogTable.create(str(directory / "dialogs"), 2_000, seed=7)
-        self.profiles = DialogProfiles(
-            DialogProfileTable.create(str(directory / "profiles"), 16, 64), (), ()
-        )
+        self.profiles = DialogProfiles(DialogProfileTable.create(str(directory / "profiles"), 16, 64), (), ())
         self.slots = ProcessTable.create(None, 4, counters.COUNTER_COUNT)
         self.path = directory / "cdr.jsonl"
         self.call_count = 0
@@ -71,9 +69,7 @@ class EndedCalls:
 
     def new_sweep(self) -> DialogExpirySweep:
         tally = self.slots.counters(0)
-        store = DialogStore(
-            self.table, self.profiles, DialogTrackingSettings(), HybridClock(), tally
-        )
+        store = DialogStore(self.table, self.profiles, DialogTrackingSettings(), HybridClock(), tally)
         store.set_time(NOW * 1000)
         log = SimpleNamespace(is_level_enabled=lambda _: False, error=self.log)
         tables = SimpleNamespace(process_table=self.slots)
@@ -90,11 +86,7 @@ class EndedCalls:
 
         A partial line remains in a file that is rotated right after a crash.
         """
-        return Counter(
-            did
-            for path in self.path.parent.glob("cdr.jsonl*")
-            for did in read_last_cdr_dialog_ids(path)
-        )
+        return Counter(did for path in self.path.parent.glob("cdr.jsonl*") for did in read_last_cdr_dialog_ids(path))
 
     def all_dids(self) -> list[str]:
         return [f"1.5.{number:x}" for number in range(1, self.call_count + 1)]

@@ -8,11 +8,7 @@ import os
 from proxy.limits.counters import CDR_FAILURES, CDR_WRITTEN
 from proxy.shm.node_health import CDR_FILE_ERRNO_KEY, read_health_indicator
 from tests.support.workers.child_fixtures import without_root_privileges
-from workers.timekeeper.cdr_probe import (
-    UNHEALTHY_AFTER_WRITE_FAILURE_S,
-    CdrFileHealthCheck,
-    probe_file_for_write_error,
-)
+from workers.timekeeper.cdr_probe import UNHEALTHY_AFTER_WRITE_FAILURE_S, CdrFileHealthCheck, probe_file_for_write_error
 
 
 def test_write_errors_are_predicted_without_creating_the_file(tmp_path, monkeypatch):
@@ -30,10 +26,7 @@ def test_write_errors_are_predicted_without_creating_the_file(tmp_path, monkeypa
 
 
 def test_failed_write_counts_until_one_succeeds_or_it_is_forgotten(context):
-    probe, counters = (
-        CdrFileHealthCheck(context),
-        context.tables.process_table.counters(context.process_table_row),
-    )
+    probe, counters = (CdrFileHealthCheck(context), context.tables.process_table.counters(context.process_table_row))
     seen = []
     for now, counter in enumerate((None, CDR_FAILURES, None, CDR_WRITTEN, CDR_FAILURES)):
         if counter is not None:

@@ -18,11 +18,7 @@ from proxy.dialog.call_detail import build_cdr, format_cdr
 from proxy.dialog.deadlines import BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
 from proxy.dialog.decoded import encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import (
-    BYE_PENDING_FLAGS,
-    DIALOG_ID_OPENSIPS_FORMAT_BIT,
-    FLAG_USES_MEDIA_RELAY,
-)
+from proxy.dialog.layout import BYE_PENDING_FLAGS, DIALOG_ID_OPENSIPS_FORMAT_BIT, FLAG_USES_MEDIA_RELAY
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
 from proxy.shm.history import HistoryEvent
@@ -97,11 +93,7 @@ class Node:
     def worker_messages(self) -> list[bytes]:
         """Return the internal messages that the workers have received."""
         tables = self.context.tables
-        rows = [
-            row
-            for slot in tables.worker_table.active_slots()
-            for row in tables.inbox(slot).pop_batch(100)
-        ]
+        rows = [row for slot in tables.worker_table.active_slots() for row in tables.inbox(slot).pop_batch(100)]
         return [data for listener, _, _, data in rows if listener == LISTENER_ID_FOR_IPC_MESSAGES]
 
 
@@ -111,13 +103,9 @@ def node(context: ChildProcessContext) -> Node:
 
 
 def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
-    monkeypatch.setattr(
-        "workers.timekeeper.sweep_schedule.HASH_BUCKETS_PER_SCAN_CHUNK", 1
-    )  # as in a large table
+    monkeypatch.setattr("workers.timekeeper.sweep_schedule.HASH_BUCKETS_PER_SCAN_CHUNK", 1)  # as in a large table
     synced: list[tuple[int, int]] = []  # file size and dialog count at each sync
-    monkeypatch.setattr(
-        os, "fdatasync", lambda fd: synced.append((os.fstat(fd).st_size, node.table.count))
-    )
+    monkeypatch.setattr(os, "fdatasync", lambda fd: synced.append((os.fstat(fd).st_size, node.table.count)))
     dialog, other = node.call(1), node.call(3)
     assert other.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert dialog.set_variable(b"price", b"3")
@@ -140,9 +128,7 @@ def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     assert second.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert file.append([format_cdr(first.key, first.encoded_record, ())])
     assert node.tick(5) == 0
-    assert read_last_cdr_dialog_ids(file.path) == [
-        call.record().unique_dialog_id for call in (first, second)
-    ]
+    assert read_last_cdr_dialog_ids(file.path) == [call.record().unique_dialog_id for call in (first, second)]
     assert node.context.tables.process_table.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
     adopted = replace(first.record(), dialog_id_serial_number=DIALOG_ID_OPENSIPS_FORMAT_BIT | 7)
@@ -168,9 +154,7 @@ def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monke
 
 
 @pytest.mark.parametrize(("is_crowded", "tombstones"), [(False, [10, 1]), (True, [100, 100])])
-def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
-    context, pauses, is_crowded, tombstones, monkeypatch
-):
+def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(context, pauses, is_crowded, tombstones, monkeypatch):
     """While nothing changes, one batch runs per second."""
     monkeypatch.setattr(Config, "is_data_kind_replicated", lambda self, content: True)
     context.tables.cluster_state = SharedClusterState.create(None, 7)
@@ -186,9 +170,7 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     for second, expected in enumerate(zip(tombstones, (10, 1), strict=True), 1):
         done.clear(), pauses.clear(), node.tick(second)
         assert ((done["graves"], done["members"]), len(pauses) > sum(expected)) == (expected, True)
-    node.timekeeper._expiry_sweep.tombstone_cursor = (
-        node.timekeeper._expiry_sweep.profile_member_cursor
-    ) = 0
+    node.timekeeper._expiry_sweep.tombstone_cursor = node.timekeeper._expiry_sweep.profile_member_cursor = 0
     node.call(3), done.clear(), node.tick(3)
     assert done == {"graves": 1, "members": 1}, "a finished sweep does not restart"
 
@@ -213,10 +195,7 @@ def test_call_stays_ended_in_table_while_cdr_cannot_be_written(context, tmp_path
         assert node.tick(seconds) == 2
         failures.append(context.tables.process_table.counter_total(counters.CDR_FAILURES))
     assert failures == [1, 1, 2]
-    assert (
-        f'cannot write CDRs, will retry file={tmp_path} reason="Is a directory" calls=2'
-        in lines[-1]
-    )
+    assert f'cannot write CDRs, will retry file={tmp_path} reason="Is a directory" calls=2' in lines[-1]
     dialog.on_answer(response(200, b"late"), b"s:2", b"192.0.2.2:5060")
     assert not dialog.is_live
 
@@ -242,25 +221,14 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(context, is_active
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
     assert node.call(5, tag=b"east").is_live
     node.tick(5), node.tick(60)  # by then the live call's timer is due
-    results = [
-        CommandRegistry(context).call("history", [call.decode()])["events"] for call in calls
-    ]
-    assert ["talked for" in events[0]["event"] for events in results if events] == [
-        True,
-        False,
-    ] * is_active
+    results = [CommandRegistry(context).call("history", [call.decode()])["events"] for call in calls]
+    assert ["talked for" in events[0]["event"] for events in results if events] == [True, False] * is_active
     history_events = [
         HistoryEvent.decode(body)
         for message in context.clusterer_mailbox.pop_messages(9)
-        for body in (
-            split_events(message[1:])
-            if message[0] == InternalMessage.HISTORY_EVENT_BATCH
-            else [message[1:]]
-        )
+        for body in (split_events(message[1:]) if message[0] == InternalMessage.HISTORY_EVENT_BATCH else [message[1:]])
     ]
-    assert {(event.call_id, event.node) for event in history_events} == {
-        (each, 7) for each in calls * is_active
-    }
+    assert {(event.call_id, event.node) for event in history_events} == {(each, 7) for each in calls * is_active}
 
 
 def test_due_call_is_handed_to_its_worker(node):
@@ -278,9 +246,7 @@ def test_due_call_is_handed_to_its_worker(node):
 def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_s):
     dialog = node.ended(flag)
     assert [node.tick(seconds) for seconds in (3, timeout_s - 1)] == [1, 1]
-    assert (
-        node.worker_messages() == [bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + dialog.key] * 2
-    )
+    assert node.worker_messages() == [bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + dialog.key] * 2
     assert node.tick(timeout_s) == 0
 
 
@@ -290,14 +256,9 @@ def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
     tables.script_tables = {"a": SharedKeyValueStore.create(str(tmp_path / "a.table"), 100, seed=7)}
     written = (tables.location, tables.dialogs, tables.script_tables["a"])
     for table in written:
-        assert (
-            run(lambda table=table: [table.lock_stripe(3), table.slabs.allocate_slot(200, 3, 0)])
-            == 0
-        )
+        assert run(lambda table=table: [table.lock_stripe(3), table.slabs.allocate_slot(200, 3, 0)]) == 0
     node.tick(1), TableSweeper(node.context).tick(1.0, NOW)
-    assert [
-        (table.reclaimed_leaked_slot_count, table.lock_recovery_count) for table in written
-    ] == [(1, 1)] * 3
+    assert [(table.reclaimed_leaked_slot_count, table.lock_recovery_count) for table in written] == [(1, 1)] * 3
     columns = (counters.LEAKED_SHM_SLOTS_RECLAIMED, counters.LOCKS_RECOVERED_AFTER_CRASH)
     assert [tables.process_table.counter_total(column) for column in columns] == [2, 2]
 
@@ -318,11 +279,7 @@ def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
 
 
 def test_day_samples_are_checked_every_10_s_and_written_on_change(context):
-    day, path, results = (
-        DailyMetricsSampler(context),
-        context.config.node.runtime_dir / DAILY_STATS_FILE,
-        [],
-    )
+    day, path, results = (DailyMetricsSampler(context), context.config.node.runtime_dir / DAILY_STATS_FILE, [])
     for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
         day.failure_events_since_update += failed
         day.tick(NOW + seconds)
@@ -379,9 +336,7 @@ def test_tombstone_is_removed_once_all_nodes_and_database_have_it(context, tmp_p
     for seconds, (nodes, database) in enumerate([(late, 0), (0, late), (late, late)], 6):
         page.set_expiry_cutoffs(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
         context.tables.storage_status.write(
-            orjson.dumps(
-                {JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: {str(DIALOGS_TABLE_ID): database}}
-            )
+            orjson.dumps({JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: {str(DIALOGS_TABLE_ID): database}})
         )
         left.append(node.tick(seconds))
     assert left == [1, 1, 0]

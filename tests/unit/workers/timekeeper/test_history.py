@@ -49,9 +49,7 @@ def timekeeper(context):
 
 
 def history_texts(context, subject: str) -> list[str]:
-    return [
-        event["event"] for event in CommandRegistry(context).call("history", [subject])["events"]
-    ]
+    return [event["event"] for event in CommandRegistry(context).call("history", [subject])["events"]]
 
 
 def test_history_explains_missed_call_by_expired_registration(context, timekeeper):
@@ -59,22 +57,14 @@ def test_history_explains_missed_call_by_expired_registration(context, timekeepe
     contact = {"contact": "sip:4930222@203.0.113.9:40001", "expires": 60}
     commands.call("ul_add", {"table_name": "location", "aor": BOB.decode(), **contact})
     assert TableSweeper(context, timekeeper).remove_expired_bindings(later) == 1
-    missed = CALL._replace(
-        at_ms=later * 1_000, code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE
-    )
+    missed = CALL._replace(at_ms=later * 1_000, code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE)
     timekeeper.record_event(missed)
     timekeeper.record_event(missed._replace(callee_aor=b"nobody@example.com", call_id=b"c2@x"))
-    timekeeper.record_event(
-        HistoryEvent(EventKind.UNREGISTERED, later * 1_000 + 9, b"nobody@example.com")
-    )
-    assert history_texts(context, "4930222")[1].startswith(
-        "registration expired, last at 203.0.113.9:40001"
-    )
+    timekeeper.record_event(HistoryEvent(EventKind.UNREGISTERED, later * 1_000 + 9, b"nobody@example.com"))
+    assert history_texts(context, "4930222")[1].startswith("registration expired, last at 203.0.113.9:40001")
     registered = HistoryEvent(EventKind.REGISTERED, later * 1_000 + 9, b"there@example.com")
     timekeeper.record_event(registered)
-    timekeeper.record_event(
-        missed._replace(callee_aor=registered.user, call_id=b"c3@x", at_ms=registered.at_ms)
-    )
+    timekeeper.record_event(missed._replace(callee_aor=registered.user, call_id=b"c3@x", at_ms=registered.at_ms))
     first, second, third = sorted(history_texts(context, "+4930111"))
     assert third == "called there@example.com: not reached: no phone is registered"
     assert first.startswith(f"called {BOB.decode()}: not reached: no phone is registered since ")
@@ -87,14 +77,10 @@ def test_later_rejections_do_not_change_time_since_phone_left(context, timekeepe
     timekeeper.record_event(expired)
     for code in range(400, 420):
         timekeeper.record_event(
-            HistoryEvent(
-                EventKind.REFUSED, (NOW - 300) * 1_000, BOB, code=code, rejected_by=b"policy"
-            )
+            HistoryEvent(EventKind.REFUSED, (NOW - 300) * 1_000, BOB, code=code, rejected_by=b"policy")
         )
     timekeeper.record_event(missed)
-    assert history_texts(context, "4930111")[0].endswith(
-        f"registered since {format_clock_time(NOW - 600)}"
-    )
+    assert history_texts(context, "4930111")[0].endswith(f"registered since {format_clock_time(NOW - 600)}")
     (phone,) = CommandRegistry(context).call("phone_list", [])["Phones"]
     assert (phone["state"], phone["since"]) == ("gone", format_clock_time(NOW - 600))
 
@@ -102,34 +88,19 @@ def test_later_rejections_do_not_change_time_since_phone_left(context, timekeepe
 def test_flapping_phone_is_gone_since_its_last_expiry(context, timekeeper):
     """Repeated events are counted in the entry of their first occurrence."""
     event_kind, went = EventKind.REGISTERED, EventKind.EXPIRED
-    for ago, kind in (
-        (1_200, went),
-        (900, event_kind),
-        (600, went),
-        (300, event_kind),
-        (120, went),
-    ):
+    for ago, kind in ((1_200, went), (900, event_kind), (600, went), (300, event_kind), (120, went)):
         timekeeper.record_event(HistoryEvent(kind, (NOW - ago) * 1_000, BOB))
     timekeeper.record_event(
-        CALL._replace(
-            at_ms=(NOW - 120) * 1_000,
-            code=404,
-            rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE,
-        )
+        CALL._replace(at_ms=(NOW - 120) * 1_000, code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE)
     )
     timekeeper.record_event(HistoryEvent(event_kind, (NOW + 60) * 1_000, BOB))
-    assert history_texts(context, "4930111")[0].endswith(
-        f"registered since {format_clock_time(NOW - 120)}"
-    )
+    assert history_texts(context, "4930111")[0].endswith(f"registered since {format_clock_time(NOW - 120)}")
 
 
 def test_unregistered_phone_is_listed_by_its_latest_event(context, timekeeper):
     for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
         event = HistoryEvent(
-            kind,
-            (NOW - ago) * 1_000,
-            b"Bob@example.com",
-            rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION,
+            kind, (NOW - ago) * 1_000, b"Bob@example.com", rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION
         )
         timekeeper.record_event(event._replace(at_ms=event.at_ms - 120_000))
         timekeeper.record_event(event)
@@ -148,10 +119,7 @@ def test_push_phone_is_present_while_connected_then_asleep(context):
     phone.received = b"192.0.2.8:5060;transport=tls;flow=%x" % flow
     phone.optional_fields = {PUSH_TOKEN_FIELD: b"apns x y"}
     context.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
-    for context.stream_tables in (
-        None,
-        StreamListenersAndQueues((), (), FlowTables([flows])),
-    ):
+    for context.stream_tables in (None, StreamListenersAndQueues((), (), FlowTables([flows]))):
         assert CommandRegistry(context).call("phone_list", [])["there"] == 1
     context.stream_tables = StreamListenersAndQueues((), (), FlowTables([FlowTable.create(0, 5)]))
     assert CommandRegistry(context).call("phone_list", [])["asleep"] == 1
@@ -191,23 +159,16 @@ def test_each_contact_expires_and_peer_contact_after_grace_period(context, timek
         phone.expires_at, phone.origin_node = NOW, origin
     payload = encode_bindings(phones)
     events = [
-        build_events_for_expired_bindings(BOB, payload, BindingExpiryCutoffs(7, NOW + late, 5, 0))
-        for late in (4, 5)
+        build_events_for_expired_bindings(BOB, payload, BindingExpiryCutoffs(7, NOW + late, 5, 0)) for late in (4, 5)
     ]
     assert [*map(len, events)] == [2, 3]
     phones[0].expires_at, phones[1].expires_at = NOW - 2, NOW - 1
     context.tables.location.commit(BOB, 0, encode_bindings(phones), NOW - 2, 3)
-    assert (
-        TableSweeper(context, timekeeper).remove_expired_bindings(NOW)
-        == len(history_texts(context, "4930222"))
-        == 3
-    )
+    assert TableSweeper(context, timekeeper).remove_expired_bindings(NOW) == len(history_texts(context, "4930222")) == 3
 
 
 def test_each_rejection_source_has_its_own_message():
-    sources = [
-        source + b"x" * source.endswith(b" ") for source in rejection_sources.REJECTION_SOURCES
-    ]
+    sources = [source + b"x" * source.endswith(b" ") for source in rejection_sources.REJECTION_SOURCES]
     events = [CALL._replace(code=403, rejected_by=source) for source in sources]
     sentences = {format_rejection_sentence(event._replace(phrase=b"No")) for event in events}
     assert len(sentences) == len(sources)
@@ -220,10 +181,7 @@ def test_each_rejection_source_has_its_own_message():
 def test_each_event_message_includes_its_details():
     facts = {"source": b"203.0.113.8:5060", "phrase": b"Snom", "duration_ms": 3_660_000, "node": 3}
     event = HistoryEvent(EventKind.REGISTERED, NOW * 1_000, ALICE, **facts)
-    sentences = {
-        kind: format_event_sentence(event._replace(kind=kind), ALICE)
-        for kind in TEMPLATE_BY_EVENT_KIND
-    }
+    sentences = {kind: format_event_sentence(event._replace(kind=kind), ALICE) for kind in TEMPLATE_BY_EVENT_KIND}
     assert len({*sentences.values()}) == len(TEMPLATE_BY_EVENT_KIND)
     for kind in (EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED, EventKind.EXPIRED):
         assert sentences[kind].endswith(" 203.0.113.8:5060 (Snom)")
@@ -232,14 +190,9 @@ def test_each_event_message_includes_its_details():
     assert "node 3" in sentences[EventKind.NODE_LOST]
     plain = f"{ALICE.decode()}: registered from 203.0.113.8:5060"
     assert format_event_sentence(event._replace(phrase=b""), BOB) == plain
-    assert (
-        format_event_sentence(event._replace(source=b"", phrase=b""), ALICE)
-        == "registered from here"
-    )
+    assert format_event_sentence(event._replace(source=b"", phrase=b""), ALICE) == "registered from here"
     often = event._replace(at_ms=86_400_000, occurrences=2, repeat_span_s=NOW)
-    assert format_event_sentence(often, ALICE).endswith(
-        f", 2 times since {format_clock_time(86_400)}"
-    )
+    assert format_event_sentence(often, ALICE).endswith(f", 2 times since {format_clock_time(86_400)}")
 
 
 def test_unknown_event_kind_is_shown_by_number(context, timekeeper):
@@ -255,36 +208,23 @@ def test_calls_are_described_from_view_of_queried_party():
     assert format_event_sentence(event, b"4930111") == f"called {bob}, {talked}"
     assert format_event_sentence(event, b"4930222") == f"{alice} called, {talked}"
     assert format_event_sentence(event, b"c1@x") == f"{alice} called {bob}, {talked}"
-    assert (
-        format_event_sentence(event._replace(user=b"@a", callee_aor=b"@b"), b"")
-        == f"@a called @b, {talked}"
-    )
+    assert format_event_sentence(event._replace(user=b"@a", callee_aor=b"@b"), b"") == f"@a called @b, {talked}"
 
 
 def test_transferred_call_names_transferor(timekeeper, context):
     record = DialogRecord(b"c1@x\0a", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, end_code=486)
-    record.created_ms, record.rejected_by, record.transferred_by = (
-        NOW * 1_000,
-        b"phone",
-        b"carl@x.org",
-    )
+    record.created_ms, record.rejected_by, record.transferred_by = (NOW * 1_000, b"phone", b"carl@x.org")
     record.rejection_phrase = b"Busy Here"
-    timekeeper.record_event(
-        build_call_history_entry(decode_dialog_record(record.key, encode_dialog_record(record)))
-    )
+    timekeeper.record_event(build_call_history_entry(decode_dialog_record(record.key, encode_dialog_record(record))))
     expected = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
     assert history_texts(context, "4930111") == [f"called {BOB.decode()}{expected}"]
     assert history_texts(context, "4930222") == [f"{ALICE.decode()} called{expected}"]
     moved = CALL._replace(code=200, duration_ms=5_000, transferred_by=b"b2b_bridge")
-    assert format_event_sentence(moved, BOB).endswith(
-        " called, by the command b2b_bridge, talked for 5 s"
-    )
+    assert format_event_sentence(moved, BOB).endswith(" called, by the command b2b_bridge, talked for 5 s")
 
 
 def test_transferor_history_shows_transfer_result(timekeeper, context):
-    timekeeper.record_event(
-        CALL._replace(code=486, rejected_by=b"phone", transferred_by=b"+4930333@example.com")
-    )
+    timekeeper.record_event(CALL._replace(code=486, rejected_by=b"phone", transferred_by=b"+4930333@example.com"))
     expected = f"transferred {ALICE.decode()} to {BOB.decode()}: the callee responded 486"
     for subject in ("4930333", "+4930333@example.com", "030 333"):
         assert history_texts(context, subject) == [expected]
@@ -316,17 +256,13 @@ def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, cont
     timekeeper.replicate_answered_call_events()
     (answered,) = mailbox.pop_messages(9)
     history_events += map(HistoryEvent.decode, split_events(answered[1:]))
-    assert [(event.call_id, event.node) for event in history_events] == [
-        (b"%c" % name, 7) for name in b"abcade"
-    ]
+    assert [(event.call_id, event.node) for event in history_events] == [(b"%c" % name, 7) for name in b"abcade"]
     record.created_ms, record.answered_ms = record.created_ms + 1, 0  # the same phone tries again
     timekeeper.record_ended_call(b"a\0a", encode_dialog_record(record))
     assert len(mailbox.pop_messages(9)) == 1
 
 
-def test_queued_events_wait_for_history_file_while_space_remains(
-    context, timekeeper, pauses, lines
-):
+def test_queued_events_wait_for_history_file_while_space_remains(context, timekeeper, pauses, lines):
     """An undecodable event does not block the queue."""
     events, later = context.tables.history_event_inbox, EventHistoryWriter(context)
     events.push(0, b"", 0, b"of another version")
@@ -335,11 +271,7 @@ def test_queued_events_wait_for_history_file_while_space_remains(
     later.tick(0.0, NOW * 1_000)
     assert "cannot write history reason=" in lines[-1]
     timekeeper.tick(1.0, NOW * 1_000)
-    assert (events.is_empty, len(history_texts(context, "c199@x")), len(pauses) > 2) == (
-        True,
-        1,
-        True,
-    )
+    assert (events.is_empty, len(history_texts(context, "c199@x")), len(pauses) > 2) == (True, 1, True)
     while events.used_bytes < events.capacity_bytes // 2:
         events.push(0, b"", 0, CALL._replace(kind=99).encode().ljust(9_000))
     later.tick(1.0, NOW * 1_000)
@@ -350,17 +282,14 @@ def test_repeated_events_are_merged_into_one_entry(context, timekeeper):
     wrong = HistoryEvent(EventKind.REFUSED, NOW * 1_000, ALICE, source=b"203.0.113.8:1", code=401)
     for number in range(212):
         again = wrong._replace(
-            at_ms=wrong.at_ms + number * 30_000,
-            rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION,
+            at_ms=wrong.at_ms + number * 30_000, rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION
         )
         timekeeper.record_event(again)
     (one,) = history_texts(context, "203.0.113.8")
     assert ", 212 times since " in one
     assert one.startswith("4930111@example.com: registration rejected locally: wrong password")
     for number in range(2):
-        timekeeper.record_event(
-            wrong._replace(user=BOB, source=b"203.0.113.9:1", at_ms=wrong.at_ms + number)
-        )
+        timekeeper.record_event(wrong._replace(user=BOB, source=b"203.0.113.9:1", at_ms=wrong.at_ms + number))
     assert ", 2 times since " in history_texts(context, "203.0.113.9")[0]
 
 
@@ -368,9 +297,7 @@ def test_time_on_another_day_includes_date():
     year, month, day = time.localtime()[:3]
     before = int(time.mktime((year - 4, month, day, 12, 0, 0, 0, 0, -1)))
     assert format_clock_time(before).startswith(f"{year - 4}-")
-    assert "-" in format_clock_time(
-        int(time.mktime((year, month, 1 + (day == 1), 12, 0, 0, 0, 0, -1)))
-    )
+    assert "-" in format_clock_time(int(time.mktime((year, month, 1 + (day == 1), 12, 0, 0, 0, 0, -1))))
     assert len(format_clock_time(int(time.time()))) == len("12:00")
 
 
@@ -410,9 +337,7 @@ def test_resized_history_file_keeps_events(context, timekeeper, lines):
     larger.close()
     path.write_bytes(b"no history")
     errors = []
-    open_event_file(
-        CallAndRegistrationHistory, path, 2 << 20, lambda *fields, **more: errors.append(more)
-    ).close()
+    open_event_file(CallAndRegistrationHistory, path, 2 << 20, lambda *fields, **more: errors.append(more)).close()
     assert errors[0]["kept_as"].read_bytes() == b"no history"
     path.write_bytes(b"nor this")
     EventHistoryWriter(context).tick(0.0, NOW * 1_000)
@@ -425,10 +350,7 @@ def test_zero_history_hours_disables_history(context):
     path = context.config.node.runtime_dir / EVENT_HISTORY_FILE
     path.write_bytes(b"of before")
     timekeeper = EventHistoryWriter(context)
-    (
-        context.log.add_to_event_history(CALL),
-        context.log.add_to_event_history(CALL._replace(code=503, occurrences=3)),
-    )
+    (context.log.add_to_event_history(CALL), context.log.add_to_event_history(CALL._replace(code=503, occurrences=3)))
     timekeeper.tick(0.0, NOW * 1_000)
     assert timekeeper.daily_metrics_sampler.failure_events_since_update == 3
     assert [since for since, *_ in load_metric_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
@@ -450,10 +372,7 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
         encode_call_event(record.key, encode_dialog_record(record), 7),
     )
     # repeated after a crash before the dialog was removed
-    assert [add_answered_call_to_history(history.ring_buffer, body) for _ in range(2)] == [
-        True,
-        False,
-    ]
+    assert [add_answered_call_to_history(history.ring_buffer, body) for _ in range(2)] == [True, False]
     for subject in (b"4930111", BOB, host, b"C1@x", b"c1"):
         assert history.search(subject, 9) == [build_call_history_entry(record)._replace(node=7)]
 
@@ -467,9 +386,7 @@ def test_flood_of_invented_names_evicts_no_real_events(context, timekeeper):
     timekeeper.record_event(CALL._replace(code=200))
     for number in range(20_000):
         name = b"%d@example.com" % number
-        timekeeper.record_event(
-            CALL._replace(at_ms=CALL.at_ms + number, user=name, code=403, call_id=name)
-        )
+        timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + number, user=name, code=403, call_id=name))
     timekeeper.record_event(CALL._replace(code=200, call_id=b"c2@x"))
     timekeeper.record_event(HistoryEvent(EventKind.MOVED, CALL.at_ms, ALICE))
     assert len(history_texts(context, "4930111")) == 3

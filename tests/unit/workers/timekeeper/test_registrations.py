@@ -25,11 +25,7 @@ from proxy.shm.gateway_table import (
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateways import (
-    GatewaySetsByName,
-    build_gateway_set_definitions,
-    carrier_account_settings,
-)
+from workers.runtime.gateways import GatewaySetsByName, build_gateway_set_definitions, carrier_account_settings
 from workers.settings.gateways import GatewaySetSettings
 from workers.timekeeper import registrations
 from workers.timekeeper.registrations import OutboundRegisterScheduler
@@ -40,9 +36,7 @@ NORTH = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_s
 
 def gateway_sets(**member: object) -> GatewaySetsByName:
     members = {"north": NORTH | member} if member != {"gone": True} else {}
-    return build_gateway_set_definitions(
-        {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
-    )
+    return build_gateway_set_definitions({"trunk": GatewaySetSettings.model_validate({"members": members})}, {})
 
 
 class RegistrationHarness:
@@ -56,9 +50,7 @@ class RegistrationHarness:
         self.wall = WALL
         self.worker_accepts = True
 
-    def tick(
-        self, groups: GatewaySetsByName, seconds: int = 1, is_active: bool = True
-    ) -> list[tuple[str, int]]:
+    def tick(self, groups: GatewaySetsByName, seconds: int = 1, is_active: bool = True) -> list[tuple[str, int]]:
         """Advance time; return the AoR and expiry of each REGISTER that is then requested."""
         self.wall += seconds
         self.requests.clear()
@@ -71,9 +63,7 @@ class RegistrationHarness:
 
 
 @pytest.fixture
-def make(
-    context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch
-) -> Callable[[], RegistrationHarness]:
+def make(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Callable[[], RegistrationHarness]:
     harnesses: list[RegistrationHarness] = []
 
     def send(_child: ChildProcessContext, _call_id: bytes, _message: int, data: bytes) -> bool:
@@ -112,9 +102,7 @@ def test_registration_is_refreshed_before_expiry(timekeeper: RegistrationHarness
     assert timekeeper.tick(gateway_sets(), 0) == [], "half of its lifetime is left"
 
 
-def test_registration_is_optional_and_uses_configured_registrar(
-    make: Callable[[], RegistrationHarness],
-) -> None:
+def test_registration_is_optional_and_uses_configured_registrar(make: Callable[[], RegistrationHarness]) -> None:
     timekeeper = make()
     assert timekeeper.tick(gateway_sets(register_seconds=0)) == []
     timekeeper.tick(gateway_sets(registrar="sip:192.0.2.60"))
@@ -122,9 +110,7 @@ def test_registration_is_optional_and_uses_configured_registrar(
     assert (entry.registrar, entry.uri) == ("sip:192.0.2.60", "sip:192.0.2.50")
 
 
-def test_short_registration_is_refreshed_two_seconds_before_expiry(
-    timekeeper: RegistrationHarness,
-) -> None:
+def test_short_registration_is_refreshed_two_seconds_before_expiry(timekeeper: RegistrationHarness) -> None:
     timekeeper.tick(gateway_sets(), 270)
     timekeeper.registered(10)
     assert timekeeper.tick(gateway_sets(), 7) == []
@@ -142,9 +128,7 @@ def test_failed_registration_is_retried_with_attempt_count(timekeeper: Registrat
     assert timekeeper.requests[0].attempt_number == 1, "new credentials reset the attempt count"
 
 
-def test_registration_without_result_is_retried_after_timeout(
-    make: Callable[[], RegistrationHarness],
-) -> None:
+def test_registration_without_result_is_retried_after_timeout(make: Callable[[], RegistrationHarness]) -> None:
     timekeeper = make()
     assert len(timekeeper.tick(gateway_sets())) == 1
     timekeeper.table.write_u64(timekeeper.row, REGISTERED_AT_FIELD, timekeeper.wall)
@@ -152,24 +136,18 @@ def test_registration_without_result_is_retried_after_timeout(
     assert len(timekeeper.tick(gateway_sets())) == 1
 
 
-def test_request_is_repeated_if_worker_did_not_accept_it(
-    make: Callable[[], RegistrationHarness],
-) -> None:
+def test_request_is_repeated_if_worker_did_not_accept_it(make: Callable[[], RegistrationHarness]) -> None:
     timekeeper = make()
     timekeeper.worker_accepts = False
     assert timekeeper.tick(gateway_sets()) == []
-    assert (
-        timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
-    )
+    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
     timekeeper.worker_accepts = True
     assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_backup_node_neither_registers_nor_unregisters(timekeeper: RegistrationHarness) -> None:
     assert timekeeper.tick(gateway_sets(), is_active=False) == []
-    assert (
-        timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
-    )
+    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
     assert timekeeper.tick(gateway_sets(gone=True), is_active=False) == []
 
 
@@ -193,9 +171,7 @@ def test_trunk_sharing_tag_selects_registering_node(
 def test_many_trunks_are_registered_in_batches(make: Callable[[], RegistrationHarness]) -> None:
     timekeeper = make()
     members = {f"g{number}": NORTH for number in range(60)}
-    many = build_gateway_set_definitions(
-        {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
-    )
+    many = build_gateway_set_definitions({"trunk": GatewaySetSettings.model_validate({"members": members})}, {})
     for name in [*members][1:]:  # the first has no row yet
         timekeeper.table.find_or_allocate_row(name.encode(), WALL)
     assert [len(timekeeper.tick(many)) for _ in range(3)] == [50, 9, 0]
@@ -204,17 +180,13 @@ def test_many_trunks_are_registered_in_batches(make: Callable[[], RegistrationHa
             timekeeper.table.write_u32(row, REGISTRATION_STATE_FIELD, STATE_REGISTERED),
             timekeeper.table.write_u32(row, IS_DISABLED_FIELD, 1),
         )
-    assert [len(timekeeper.tick(many)) for _ in range(3)] == [50, 9, 0], (
-        "unregistering is batched too"
-    )
+    assert [len(timekeeper.tick(many)) for _ in range(3)] == [50, 9, 0], "unregistering is batched too"
     assert len(timekeeper.tick(gateway_sets(gone=True))) == 59, (
         "trunks that a reload removes are all unregistered at once"
     )
 
 
-def test_changed_provider_unregisters_old_and_registers_new(
-    timekeeper: RegistrationHarness,
-) -> None:
+def test_changed_provider_unregisters_old_and_registers_new(timekeeper: RegistrationHarness) -> None:
     other, before = gateway_sets(uri="sip:198.51.100.7"), timekeeper.requests[0].cseq
     assert timekeeper.tick(other) == [("sip:us@192.0.2.50", 0), ("sip:us@198.51.100.7", 300)]
     assert timekeeper.requests[0].gateway.uri == "sip:192.0.2.50"
@@ -226,9 +198,7 @@ def test_unchanged_account_stays_registered(timekeeper: RegistrationHarness) -> 
     assert timekeeper.tick(gateway_sets(calls=7, weight=2)) == []
 
 
-def test_new_password_is_tried_as_soon_as_worker_accepts_request(
-    timekeeper: RegistrationHarness,
-) -> None:
+def test_new_password_is_tried_as_soon_as_worker_accepts_request(timekeeper: RegistrationHarness) -> None:
     timekeeper.worker_accepts = False
     timekeeper.tick(gateway_sets(password="y"))
     timekeeper.worker_accepts = True
@@ -236,9 +206,7 @@ def test_new_password_is_tried_as_soon_as_worker_accepts_request(
 
 
 def test_changed_provider_is_detected_after_restart(
-    context: ChildProcessContext,
-    timekeeper: RegistrationHarness,
-    make: Callable[[], RegistrationHarness],
+    context: ChildProcessContext, timekeeper: RegistrationHarness, make: Callable[[], RegistrationHarness]
 ) -> None:
     """A new Call-ID is used, because the CSeq numbers may have been lost."""
     timekeeper.registered(300)
@@ -249,9 +217,7 @@ def test_changed_provider_is_detected_after_restart(
     assert later.requests[0].call_id != timekeeper.requests[0].call_id
 
 
-def test_disabled_trunk_is_unregistered_and_registered_when_enabled(
-    timekeeper: RegistrationHarness,
-) -> None:
+def test_disabled_trunk_is_unregistered_and_registered_when_enabled(timekeeper: RegistrationHarness) -> None:
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 0)]
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 0)
@@ -276,9 +242,7 @@ def test_unregistering_stops_once_registration_has_expired(
     later.wall = timekeeper.wall
     requested = [later.tick(gateway_sets(), 100) for _ in range(4)]
     assert requested == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
-    assert (
-        timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
-    )
+    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
 
 
 def test_failed_unregister_is_retried(timekeeper: RegistrationHarness) -> None:
@@ -306,20 +270,14 @@ def test_first_table_row_works_and_each_node_has_own_call_id(
         context.config = with_setting(context.config, "node", "id", node)
         context.tables = replace(context.tables, gateways=GatewayTable.create(None, 1))
         timekeeper = make()
-        requested = [
-            timekeeper.tick(gateway_sets(**options)) for options in ({}, {"gone": True}, {})
-        ]
+        requested = [timekeeper.tick(gateway_sets(**options)) for options in ({}, {"gone": True}, {})]
         assert [seconds for ((_, seconds),) in requested] == [300, 0, 300]
         call_ids.add(timekeeper.requests[0].call_id)
     assert len(call_ids) == 2
 
 
 def test_aor_and_registrar_follow_from_gateway_settings() -> None:
-    explicit = {
-        "registrar": "sip:reg.example",
-        "contact": "sip:us@192.0.2.100",
-        "aor": "sip:us@a.b",
-    }
+    explicit = {"registrar": "sip:reg.example", "contact": "sip:us@192.0.2.100", "aor": "sip:us@a.b"}
     for settings, expected in (
         (explicit, explicit),
         ({"aor": "sip:us@a.b;user=phone"}, {"registrar": "sip:a.b"}),
@@ -330,6 +288,4 @@ def test_aor_and_registrar_follow_from_gateway_settings() -> None:
         (entry,) = gateway_sets(**settings)["trunk"].members
         assert {name: getattr(entry, name) for name in expected} == expected
     (entry,) = gateway_sets(username="")["trunk"].members
-    assert carrier_account_settings(entry) == {}, (
-        "without a username, the table's account fields apply"
-    )
+    assert carrier_account_settings(entry) == {}, "without a username, the table's account fields apply"

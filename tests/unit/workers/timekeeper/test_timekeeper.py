@@ -15,11 +15,7 @@ import pytest
 from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, GatewayStateStore
 from proxy.errors import LockTimeout
 from proxy.limits import counters
-from proxy.limits.algorithms import (
-    ALGORITHM_CPU_FEEDBACK,
-    ALGORITHM_NETWORK_LOAD,
-    ALGORITHM_SLOT_BASED_TAILDROP,
-)
+from proxy.limits.algorithms import ALGORITHM_CPU_FEEDBACK, ALGORITHM_NETWORK_LOAD, ALGORITHM_SLOT_BASED_TAILDROP
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.tombstones import make_binding_tombstone
@@ -38,18 +34,11 @@ from tests.support.workers.expiring_records import put
 from workers.runtime.child import ChildProcessContext
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import ListenSettings
-from workers.settings.replicated_data import (
-    CLUSTER_CONTENTS_GATEWAY_STATES,
-    CLUSTER_CONTENTS_SCRIPT_TABLES,
-)
+from workers.settings.replicated_data import CLUSTER_CONTENTS_GATEWAY_STATES, CLUSTER_CONTENTS_SCRIPT_TABLES
 from workers.settings.sections import Config
 from workers.settings.storage import StorageSettings
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import (
-    format_proc_net_address,
-    read_proc_file,
-    sum_udp_receive_queue_bytes,
-)
+from workers.system.kernel_sockets import format_proc_net_address, read_proc_file, sum_udp_receive_queue_bytes
 from workers.system.memory import MIN_PEAK_TRANSACTIONS_FOR_TRIM, MemoryTrimmer
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper import process
@@ -143,12 +132,8 @@ def test_loop_runs_each_second_or_more_often_when_needed(context, monkeypatch, r
     assert process.run(context) == 0
     put(context, b"gone@x", NOW - 1)
     put(context, b"live@x", NOW + 60)
-    context.tables.gateways.write_u32(
-        context.tables.gateways.find_or_allocate_row(b"north", NOW), IS_DOWN_FIELD, 1
-    )
-    context.tables.gateways.write_u64(
-        context.tables.gateways.find_row(b"north"), STATE_CHANGED_AT_FIELD, NOW
-    )
+    context.tables.gateways.write_u32(context.tables.gateways.find_or_allocate_row(b"north", NOW), IS_DOWN_FIELD, 1)
+    context.tables.gateways.write_u64(context.tables.gateways.find_row(b"north"), STATE_CHANGED_AT_FIELD, NOW)
     pause_ms = ticks[0](now, 1_000 * NOW)
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
     assert [key for key, _ in context.tables.location.scan(0, 100)[0]] == [b"live@x"]
@@ -200,23 +185,17 @@ def test_each_exceeded_limit_has_its_log_line(context, lines):
         counters.IPC_MESSAGES_LOST_TO_FULL_INBOX: "inbox full lost=2",
         counters.DATAGRAMS_DROPPED_BY_KERNEL: "receive queue full lost=3",
         counters.CORRUPT_SHM_RECORDS: "record unreadable times=4",
-        counters.TOMBSTONES_DROPPED_UNREPLICATED: (
-            "tombstones dropped early records=5 capacity=1000"
-        ),
+        counters.TOMBSTONES_DROPPED_UNREPLICATED: ("tombstones dropped early records=5 capacity=1000"),
         counters.RATE_LIMIT_TABLE_FULL_ERRORS: "pipe table full refused=6",
     }
     for times, column in enumerate(line_by_counter, 1):
         worker.add(column, times)
     alarms.tick(10.0)
-    assert [text in line for text, line in zip(line_by_counter.values(), lines, strict=True)] == [
-        True
-    ] * 6
+    assert [text in line for text, line in zip(line_by_counter.values(), lines, strict=True)] == [True] * 6
 
 
 def test_peer_bindings_and_tombstones_follow_cluster_cutoffs(context, monkeypatch):
-    monkeypatch.setattr(
-        Config, "is_data_kind_replicated", lambda self, content: content == "location"
-    )
+    monkeypatch.setattr(Config, "is_data_kind_replicated", lambda self, content: content == "location")
     page = SharedClusterState.create(None, 7, [], [1], 5)
     context.tables.cluster_state = page
     for name, origin in ((b"ours@x", 7), (b"theirs@x", 8)):
@@ -230,10 +209,7 @@ def test_peer_bindings_and_tombstones_follow_cluster_cutoffs(context, monkeypatc
     assert sweeper.remove_expired_bindings(NOW + 4) == 1
     assert context.tables.location.count == 2
     assert sweeper.remove_expired_bindings(NOW + 5) == 1
-    assert (context.tables.location.count, context.tables.location.count_aors_and_bindings()) == (
-        1,
-        (0, 0),
-    )
+    assert (context.tables.location.count, context.tables.location.count_aors_and_bindings()) == (1, (0, 0))
     page.set_expiry_cutoffs(tombstone.replication_version + 1, 0, 5)
     assert sweeper.remove_expired_bindings(NOW + 6) == 0
     assert context.tables.location.count == 0
@@ -273,17 +249,13 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(context, mo
         (late, tombstone.replication_version, 1),
         (late, late, 0),
     ):
-        page.write(
-            orjson.dumps({JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: {str(LOCATION_TABLE_ID): stored}})
-        )
+        page.write(orjson.dumps({JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: {str(LOCATION_TABLE_ID): stored}}))
         nodes.set_expiry_cutoffs(replicated, 0, 5)
         sweeper.remove_expired_bindings(NOW)
         assert context.tables.location.count == left
 
 
-@pytest.mark.parametrize(
-    "shared", [CLUSTER_CONTENTS_SCRIPT_TABLES, CLUSTER_CONTENTS_GATEWAY_STATES]
-)
+@pytest.mark.parametrize("shared", [CLUSTER_CONTENTS_SCRIPT_TABLES, CLUSTER_CONTENTS_GATEWAY_STATES])
 def test_tombstone_is_removed_once_every_node_has_it(context, tmp_path, monkeypatch, shared):
     """Otherwise a node that was offline would restore the entry."""
     monkeypatch.setattr(Config, "is_data_kind_replicated", lambda self, content: content == shared)
@@ -291,9 +263,7 @@ def test_tombstone_is_removed_once_every_node_has_it(context, tmp_path, monkeypa
     context.tables.script_tables = {"a": records}
     page = context.tables.cluster_state = SharedClusterState.create(None, 7, [], [1], 5)
     long_ago = time.time_ns() // 1_000_000 - 700_000
-    writer = KeyValueTableContext(
-        7, HybridClock(), lambda: long_ago, context.tables.process_table.counters(3)
-    )
+    writer = KeyValueTableContext(7, HybridClock(), lambda: long_ago, context.tables.process_table.counters(3))
     table = ScriptTable("a", records, 60, writer)
     table.set("key", 1, seconds=0), table.remove("key")
     gateways = GatewayStateStore(context.tables.gateway_states, 7, HybridClock())
@@ -314,8 +284,7 @@ def test_tombstone_is_removed_once_every_node_has_it(context, tmp_path, monkeypa
             table.arena.unlock(table.stripe_lock_offset(number))
         left.append(tuple(table.count for table in tables))
     assert left == [
-        *[(shared == CLUSTER_CONTENTS_SCRIPT_TABLES, shared == CLUSTER_CONTENTS_GATEWAY_STATES)]
-        * 3,
+        *[(shared == CLUSTER_CONTENTS_SCRIPT_TABLES, shared == CLUSTER_CONTENTS_GATEWAY_STATES)] * 3,
         (0, 0),
     ]
     assert context.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
@@ -350,9 +319,7 @@ def test_policy_entry_is_kept_while_peers_may_renew_it(context, tmp_path, pauses
     empty = SharedKeyValueStore.create(str(tmp_path / "b.table"), 100, seed=7)
     context.tables.script_tables, left = {"b": empty, "a": records}, []
     long_ago = time.time_ns() // 1_000_000 - 700_000
-    writer = KeyValueTableContext(
-        8, HybridClock(), lambda: long_ago, context.tables.process_table.counters(3)
-    )
+    writer = KeyValueTableContext(8, HybridClock(), lambda: long_ago, context.tables.process_table.counters(3))
     ScriptTable("a", records, 60, writer).set("key", 1)
     for grace_s in (9_000, 5):
         context.tables.cluster_state = SharedClusterState.create(None, 7, [], [1], grace_s)
@@ -433,10 +400,7 @@ def test_ipv4_and_ipv6_queues_are_summed(context, tmp_path, monkeypatch):
     context.config = context.config.model_copy(update={"listen": listen})
     context.tables.rate_limits.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
     SystemLoadSampler(context).tick(10.0)
-    assert (
-        context.tables.rate_limits.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
-        == REQUEST_REJECTED
-    )
+    assert context.tables.rate_limits.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000) == REQUEST_REJECTED
 
 
 def test_feedback_pipes_get_their_drop_rate(context):
@@ -471,16 +435,11 @@ def test_load_is_measured_per_second(context, tmp_path, monkeypatch):
         stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
         gauge.tick(tenth / 10)
     assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
-    assert (
-        context.tables.rate_limits.arena.u64(rate_limit_admin.rate_limit_layout.CPU_LOAD_OFFSET)
-        == 10_000
-    )
+    assert context.tables.rate_limits.arena.u64(rate_limit_admin.rate_limit_layout.CPU_LOAD_OFFSET) == 10_000
 
 
 @pytest.mark.parametrize("is_followed", [False, True])
-def test_new_calls_are_polled_each_iteration_and_rest_each_second(
-    context, monkeypatch, is_followed
-):
+def test_new_calls_are_polled_each_iteration_and_rest_each_second(context, monkeypatch, is_followed):
     def run_ticks(_: ChildProcessContext, tick: Callable[[float, int], int]) -> list[int]:
         return [tick(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
 
@@ -558,11 +517,7 @@ def test_cpu_load_of_workers_and_of_all_processes(context):
     assert loads() == [0, 0, 1, 0]
     used[1_003] += 7_200_000_000
     load.tick(85.0)
-    columns = (
-        counters.TOTAL_LOAD_PERCENT,
-        counters.TOTAL_LOAD_PERCENT_1_MIN,
-        counters.TOTAL_LOAD_PERCENT_10_MIN,
-    )
+    columns = (counters.TOTAL_LOAD_PERCENT, counters.TOTAL_LOAD_PERCENT_1_MIN, counters.TOTAL_LOAD_PERCENT_10_MIN)
     assert [slots.counter_total(column) for column in columns] == [60, 60 // 60, 100 // 72]
     slots.release_row(16), slots.release_row(17)
     used[1_003] += 250_000_000
@@ -604,13 +559,7 @@ def test_memory_is_trimmed_once_after_each_flood():
     ):
         trimmer.record_transaction_count(transactions)
     assert trims == []
-    for transactions in (
-        MIN_PEAK_TRANSACTIONS_FOR_TRIM // 2 - 1,
-        3,
-        0,
-        MIN_PEAK_TRANSACTIONS_FOR_TRIM - 1,
-        0,
-    ):
+    for transactions in (MIN_PEAK_TRANSACTIONS_FOR_TRIM // 2 - 1, 3, 0, MIN_PEAK_TRANSACTIONS_FOR_TRIM - 1, 0):
         trimmer.record_transaction_count(transactions)
     assert trims == [0]
     trimmer.record_transaction_count(MIN_PEAK_TRANSACTIONS_FOR_TRIM)

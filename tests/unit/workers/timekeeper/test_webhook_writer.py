@@ -59,9 +59,7 @@ def webhook_events(timekeeper: EventHistoryWriter) -> list[dict[str, Any]]:
 
 def test_each_kind_has_the_fields_that_the_manual_names(timekeeper):
     for kind in EventKind:
-        timekeeper.record_event(
-            HistoryEvent(kind, NOW_MS + kind, ALICE, BOB, b"203.0.113.8:5060", phrase=b"\xff<b>")
-        )
+        timekeeper.record_event(HistoryEvent(kind, NOW_MS + kind, ALICE, BOB, b"203.0.113.8:5060", phrase=b"\xff<b>"))
     event_by_type = {each["type"]: each for each in webhook_events(timekeeper)}
     assert {*event_by_type, "call_started", "call_ended"} == {*WEBHOOK_EVENT_NAMES}
     rows = [line for line in MANUAL_PAGE.read_text().splitlines() if line.startswith("| `")]
@@ -90,8 +88,7 @@ def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(context, timek
 
 
 @pytest.mark.parametrize(
-    ("failures", "types"),
-    [(MAX_OUTBOX_OPEN_FAILURES, ["moved"]), (MAX_OUTBOX_OPEN_FAILURES + 1, [])],
+    ("failures", "types"), [(MAX_OUTBOX_OPEN_FAILURES, ["moved"]), (MAX_OUTBOX_OPEN_FAILURES + 1, [])]
 )
 def test_events_wait_limited_time_for_outbox_file(context, timekeeper, lines, failures, types):
     # a previous version still holds the file
@@ -134,11 +131,7 @@ def test_expiry_seen_by_several_nodes_is_reported_once(context, timekeeper):
         context.config = context.config.model_copy(update={"node": node})
         for kind in (EventKind.EXPIRED, EventKind.UNREGISTERED):
             timekeeper.record_event(HistoryEvent(kind, NOW_MS, ALICE))
-    assert [event["type"] for event in webhook_events(timekeeper)] == [
-        "expired",
-        "unregistered",
-        "unregistered",
-    ]
+    assert [event["type"] for event in webhook_events(timekeeper)] == ["expired", "unregistered", "unregistered"]
 
 
 def test_flood_of_rejections_evicts_no_other_events(context, timekeeper):
@@ -153,8 +146,7 @@ def test_flood_of_rejections_evicts_no_other_events(context, timekeeper):
     timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, BOB))
     assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
     assert (
-        context.tables.process_table.counter_total(WEBHOOK_EVENTS_DROPPED)
-        == MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
+        context.tables.process_table.counter_total(WEBHOOK_EVENTS_DROPPED) == MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
     )
     timekeeper.tick(1.0, NOW_MS)
     timekeeper.record_event(rejection._replace(user=b"late@x"))
@@ -186,10 +178,7 @@ class Node:
     """A worker's dialog tracker, with a timekeeper that queues call events."""
 
     def __init__(self, context):
-        self.history, self.tracker = (
-            EventHistoryWriter(context),
-            create_dialog_tracker(context, HybridClock()),
-        )
+        self.history, self.tracker = (EventHistoryWriter(context), create_dialog_tracker(context, HybridClock()))
         self.tracker.store.set_time(NOW_MS)
         self.timekeeper = DialogMaintenance(context, self.history)
 
@@ -201,10 +190,7 @@ class Node:
 
     def queued_events(self):
         """Return the type and time offset of each queued event."""
-        return [
-            (event["type"], event["time"] * 1_000 - NOW_MS)
-            for event in webhook_events(self.history)
-        ]
+        return [(event["type"], event["time"] * 1_000 - NOW_MS) for event in webhook_events(self.history)]
 
 
 @pytest.fixture
@@ -242,12 +228,7 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
 @pytest.mark.parametrize(
     ("is_answered", "looked_ms", "event_names", "events"),
     [
-        (
-            True,
-            MAX_ANSWER_DETECTION_DELAY_MS - 1,
-            WEBHOOK_EVENT_NAMES,
-            [("call_started", 0), ("call_ended", 500)],
-        ),
+        (True, MAX_ANSWER_DETECTION_DELAY_MS - 1, WEBHOOK_EVENT_NAMES, [("call_started", 0), ("call_ended", 500)]),
         (
             True,
             MAX_ANSWER_DETECTION_DELAY_MS,
@@ -260,9 +241,7 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
         (False, -NOW_MS, WEBHOOK_EVENT_NAMES, [("call_failed", 500)]),  # no scan has run yet
     ],
 )
-def test_short_call_is_kept_until_its_events_are_queued(
-    calls, lines, is_answered, looked_ms, event_names, events
-):
+def test_short_call_is_kept_until_its_events_are_queued(calls, lines, is_answered, looked_ms, event_names, events):
     """This holds even when nothing else needs the ended dialog."""
     calls.config = with_setting(calls.config, "dialog", "cdr_file", None)
     calls.config = with_setting(calls.config, "webhook", "events", event_names)
@@ -287,9 +266,7 @@ def test_short_call_is_kept_until_its_events_are_queued(
         (WEBHOOK_EVENT_NAMES, False, []),  # the call is older than the outbox file
     ],
 )
-def test_call_answered_between_timekeepers_is_reported_by_next_one(
-    calls, node, event_names, looked, events
-):
+def test_call_answered_between_timekeepers_is_reported_by_next_one(calls, node, event_names, looked, events):
     calls.config = with_setting(calls.config, "webhook", "events", event_names)
     if looked:
         node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
@@ -305,9 +282,7 @@ def test_call_answered_between_timekeepers_is_reported_by_next_one(
 def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell_behind):
     """Either the writer crashed before notifying, or the change ring was overrun."""
     node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
-    node.tracker.store.table.enable_change_log(
-        ChangeLogRingBuffer.create(None, 4_096), DIALOGS_TABLE_ID
-    )
+    node.tracker.store.table.enable_change_log(ChangeLogRingBuffer.create(None, 4_096), DIALOGS_TABLE_ID)
     node.call()
     if fell_behind:
         for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
@@ -340,9 +315,7 @@ def test_corrupt_record_does_not_block_other_calls(node):
 
 def test_reported_ended_call_does_not_start_again(node):
     """Its record is kept for the other nodes."""
-    assert node.call().end(
-        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, FLAG_CDR_WRITTEN
-    )
+    assert node.call().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, FLAG_CDR_WRITTEN)
     node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
     assert node.queued_events() == []
 
@@ -366,9 +339,7 @@ def test_only_configured_event_types_are_queued(context, timekeeper):
     context.config = context.config.model_copy(update={"webhook": settings})
     for kind in EventKind:
         timekeeper.record_event(HistoryEvent(kind, NOW_MS, b"north", phrase=b"no answer"))
-    assert [event["data"] for event in webhook_events(timekeeper)] == [
-        {"gateway": "north", "reason": "no answer"}
-    ]
+    assert [event["data"] for event in webhook_events(timekeeper)] == [{"gateway": "north", "reason": "no answer"}]
 
 
 def test_outbox_size_follows_queue_bytes(context, timekeeper):
@@ -388,9 +359,7 @@ def test_no_outbox_file_without_webhook_url(context, timekeeper):
     assert timekeeper.webhook.can_accept_events, "the outbox is ready without a URL"
 
 
-@pytest.mark.parametrize(
-    "secret", ["geheim", "whsec_", "whsec_c2hvcnQ=", "whsec_%%%", "whsec_" + 43 * "A" + "%="]
-)
+@pytest.mark.parametrize("secret", ["geheim", "whsec_", "whsec_c2hvcnQ=", "whsec_%%%", "whsec_" + 43 * "A" + "%="])
 def test_invalid_secret_is_rejected(secret):
     with pytest.raises(ValueError, match="openssl rand"):
         WebhookSettings(secret=secret)
@@ -407,7 +376,5 @@ def test_the_timekeeper_follows_a_reload(calls):
 
 
 def test_webhook_fields_name_existing_history_event_attributes():
-    names = {
-        name for _, fields in NAME_AND_FIELDS_BY_EVENT_KIND.values() for name in fields.values()
-    }
+    names = {name for _, fields in NAME_AND_FIELDS_BY_EVENT_KIND.values() for name in fields.values()}
     assert {name for name in names if not hasattr(HistoryEvent, name)} == set()

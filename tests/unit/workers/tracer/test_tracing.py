@@ -34,11 +34,7 @@ from workers.runtime.child import ConfigReloadApplier
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
-from workers.tracer.collectors import (
-    MAX_BUFFERED_BYTES,
-    RECONNECT_INTERVAL_S,
-    create_trace_collector,
-)
+from workers.tracer.collectors import MAX_BUFFERED_BYTES, RECONNECT_INTERVAL_S, create_trace_collector
 from workers.tracer.process import (
     IDLE_SLEEP_MS,
     MESSAGE_BATCH_INTERVAL_MS,
@@ -92,14 +88,9 @@ def test_received_and_sent_messages_are_copied_in_order(context):
 
 
 def test_unmatched_message_does_not_hide_later_ones_in_batch(context):
-    ring, traffic = (
-        context.tables.tracer_inbox,
-        TrafficStats(context.tables.process_table.counters(3)),
-    )
+    ring, traffic = (context.tables.tracer_inbox, TrafficStats(context.tables.process_table.counters(3)))
     selection = TraceSelector([Trace(2, "one", STATUS_PAGE_AS_TRACE_DESTINATION, caller="alice")])
-    traffic.sip_trace_tap = TraceTap(
-        ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters
-    )
+    traffic.sip_trace_tap = TraceTap(ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters)
     expected = invite().data
     others = expected.replace(b"alice", b"carol").replace(b"call-1", b"call-2")
     traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, data) for data in (others, expected)])
@@ -142,11 +133,7 @@ def test_worker_follows_current_traces(context):
     assert seen == [[], [1 << 1], [1 << 1 | 1 << 2], []]
     traces.write(encode_traces([all_of_it]))
     v6 = parse_address(b"2001:db8::1", 5060)
-    for listener, address in (
-        (SERVER, SERVER),
-        (v6, v6),
-        (address_with_transport(SERVER, TLS), SERVER),
-    ):
+    for listener, address in ((SERVER, SERVER), (v6, v6), (address_with_transport(SERVER, TLS), SERVER)):
         worker.server_identity = SimpleNamespace(listeners=[PHONE, listener])  # as after a reload
         follower.apply_active_traces()
         tap = traffic.sip_trace_tap
@@ -180,10 +167,7 @@ class World:
 
     def tap(self, own: Address) -> TraceTap:
         """Return a worker's tap for the current traces."""
-        traces, counters = (
-            decode_traces(self.context.tables.traces.read()),
-            self.context.tables.process_table,
-        )
+        traces, counters = (decode_traces(self.context.tables.traces.read()), self.context.tables.process_table)
         ring = self.context.tables.tracer_inbox
         return TraceTap(ring, TraceSelector(traces), (own.sockaddr,), counters.counters(3))
 
@@ -198,9 +182,7 @@ def test_traces_begin_and_end(context, lines, where):
         context.tables.inbox(0).pop_batch(9)
         assert [trace.number for trace in world.begin("one", where)] == [1]
         messages = [data for *_, data in context.tables.inbox(0).pop_batch(9)]
-        assert messages == [bytes((InternalMessage.TRACES_CHANGED,))], (
-            "the worker is notified at once"
-        )
+        assert messages == [bytes((InternalMessage.TRACES_CHANGED,))], "the worker is notified at once"
         for number in range(bounds.MAX_CONCURRENT_SIP_TRACES + 3):
             traces = world.begin(f"more {number}", where)
         assert len(traces) == bounds.MAX_CONCURRENT_SIP_TRACES
@@ -239,18 +221,14 @@ def test_copy_has_source_and_destination_but_no_credentials(context, own, phone,
         sent, received = collector.wait_for_line("BYE", 2)
     source, to = (endpoint.decode().replace("[", "").replace("]", "") for endpoint in ends)
     redacted = credentials.replace(b"Digest a", b"left out")
-    assert sent == hep.CapturedMessage(
-        f"{source} -> {to}", protocol, 1_766_300_000.123456, 12, "1", redacted
-    )
+    assert sent == hep.CapturedMessage(f"{source} -> {to}", protocol, 1_766_300_000.123456, 12, "1", redacted)
     assert received.direction == f"{to} -> {source}"
     traced_messages = TracedMessageStore.open_shared(
         str(context.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     ).messages_for_call(b"1", 9)
     assert traced_messages[0] == (TIMESTAMP_NS // 1_000, *ends, b"1", redacted)
     assert [message[1:3] for message in traced_messages] == [(*ends,), (*ends[::-1],)]
-    assert (
-        context.tables.process_table.counters(context.process_table_row).get(MESSAGES_TRACED) == 2
-    )
+    assert context.tables.process_table.counters(context.process_table_row).get(MESSAGES_TRACED) == 2
 
 
 def test_configured_trace_never_expires(context):
@@ -261,9 +239,7 @@ def test_configured_trace_never_expires(context):
         world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
         assert [trace.name for trace in decode_traces(context.tables.traces.read())] == ["for ever"]
         assert context.tables.process_table.counter_total(TRACED_MESSAGES_LOST) == 2
-        world.tap(SERVER).trace_received(
-            [(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * MESSAGES_PER_BATCH
-        )
+        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * MESSAGES_PER_BATCH)
         iterations = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
         assert iterations == [0, MESSAGE_BATCH_INTERVAL_MS], "no sleep after a full batch"
 
@@ -271,10 +247,7 @@ def test_configured_trace_never_expires(context):
 @pytest.mark.parametrize(("hours", "expected"), [(2, [2, 0, 0]), (48, [2, 2, 0]), (0, [])])
 def test_traced_messages_are_kept_as_long_as_the_history(context, hours, expected):
     context.config = with_setting(context.config, "control", "history_hours", hours)
-    memory, path = (
-        TracedMessageRecorder(context),
-        context.config.node.runtime_dir / TRACED_MESSAGES_FILE,
-    )
+    memory, path = (TracedMessageRecorder(context), context.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     now, results = 1_766_300_000, []
     for message in (BYE, BYE.replace(b"sip:a", b"sip:" + b"a" * 5_000)):
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, now * 1_000_000, message)
@@ -285,10 +258,7 @@ def test_traced_messages_are_kept_as_long_as_the_history(context, hours, expecte
 
 
 def test_disabling_history_stops_storing_traced_messages(context):
-    memory, path = (
-        TracedMessageRecorder(context),
-        context.config.node.runtime_dir / TRACED_MESSAGES_FILE,
-    )
+    memory, path = (TracedMessageRecorder(context), context.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     for iteration, (hours, is_kept) in enumerate(((24, True), (0, False), (24, True))):
         context.config = with_setting(context.config, "control", "history_hours", hours)
         memory.delete_expired_messages(100.0 * iteration, 1_766_300_000)
@@ -297,9 +267,7 @@ def test_disabling_history_stops_storing_traced_messages(context):
     assert path.stat().st_size >= 16_000_000
 
 
-@pytest.mark.parametrize(
-    ("is_held", "expected", "logged_count"), [(True, [0, 0, 1], 2), (False, [1, 1, 1], 1)]
-)
+@pytest.mark.parametrize(("is_held", "expected", "logged_count"), [(True, [0, 0, 1], 2), (False, [1, 1, 1], 1)])
 def test_unavailable_message_file_is_retried(context, lines, is_held, expected, logged_count):
     """A previous tracer may still hold the file; a corrupt file is discarded."""
     path, results = context.config.node.runtime_dir / TRACED_MESSAGES_FILE, []
@@ -313,24 +281,20 @@ def test_unavailable_message_file_is_retried(context, lines, is_held, expected, 
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, TIMESTAMP_NS // 1_000, BYE)
         results.append(memory._file is not None)
         before.close()
-    assert (
-        results,
-        sum(f'cannot store traced messages reason="{path}' in line for line in lines),
-    ) == (expected, logged_count)
+    assert (results, sum(f'cannot store traced messages reason="{path}' in line for line in lines)) == (
+        expected,
+        logged_count,
+    )
 
 
 def test_reload_changes_collector_of_configured_trace(context):
     def traced() -> list[tuple[str, str]]:
-        return [
-            (trace.name, trace.collector) for trace in decode_traces(context.tables.traces.read())
-        ]
+        return [(trace.name, trace.collector) for trace in decode_traces(context.tables.traces.read())]
 
     with World(context) as world:
         for expected in ("udp:127.0.0.1:9", "udp:127.0.0.1:10", None, "udp:127.0.0.1:9"):
             candidate = copy.copy(context)
-            candidate.config = context.config.model_copy(
-                update={"trace": TraceSettings(hep=expected)}
-            )
+            candidate.config = context.config.model_copy(update={"trace": TraceSettings(hep=expected)})
             commit, context.config = context.reload_prepare_callback(candidate), candidate.config
             commit()
             assert traced() == ([(CONFIG_FILE_TRACE_NAME, expected)] if expected else [])
@@ -345,12 +309,7 @@ def test_reload_changes_collector_of_configured_trace(context):
 
 @pytest.mark.parametrize(
     ("commands", "reloads", "is_on"),
-    [
-        ([], False, True),
-        ([b"false"], False, False),
-        ([b"false", b"true"], False, True),
-        ([b"false"], True, True),
-    ],
+    [([], False, True), ([b"false"], False, False), ([b"false", b"true"], False, True), ([b"false"], True, True)],
 )
 def test_disabled_trace_stays_disabled_after_tracer_crash(context, commands, reloads, is_on):
     """A reload while no tracer is running enables it again."""
@@ -396,10 +355,7 @@ def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(context):
 
 
 def test_copy_goes_to_matching_traces_and_expires(context, lines):
-    addresses, path = (
-        SERVER.sockaddr + PHONE.sockaddr,
-        context.config.node.runtime_dir / TRACED_MESSAGES_FILE,
-    )
+    addresses, path = (SERVER.sockaddr + PHONE.sockaddr, context.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     with socket.create_server(("127.0.0.1", 0)) as listener, World(context) as world:
         collector_uri = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
         world.begin("one", STATUS_PAGE_AS_TRACE_DESTINATION), world.begin("two", collector_uri)
@@ -409,29 +365,19 @@ def test_copy_goes_to_matching_traces_and_expires(context, lines):
         with listener.accept()[0] as two:
             world.command(b'{"end":"someone"}')
             with World(context):  # a restarted tracer does not have this connection
-                assert [trace.name for trace in decode_traces(context.tables.traces.read())] == [
-                    "one"
-                ]
+                assert [trace.name for trace in decode_traces(context.tables.traces.read())] == ["one"]
             world.command(b'{"end":"two"}')
             assert 'trace ended name=two reason="stopped by command"' in lines[-1]
-            assert (two.recv(9), context.tables.process_table.counter_total(MESSAGES_TRACED)) == (
-                b"",
-                1,
-            )
+            assert (two.recv(9), context.tables.process_table.counter_total(MESSAGES_TRACED)) == (b"", 1)
         for wall_ms, expected in ((1_100_000, 1), (9_000_000_000, 0)):
             wait_ms = world.tracer.run_iteration(time.monotonic() + wall_ms, wall_ms)
-            assert (
-                len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9))
-                == expected
-            )
+            assert len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)) == expected
         assert wait_ms == IDLE_SLEEP_MS
 
 
 def test_buffer_for_stalled_collector_is_limited(context):
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        collector = create_trace_collector(
-            Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0
-        )
+        collector = create_trace_collector(Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0)
         packet = bytes(60_000)
         for iteration in range(400):
             collector.send(packet), collector.send(packet)
@@ -441,10 +387,7 @@ def test_buffer_for_stalled_collector_is_limited(context):
         listener.accept()[0].close()
         lost = collector.dropped_packet_count + collector.unsent_packet_count
         collector.poll(50.0)
-        assert (collector.dropped_packet_count, collector.next_connect_at) == (
-            lost,
-            50.0 + RECONNECT_INTERVAL_S,
-        )
+        assert (collector.dropped_packet_count, collector.next_connect_at) == (lost, 50.0 + RECONNECT_INTERVAL_S)
         assert (collector.buffered_bytes, collector.remainder_of_partial_write) == (
             sum(map(len, collector.queued_packets)),
             b"",
@@ -461,18 +404,14 @@ def test_buffer_for_stalled_collector_is_limited(context):
 def test_unsent_packets_count_as_lost_when_collector_disconnects():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
-        collector = create_trace_collector(
-            Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0
-        )
+        collector = create_trace_collector(Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0)
         while not collector.is_connected:
             collector.poll(0.0)
         collector.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
         for _ in range(3):
             collector.send(bytes(500_000))
         collector.poll(0.1)
-        assert (collector.is_connected, collector.dropped_packet_count) == (True, 0), (
-            "the collector is only slow"
-        )
+        assert (collector.is_connected, collector.dropped_packet_count) == (True, 0), "the collector is only slow"
         listener.accept()[0].close()
         assert is_readable(collector.sock, 20_000)
         collector.poll(0.2)
@@ -491,11 +430,7 @@ def test_reconnected_collector_gets_each_packet_once():
                 collector.poll(now + 0.4)
                 received.append(connection.recv(99, socket.MSG_DONTWAIT))
             collector.poll(now + 1.0)
-        assert (received, collector.dropped_packet_count, collector.buffered_bytes) == (
-            [b"123"] * 2,
-            0,
-            0,
-        )
+        assert (received, collector.dropped_packet_count, collector.buffered_bytes) == ([b"123"] * 2, 0, 0)
         assert not collector.trace_end_reason, "the configured collector is retried indefinitely"
 
 
@@ -525,9 +460,7 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
 @pytest.mark.parametrize(("ends_at", "ended"), [(0, ""), (9, "the collector is not listening")])
 def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ended):
     """The configured collector may come back."""
-    collector = create_trace_collector(
-        Trace(1, "x", f"udp:127.0.0.1:{find_free_port()}", ends_at=ends_at), 0.0
-    )
+    collector = create_trace_collector(Trace(1, "x", f"udp:127.0.0.1:{find_free_port()}", ends_at=ends_at), 0.0)
     for _ in range(3):
         collector.send(BYE)
     assert collector.trace_end_reason == ended
@@ -546,10 +479,7 @@ def test_initially_unreachable_collector_gets_later_packets():
         collector.send(b"first")
         collector.address = collector_socket.getsockname()
         collector.send(b"second"), collector.close()
-        assert (collector.dropped_packet_count, collector_socket.recv(9, socket.MSG_DONTWAIT)) == (
-            1,
-            b"second",
-        )
+        assert (collector.dropped_packet_count, collector_socket.recv(9, socket.MSG_DONTWAIT)) == (1, b"second")
 
 
 def test_requested_trace_allows_five_seconds_for_collector_to_listen():
@@ -587,9 +517,4 @@ def test_collector_may_have_ipv4_or_ipv6_address():
     for host, family in (("192.0.2.1", socket.AF_INET), ("[2001:db8::1]", socket.AF_INET6)):
         for transport, kind in (("udp", socket.SOCK_DGRAM), ("tcp", socket.SOCK_STREAM)):
             collector = create_trace_collector(Trace(1, "x", f"{transport}:{host}:9060"), 0.0)
-            assert (*collector.address, *collector.socket_family_and_type) == (
-                host.strip("[]"),
-                9060,
-                family,
-                kind,
-            )
+            assert (*collector.address, *collector.socket_family_and_type) == (host.strip("[]"), 9060, family, kind)

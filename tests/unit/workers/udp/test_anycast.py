@@ -37,10 +37,7 @@ def anycast_router_at(world: World, mailbox: IpcMailbox, number: int = 2) -> Any
     context.tables, context.process_table_row = SimpleNamespace(process_table=process_table), 0
     world.worker.server_identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
     siblings = setup_anycast_router(context, world.worker)
-    assert (
-        world.worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE]
-        == siblings.on_sip_broadcast_from_peer
-    )
+    assert world.worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE] == siblings.on_sip_broadcast_from_peer
     return siblings
 
 
@@ -110,15 +107,9 @@ def test_response_is_forwarded_to_node_that_sent_request(node, via, to):
 def test_response_is_matched_by_listener_via_and_keeps_listener(node):
     node.world.listeners = (*node.world.listeners, Address.parse(b"198.51.100.1", 5070))
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=1;branch=z9\r\n\r\n"
-    assert anycast_router_at(node.world, node.mailbox).forward_if_owned_by_other_node(
-        1, PHONE, response
-    )
+    assert anycast_router_at(node.world, node.mailbox).forward_if_owned_by_other_node(1, PHONE, response)
     assert AnycastDatagram.decode(node.mailbox.pop_messages(9)[0][3:]) == (1, PHONE, response)
-    assert (
-        node.receive(b"SIP/2.0 200 " + b"1;" * 40)
-        == node.receive(b"SIP/2.0 200 1" + b"1;" * 40)
-        == 0
-    )
+    assert node.receive(b"SIP/2.0 200 " + b"1;" * 40) == node.receive(b"SIP/2.0 200 1" + b"1;" * 40) == 0
 
 
 @pytest.mark.parametrize("own", [12, 259, 65_535])
@@ -129,9 +120,7 @@ def test_multi_digit_node_id_in_via_is_recognized(node, own):
 
 
 def test_via_contains_node_id(node):
-    assert node.world.worker.server_identity.via_prefixes == (
-        b"Via: SIP/2.0/UDP 192.0.2.100:5060;node=2;branch=",
-    )
+    assert node.world.worker.server_identity.via_prefixes == (b"Via: SIP/2.0/UDP 192.0.2.100:5060;node=2;branch=",)
 
 
 def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
@@ -158,9 +147,7 @@ def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
 
 def test_ack_for_failure_goes_to_node_that_retransmits_it(node):
     alice = node.flow.phones["alice"]
-    node.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(
-        node_id=3, is_anycast_cluster=True
-    )
+    node.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(node_id=3, is_anycast_cluster=True)
     node.flow.run(["reply bob 603"])
     assert node.receive(alice.ack(alice.final_response())) == 3
 
@@ -213,12 +200,8 @@ def test_reinvite_waits_for_dialog_replication(node):
     call = node.world.worker.dialog_tracker.match_dialog(parse(again))
     assert store.remove_record(call.key, call.cas_token)
     assert node.receive(again.replace(b"INVITE", b"ACK")) == 0, "an ACK is routed by its own Route"
-    assert node.receive(again.replace(DIALOG_ID_PARAM, b"")) == 0, (
-        "a call without a dialog ID is not replicated"
-    )
-    assert node.receive(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, (
-        "an initial INVITE does not wait"
-    )
+    assert node.receive(again.replace(DIALOG_ID_PARAM, b"")) == 0, "a call without a dialog ID is not replicated"
+    assert node.receive(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, "an initial INVITE does not wait"
     assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, again)
     assert node.target_node() == 0
     store.commit_record(call.key, 0, call.encoded_record)
@@ -240,9 +223,7 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     request = alice.in_dialog(method, cseq=str(alice.invite.cseq))
     assert node.receive(request) == 0, "the 2xx has been replicated"
     assert node.receive(alice.register()) == node.receive(b"BYE sip:a SIP/2.0\r\n\r\n") == 0
-    hidden_request = request.replace(request.split()[1], b"sip:bob@192.0.2.9").replace(
-        b"tag=", b"tag=x"
-    )
+    hidden_request = request.replace(request.split()[1], b"sip:bob@192.0.2.9").replace(b"tag=", b"tag=x")
     assert node.receive(hidden_request) == 0, "this call has no topology hiding"
     broken = request.replace(request.split()[1], b"sip:192.0.2.100;=;th=2")
     assert node.receive(broken) == 0, "handled locally, without crashing the worker"
@@ -260,9 +241,7 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
 
 def test_cancel_of_unknown_call_is_handled_locally_after_timeout(node):
     node.flow.phones["alice"].request("INVITE", "sip:bob@example.com")
-    assert node.anycast_router.forward_if_owned_by_other_node(
-        0, PHONE, node.flow.phones["alice"].cancel()
-    )
+    assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, node.flow.phones["alice"].cancel())
     announced = []
     for pause in (0.49, 0.02, 1):
         node.flow.run([f"wait {pause}"])
@@ -305,16 +284,12 @@ def test_call_owner_takes_precedence_over_nonce_issuer(node):
 def test_reload_keeps_announced_invites_and_uses_new_via(node):
     alice, before = node.flow.phones["alice"], node.anycast_router
     before.on_sip_broadcast_from_peer(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
-    node.world.worker.server_identity = ServerIdentity(
-        (Address.parse(b"198.51.100.1", 5070),), (), node=2
-    )
+    node.world.worker.server_identity = ServerIdentity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
     assert setup_anycast_router(before.process_context, node.world.worker, before) is before, (
         "neighbouring workers share the router"
     )
     assert node.receive(alice.cancel()) == 1
-    assert (
-        node.receive(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
-    )
+    assert node.receive(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
 
 
 def test_oldest_announced_invites_are_evicted(node, monkeypatch):
@@ -370,20 +345,13 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, final_
     one.run([final_step])
     ended = announced.pop()
     peer_router = anycast_router_at(two.world, mailbox := IpcMailbox.open(1 << 16))
-    (
-        peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended),
-        peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended),
-    )
+    (peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended), peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended))
     (cancel,) = two.world.collect_sent_messages()
     assert two.describe([cancel]) == ["bob <- CANCEL sip:bob@192.0.2.2:5060 [vias 1, mf 70]"]
     assert cancel.message.named(b"Reason") == parse(ended).named(b"Reason")
-    assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, (
-        "only an ACK is sent"
-    )
+    assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, "only an ACK is sent"
     peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended)
-    assert (announced, two.world.collect_sent_messages()) == ([], []), (
-        "the call setup ended long ago"
-    )
+    assert (announced, two.world.collect_sent_messages()) == ([], []), "the call setup ended long ago"
     assert (peer_router.owner_node_by_pending_invite, mailbox.pop_messages(9)) == ({}, []), (
         "no state is kept and nothing is copied again"
     )

@@ -119,9 +119,7 @@ class Network(BatchSocket):
         self.workers.append(worker)
         worker.loop.poller, worker.loop.sockets[:] = self.clock, [self]
         worker.stored_requests.worker_pid = next(self.serials)
-        self.recovery = RequestRecoveryAfterCrash(
-            self.context, worker.loop.proxy_core, worker.stored_requests
-        )
+        self.recovery = RequestRecoveryAfterCrash(self.context, worker.loop.proxy_core, worker.stored_requests)
         self.recovery.resume_orphaned_requests()
 
     def send(self, outbox, failed_entries) -> None:
@@ -234,8 +232,7 @@ def test_tracked_call_needs_no_retransmission_by_the_callee(network, steps, stat
 
 @pytest.mark.parametrize("is_tracked", [False])
 @pytest.mark.parametrize(
-    "steps",
-    ["bob-sleep", "hide-bob-sleep", "both-sleep-reply", "trunk-sleep", "bob-sleep-carol-sleep"],
+    "steps", ["bob-sleep", "hide-bob-sleep", "both-sleep-reply", "trunk-sleep", "bob-sleep-carol-sleep"]
 )
 def test_untracked_call_whose_policy_waits_after_the_failure(network, steps):
     statuses = network.first_status_by_crash_point(steps)

@@ -169,9 +169,7 @@ def test_full_send_buffer_is_waited_for_until_timeout(peers):
 def test_alternating_sizes_are_sent_grouped_by_size(worker_socket, peers):
     """The peer sees the sorting: all datagrams of one size arrive first."""
     sizes = [300, 200] * 8
-    outbox: list[Outgoing] = [
-        (datagram(n, 1, size), to(peers[0]), 0, None) for n, size in enumerate(sizes)
-    ]
+    outbox: list[Outgoing] = [(datagram(n, 1, size), to(peers[0]), 0, None) for n, size in enumerate(sizes)]
     worker_socket.send(outbox, [])
     assert [len(data) for data in arrived(peers[0], 16)] == [300] * 8 + [200] * 8
 
@@ -198,9 +196,7 @@ def message_for_other_worker(start: bytes) -> bytes:
 
 
 def received(
-    worker_socket: DatagramSocket,
-    dispatch: CallToWorkerDispatcher,
-    inboxes: list[InterProcessQueue],
+    worker_socket: DatagramSocket, dispatch: CallToWorkerDispatcher, inboxes: list[InterProcessQueue]
 ) -> tuple[list[bytes], list[bytes]]:
     """Call `receive` once; return the datagrams kept here and those handed to worker 1."""
     batch: list[tuple[int, bytes, int, bytes]] = []
@@ -216,10 +212,7 @@ def port_of(worker_socket: DatagramSocket) -> tuple[str, int]:
 
 
 def test_register_stays_local_and_invite_goes_to_owner(worker_socket, peers, dispatch, inboxes):
-    register, invite = (
-        message_for_other_worker(b"REGISTER sip:a"),
-        message_for_other_worker(b"INVITE sip:b@a"),
-    )
+    register, invite = (message_for_other_worker(b"REGISTER sip:a"), message_for_other_worker(b"INVITE sip:b@a"))
     for data in (register, invite):
         peers[0].sendto(data, port_of(worker_socket))
     assert received(worker_socket, dispatch, inboxes) == ([register], [invite])
@@ -227,9 +220,7 @@ def test_register_stays_local_and_invite_goes_to_owner(worker_socket, peers, dis
 
 def test_redirected_or_banned_datagram_does_not_block_later_ones(worker_socket, peers, dispatch):
     sources, banned_ip = (
-        FloodSourceTable.create(
-            None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=99, seed=7
-        ),
+        FloodSourceTable.create(None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=99, seed=7),
         "127.0.0.9",
     )
     sources.insert_and_ban(parse_source_key(banned_ip), 9_000, 0)
@@ -246,10 +237,7 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(worker_socket, 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as banned:
         banned.bind((banned_ip, 0))
         banned.sendto(b"REGISTER banned", port_of(worker_socket))
-    draining_calls, before = (
-        CallIdsOfDrainingWorker.create(None),
-        message_for_other_worker(b"REGISTER sip:a"),
-    )
+    draining_calls, before = (CallIdsOfDrainingWorker.create(None), message_for_other_worker(b"REGISTER sip:a"))
     draining_calls.add(datagram_call_id_hash(before))
     dispatch.set_draining_workers([DrainingWorker(1, draining_calls, dispatch.inboxes[1], (0,))])
     for data in (b"REGISTER theirs", before, b"REGISTER ours"):
@@ -261,20 +249,13 @@ def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispat
     from workers.udp.datagrams import is_dropped_by_flood_guard
 
     sources, searched = (
-        FloodSourceTable.create(
-            None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=99, seed=7
-        ),
+        FloodSourceTable.create(None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=99, seed=7),
         [],
     )
     sources.insert_and_ban(parse_source_key("127.0.0.1"), 9_000, 0)
-    columns = (
-        counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
-        counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
-    )
+    columns = (counter_ids.DATAGRAMS_FROM_BANNED_SOURCES, counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE)
     guard = FloodGuard(sources, dispatch.counters, *columns, int, searched.append)
-    assert all(
-        is_dropped_by_flood_guard(guard, to(peers[0]).sockaddr, bytes(3_000)) for _ in range(9)
-    )
+    assert all(is_dropped_by_flood_guard(guard, to(peers[0]).sockaddr, bytes(3_000)) for _ in range(9))
     assert searched == [bytes(2_048)] * 4
 
 
@@ -282,16 +263,12 @@ def test_receive_honours_batch_limit_and_reports_listener(worker_socket, peers, 
     from workers.udp.datagrams import DatagramSocket
 
     third, calls = DatagramSocket(worker_socket.fd, 2), []
-    third.anycast_router = SimpleNamespace(
-        forward_if_owned_by_other_node=lambda listener, *_: calls.append(listener)
-    )
+    third.anycast_router = SimpleNamespace(forward_if_owned_by_other_node=lambda listener, *_: calls.append(listener))
     for _ in range(3):
         peers[0].sendto(b"REGISTER", port_of(worker_socket))
     assert (third.receive(dispatch, 0, 0, [], 2), calls) == (2, [2, 2])
     del third
-    assert worker_socket.discard_queued() == 1, (
-        "it does not own the descriptor, so it does not close it"
-    )
+    assert worker_socket.discard_queued() == 1, "it does not own the descriptor, so it does not close it"
 
 
 def test_register_backlog_is_spread_across_workers(worker_socket, peers, dispatch, inboxes):
@@ -308,9 +285,7 @@ def test_register_backlog_is_spread_across_workers(worker_socket, peers, dispatc
     ]
 
 
-def test_backlog_means_consecutive_full_batches_of_any_size(
-    worker_socket, peers, dispatch, inboxes
-):
+def test_backlog_means_consecutive_full_batches_of_any_size(worker_socket, peers, dispatch, inboxes):
     for count in (8, 8, 7, 8, 8, 8):
         assert inboxes[1].is_empty
         for _ in range(count):
@@ -325,9 +300,7 @@ def test_register_that_needs_state_is_handed_to_owner(worker_socket, peers, disp
     assert dispatch.pass_stateful_request_to_owner_worker(3, sockaddr, register)
     assert inboxes[1].pop_batch(9) == [(3, sockaddr, 0, register)]
     own = next(n for n in range(1000) if not hash_call_id(b"%d" % n) & 1)
-    assert not dispatch.pass_stateful_request_to_owner_worker(
-        3, sockaddr, b"REGISTER a\r\nCall-ID: %d\r\n\r\n" % own
-    )
+    assert not dispatch.pass_stateful_request_to_owner_worker(3, sockaddr, b"REGISTER a\r\nCall-ID: %d\r\n\r\n" % own)
 
 
 def test_discard_drops_queued_datagrams(worker_socket, peers, dispatch):
@@ -354,9 +327,7 @@ def test_queue_delay_is_that_of_oldest_datagram(worker_socket, peers, dispatch, 
     later_ns = after_ns + 7_000_000_000
     assert worker_socket.receive(dispatch, later_ns, HOUR_NS, batch, 64) == 3
     assert later_ns - after_ns <= worker_socket.last_batch_queue_delay_ns <= later_ns - before_ns
-    assert {received_ns for _, _, received_ns, _ in batch} == {
-        later_ns - worker_socket.last_batch_queue_delay_ns
-    }
+    assert {received_ns for _, _, received_ns, _ in batch} == {later_ns - worker_socket.last_batch_queue_delay_ns}
 
 
 def test_queue_delay_is_clamped_after_clock_step(worker_socket, peers, dispatch):
@@ -370,9 +341,7 @@ def test_receive_timestamp_is_passed_to_owner(worker_socket, peers, dispatch, in
     peers[0].sendto(message_for_other_worker(b"INVITE sip:b@a"), port_of(worker_socket))
     now_ns = time.time_ns() + 3_000_000
     worker_socket.receive(dispatch, now_ns, HOUR_NS, [], 64)
-    assert [entry[2] for entry in inboxes[1].pop_batch(9)] == [
-        now_ns - worker_socket.last_batch_queue_delay_ns
-    ]
+    assert [entry[2] for entry in inboxes[1].pop_batch(9)] == [now_ns - worker_socket.last_batch_queue_delay_ns]
     assert worker_socket.last_batch_queue_delay_ns >= 3_000_000
 
 

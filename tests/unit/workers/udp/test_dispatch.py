@@ -41,25 +41,17 @@ class DispatchSetup:
     """Dispatcher of worker 0 of two, with a draining worker at position 5."""
 
     def __init__(self) -> None:
-        self.inboxes = [
-            InterProcessQueue.create(None, 65_536),
-            InterProcessQueue.create(None, 65_536),
-            None,
-        ]
+        self.inboxes = [InterProcessQueue.create(None, 65_536), InterProcessQueue.create(None, 65_536), None]
         self.slots = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT)
         shards = CallIdToWorkerMap.create(None, 2)
-        self.dispatch = CallToWorkerDispatcher(
-            0, shards, self.inboxes, [-1] * 6, self.slots.counters(0)
-        )
+        self.dispatch = CallToWorkerDispatcher(0, shards, self.inboxes, [-1] * 6, self.slots.counters(0))
         self.draining_calls = CallIdsOfDrainingWorker.create()
         self.before = InterProcessQueue.create(None, 65_536)
 
     def precede(self, listeners: tuple[int, ...] = (3, 0, -1)) -> None:
         draining = DrainingWorker(DRAINING_WORKER, self.draining_calls, self.before, listeners)
         # has no calls
-        oldest = DrainingWorker(
-            DRAINING_WORKER + 1, CallIdsOfDrainingWorker.create(), self.before, ()
-        )
+        oldest = DrainingWorker(DRAINING_WORKER + 1, CallIdsOfDrainingWorker.create(), self.before, ())
         self.dispatch.set_draining_workers([oldest, draining])
 
     def receiver_of(self, data: bytes, listener: int = 0) -> int:
@@ -91,9 +83,7 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
     assert post.receiver_of(data) == DRAINING_WORKER
     assert post.listener == 3
     assert post.receiver_of(data, listener=FIRST_STREAM_LISTENER_ID) == DRAINING_WORKER
-    assert post.listener == FIRST_STREAM_LISTENER_ID, (
-        "stream listeners have the same numbers in all workers"
-    )
+    assert post.listener == FIRST_STREAM_LISTENER_ID, "stream listeners have the same numbers in all workers"
     assert (post.receiver_of(data, listener=1), post.listener) == (DRAINING_WORKER, 0)
     assert post.receiver_of(data, listener=2) == owner, "the old worker does not have that listener"
     post.draining_calls.remove(call)
@@ -107,9 +97,7 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
 def test_sleeping_worker_is_woken_for_handed_over_request():
     post, eventfd = DispatchSetup(), os.eventfd(0, os.EFD_NONBLOCK)
     counters = post.slots.counters(0)
-    dispatch = CallToWorkerDispatcher(
-        0, CallIdToWorkerMap.create(None, 2), post.inboxes, [-1, eventfd], counters
-    )
+    dispatch = CallToWorkerDispatcher(0, CallIdToWorkerMap.create(None, 2), post.inboxes, [-1, eventfd], counters)
     assert post.inboxes[1].request_wakeup()
     assert not dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OUR_WORKER)[0])
     assert dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OTHER_WORKER)[0])
@@ -125,14 +113,8 @@ def test_handoffs_and_inbox_overflows_are_counted():
     assert 0 < delivered < 20
     assert [
         post.slots.counter_total(counter)
-        for counter in (
-            counter_ids.DATAGRAMS_TO_OTHER_WORKERS,
-            counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX,
-        )
-    ] == [
-        delivered,
-        20 - delivered,
-    ]
+        for counter in (counter_ids.DATAGRAMS_TO_OTHER_WORKERS, counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX)
+    ] == [delivered, 20 - delivered]
 
 
 def test_call_mapped_to_unused_worker_position_stays_local():
@@ -151,9 +133,7 @@ def test_internal_message_wakes_sleeping_worker(context):
     assert context.tables.inbox(1).request_wakeup()
     assert send_internal_message(context, 1, 3, b"do it")
     assert os.eventfd_read(context.inbox_eventfds[1]) == 1
-    assert context.tables.inbox(1).pop_batch(10) == [
-        (LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, b"\x03do it")
-    ]
+    assert context.tables.inbox(1).pop_batch(10) == [(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, b"\x03do it")]
     for fd in context.inbox_eventfds:
         os.close(fd)
 
@@ -162,9 +142,7 @@ def test_internal_message_goes_to_owner_of_call(context):
     for call_id in (b"a@b", b"c", b"d-e-f"):
         owner = context.tables.worker_by_call_id_shard.owning_worker(hash_call_id(call_id))
         assert send_to_worker_owning_call(context, call_id, 1, call_id)
-        assert [data for *_, data in context.tables.inbox(owner).pop_batch(10)] == [
-            b"\x01" + call_id
-        ]
+        assert [data for *_, data in context.tables.inbox(owner).pop_batch(10)] == [b"\x01" + call_id]
 
 
 def test_full_inbox_rejects_message(context):
@@ -172,9 +150,7 @@ def test_full_inbox_rejects_message(context):
     while send_internal_message(context, 0, 1, b"x" * 60_000):
         sent += 1
     assert 60 < sent < 80
-    assert (
-        context.tables.process_table.counter_total(counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1
-    )
+    assert context.tables.process_table.counter_total(counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1
 
 
 def test_broadcast_reaches_all_workers(context):
@@ -186,18 +162,14 @@ def test_broadcast_reaches_all_workers(context):
     while send_internal_message(context, 0, 1, bytes(60_000)):
         pass
     broadcast_to_workers(context, 1, bytes(60_000))
-    assert len(context.tables.inbox(1).pop_batch(9)) == 1, (
-        "although the previous worker's inbox is full"
-    )
+    assert len(context.tables.inbox(1).pop_batch(9)) == 1, "although the previous worker's inbox is full"
 
 
 def test_worker_started_after_sender_receives_messages(context):
     """The worker's files are mapped on demand."""
     index, directory, tables = 5, context.config.node.runtime_dir, context.tables
     inbox = InterProcessQueue.create(str(directory / inbox_file_name(index)), 65_536)
-    draining_calls = CallIdsOfDrainingWorker.create(
-        str(directory / draining_calls_file_name(index))
-    )
+    draining_calls = CallIdsOfDrainingWorker.create(str(directory / draining_calls_file_name(index)))
     for slot in (0, index):  # the first has no draining calls
         tables.worker_table.init_slot(slot, 2, WorkerCommand.DRAIN)
     tables.worker_table.increment_command_number()
@@ -208,9 +180,7 @@ def test_worker_started_after_sender_receives_messages(context):
         assert send_to_worker_owning_call(context, b"old", number, b"call")
     messages = [data for *_, data in inbox.pop_batch(9)]
     assert messages == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
-    assert None not in (tables.inboxes[index], tables.calls_of_draining_workers[index]), (
-        "each is mapped once"
-    )
+    assert None not in (tables.inboxes[index], tables.calls_of_draining_workers[index]), "each is mapped once"
     assert not send_internal_message(context, CLUSTERER_PSEUDO_WORKER_INDEX, 1, b"there is none")
     streams = WorkerDispatcher(context)
     streams.refresh_draining_workers()
@@ -224,10 +194,7 @@ def test_worker_started_after_sender_receives_messages(context):
     assert lost
     counted = [
         tables.process_table.counter_total(counter)
-        for counter in (
-            counter_ids.DATAGRAMS_TO_OTHER_WORKERS,
-            counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX,
-        )
+        for counter in (counter_ids.DATAGRAMS_TO_OTHER_WORKERS, counter_ids.IPC_MESSAGES_LOST_TO_FULL_INBOX)
     ]
     assert counted == [10 - lost, lost]
 
@@ -243,9 +210,7 @@ def test_messages_rejected_by_full_inbox_are_retried_in_order(context):
     deliveries.send(0, 2, b"3")  # this one would fit
     now = time.monotonic()
     deliveries.retry_pending(now)
-    assert [data for *_, data in context.tables.inbox(1).pop_batch(10)] == [
-        b"\x02for another worker"
-    ]
+    assert [data for *_, data in context.tables.inbox(1).pop_batch(10)] == [b"\x02for another worker"]
     assert len(deliveries.pending_messages) == 4
     inbox.pop_batch(1_000)
     deliveries.retry_pending(now)
@@ -282,13 +247,7 @@ def test_draining_worker_keeps_calls_it_sent_requests_in():
     )
     publisher.publish_call_ids_of_outgoing_messages([(texts[1], None, 0, None)])
     calls = 5, 7, *map(datagram_call_id_hash, texts)
-    assert [draining_calls.contains_call(call) for call in (6, *calls)] == [
-        True,
-        True,
-        True,
-        True,
-        False,
-    ]
+    assert [draining_calls.contains_call(call) for call in (6, *calls)] == [True, True, True, True, False]
     live.symmetric_difference_update({5, 7})
     publisher.remove_finished_calls()
     assert [draining_calls.contains_call(call) for call in calls] == [False, True, False, False]
@@ -315,13 +274,9 @@ def test_message_survives_a_descheduled_lock_holder(context, monkeypatch, messag
         send_internal_message(context, 1, 3, b"result")
     else:
         counters = context.tables.process_table.counters(0)
-        dispatcher = CallToWorkerDispatcher(
-            0, CallIdToWorkerMap.create(None, 2), [None, inbox], [], counters
-        )
+        dispatcher = CallToWorkerDispatcher(0, CallIdToWorkerMap.create(None, 2), [None, inbox], [], counters)
         for number in range(20):
-            if dispatcher.pass_to_owner_worker(
-                0, b"", 0, b"ACK x SIP/2.0\r\nCall-ID: %d\r\n" % number
-            ):
+            if dispatcher.pass_to_owner_worker(0, b"", 0, b"ACK x SIP/2.0\r\nCall-ID: %d\r\n" % number):
                 break
     assert (wait(holder), len(inbox.pop_batch(9))) == (0, 1)
     os.close(is_held)

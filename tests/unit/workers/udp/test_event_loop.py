@@ -63,12 +63,8 @@ def loop(world: World) -> WorkerEventLoop:
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
     inbox = InterProcessQueue.create(size=4096)
     readers = ChangeLogNotifier(ChangeLogRingBuffer.create(None, 64), [])
-    dispatch = CallToWorkerDispatcher(
-        0, CallIdToWorkerMap.create(None, 1), [inbox], [wake_fd], world.counters
-    )
-    return WorkerEventLoop(
-        world.core, [], dispatch, inbox, wake_fd, readers, resolver, Poller(select.epoll())
-    )
+    dispatch = CallToWorkerDispatcher(0, CallIdToWorkerMap.create(None, 1), [inbox], [wake_fd], world.counters)
+    return WorkerEventLoop(world.core, [], dispatch, inbox, wake_fd, readers, resolver, Poller(select.epoll()))
 
 
 def wait_with(loop: WorkerEventLoop, poll: Any) -> list[tuple[int, int]]:
@@ -101,16 +97,10 @@ def test_send_failure_is_logged_with_reason(loop, world):
         closed_flow = address_with_transport(PEER, TLS, 7)
         loop.transaction_layer.outbox = [(OPTIONS_REQUEST, broadcast, 0, None)] * 2
         loop.send_queued_messages()
-        assert (
-            loop.counters.get(counter_ids.SEND_ERRORS),
-            loop.counters.get(counter_ids.SENT_DATAGRAMS),
-        ) == (2, 0)
+        assert (loop.counters.get(counter_ids.SEND_ERRORS), loop.counters.get(counter_ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
         loop.on_send_failures([(b"SIP/2.0 200 OK\r\nVia: x", closed_flow, 0, None)])
-        assert (
-            loop.describe_send_failure(address_with_transport(PEER, TLS), 0)
-            == "no streams process is available"
-        )
+        assert loop.describe_send_failure(address_with_transport(PEER, TLS), 0) == "no streams process is available"
     assert [(event[1], event[2]) for event in world.log.events] == [
         (
             "send failed",
@@ -156,19 +146,12 @@ def test_only_readable_sockets_are_read(loop):
     assert (first.reads, second.reads) == (2, 3), "without a poll, every socket is read"
     wait_with(loop, lambda timeout, limit: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
     loop.run_iteration()
-    assert (first.reads, second.reads, loop.counters.get(counter_ids.RECEIVED_DATAGRAMS)) == (
-        3,
-        4,
-        7,
-    )
+    assert (first.reads, second.reads, loop.counters.get(counter_ids.RECEIVED_DATAGRAMS)) == (3, 4, 7)
 
 
 def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
-    loop.other_worker_sockets_by_fd = {
-        fds[0]: DelayedSocket(1_000, 3),
-        fds[1]: DelayedSocket(1_000, 4),
-    }
+    loop.other_worker_sockets_by_fd = {fds[0]: DelayedSocket(1_000, 3), fds[1]: DelayedSocket(1_000, 4)}
     own = DelayedSocket(1_000, 1)
     loop.run_iteration()
     own.fd, loop.sockets_being_read = fds[2], [own]
@@ -201,9 +184,7 @@ class BackloggedSocket(BatchSocket):
         self.fd, self.listener, self.flood_guard, self.last_batch_queue_delay_ns = 5, 0, None, 0
         self.waits = 3
 
-    def receive(
-        self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int
-    ) -> int:
+    def receive(self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int) -> int:
         return 0
 
     def discard_queued(self) -> int:
@@ -237,9 +218,7 @@ class DelayedSocket(BackloggedSocket):
         self.count = count
         self.reads = 0
 
-    def receive(
-        self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH
-    ) -> int:
+    def receive(self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH) -> int:
         self.reads += 1
         self.max_delay_ns = most_ns
         count = min(self.count, limit)
@@ -268,9 +247,7 @@ class RequestSocket(DelayedSocket):
         super().__init__(1_000, count)
         self.sent: list[int] = []
 
-    def receive(
-        self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int
-    ) -> int:
+    def receive(self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int) -> int:
         batch += [(0, PEER.sockaddr, now_ns, OPTIONS_REQUEST % n) for n in range(self.count)]
         return self.count
 
@@ -301,10 +278,7 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
     for _ in range(MIN_BATCH + 1):
         loop.ipc_inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
     loop.run_iteration()
-    assert (
-        loop.counters.get(counter_ids.DATAGRAMS_FROM_OTHER_WORKERS),
-        loop.oldest_backlog_wait_ns > 0,
-    ) == (
+    assert (loop.counters.get(counter_ids.DATAGRAMS_FROM_OTHER_WORKERS), loop.oldest_backlog_wait_ns > 0) == (
         MIN_BATCH,
         True,
     )
@@ -358,8 +332,7 @@ def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     loop.run_iteration()
     column = (
         measures.BASE_COLUMN_OF_PROCESSING_TIMES
-        + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("other request")
-        * measures.SHM_COLUMNS_PER_HISTOGRAM
+        + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("other request") * measures.SHM_COLUMNS_PER_HISTOGRAM
     )
     sums_us = [
         loop.counters.get(first_column + measures.HISTOGRAM_BUCKET_COUNT)
@@ -373,9 +346,7 @@ class PongSocket(DelayedSocket):
 
     keepalive_responses = 0
 
-    def receive(
-        self, dispatch: Any, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH
-    ) -> int:
+    def receive(self, dispatch: Any, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH) -> int:
         dispatch.received_keepalive_responses += [200 << 32] * self.keepalive_responses
         return self.keepalive_responses + self.count
 
@@ -386,14 +357,7 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
     loop.call_dispatcher.received_keepalive_responses, loop.sockets_being_read = [], [sock]
-    for sock.keepalive_responses, sock.count in (
-        (0, 0),
-        (2, 0),
-        (0, 0),
-        (3, 0),
-        (2, 1),
-        (BATCH, 0),
-    ):
+    for sock.keepalive_responses, sock.count in ((0, 0), (2, 0), (0, 0), (3, 0), (2, 1), (BATCH, 0)):
         more = loop.run_iteration()
         wait_with(loop, lambda timeout, limit: [(5, select.EPOLLIN)])
         results.append((more, len(naps)))
@@ -426,13 +390,8 @@ def test_all_sockets_use_current_flood_guard(loop):
     own, others = BackloggedSocket(), BackloggedSocket()
     loop.sockets.append(own)  # type: ignore[arg-type]
     loop.other_worker_sockets_by_fd[5] = others  # type: ignore[assignment]
-    sources = FloodSourceTable.create(
-        None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
-    )
-    columns = (
-        counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
-        counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
-    )
+    sources = FloodSourceTable.create(None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7)
+    columns = (counter_ids.DATAGRAMS_FROM_BANNED_SOURCES, counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE)
     for guard in (FloodGuard(sources, loop.counters, *columns, lambda *_: None), None):
         loop.set_flood_guard(guard)
         loop.run_iteration()
@@ -450,9 +409,7 @@ class Sender(BackloggedSocket):
 
     def send(self, outbox: list[Any], failed_entries: list[Any]) -> None:
         for entry in outbox:
-            failed_entries.append(entry) if entry[1].host == b"192.0.2.9" else self.sent.append(
-                entry[0]
-            )
+            failed_entries.append(entry) if entry[1].host == b"192.0.2.9" else self.sent.append(entry[0])
 
 
 class RaisingUser(TransactionUser):
@@ -473,12 +430,8 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     loop.transaction_layer.outbox = [(b"to 0", PEER, 0, None), (b"to 3", PEER, 3, None)]
     senders[3].last_send_errno = errno.EMSGSIZE
     loop.transaction_layer.send_stateless(b"x" * 999, nobody, 3)
-    loop.transaction_layer.send_request(
-        b"z9hG4bKw", "OPTIONS", OPTIONS_REQUEST % 2, nobody, 0, RaisingUser(), 0.0
-    )
-    loop.transaction_layer.send_request(
-        b"z9hG4bKx", "OPTIONS", OPTIONS_REQUEST % 1, nobody, 3, caller, 0.0
-    )
+    loop.transaction_layer.send_request(b"z9hG4bKw", "OPTIONS", OPTIONS_REQUEST % 2, nobody, 0, RaisingUser(), 0.0)
+    loop.transaction_layer.send_request(b"z9hG4bKx", "OPTIONS", OPTIONS_REQUEST % 1, nobody, 3, caller, 0.0)
     loop.send_queued_messages()
     assert [sender.sent for sender in senders.values()] == [[b"to 0"], [b"to 3"]]
     assert (caller.failures, loop.counters.get(counter_ids.INTERNAL_ERRORS)) == (1, 1)
@@ -515,9 +468,7 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
         wait_with(loop, sleep)
     loop.transaction_layer.outbox = [(b"", PEER, 0, None)]
     wait_with(loop, sleep)
-    assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, SHORT_SLEEP_S, 0], (
-        "a periodic check runs every second"
-    )
+    assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, SHORT_SLEEP_S, 0], "a periodic check runs every second"
     loop.transaction_layer.outbox, loop.max_next_sleep_s, now = [], 0.5, now + 0.4
     assert loop.poll_timeout_s() == 0.0, "epoll would treat a negative timeout as infinite"
 
@@ -536,9 +487,7 @@ def test_dns_queries_are_expired_only_while_any_is_pending(loop):
 def test_handler_runs_once_after_its_descriptor_was_readable(loop, world):
     calls: list[float] = []
     good, bad, other = (loop.wake_fd + n for n in (1, 2, 3))
-    loop.read_handler_by_fd.update(
-        {good: lambda: calls.append(loop.worker.now), bad: lambda: 1 / 0}
-    )
+    loop.read_handler_by_fd.update({good: lambda: calls.append(loop.worker.now), bad: lambda: 1 / 0})
     events = [(fd, select.EPOLLIN) for fd in (good, bad, other)]
     assert wait_with(loop, lambda timeout, limit: events) == events[2:]
     loop.run_iteration()

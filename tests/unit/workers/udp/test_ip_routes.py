@@ -21,22 +21,14 @@ from workers.udp.ip_routes import (
     read_local_addresses,
 )
 
-LISTENERS = [
-    Address.parse(host, 5060) for host in (b"10.0.0.5", b"203.0.113.5", b"10.0.0.6", b"2001:db8::5")
-]
+LISTENERS = [Address.parse(host, 5060) for host in (b"10.0.0.5", b"203.0.113.5", b"10.0.0.6", b"2001:db8::5")]
 INTERFACES = {"10.0.0.5": 2, "10.0.0.6": 2, "203.0.113.5": 3, "2001:db8::5": 3}
-ROUTES_BY_HOST = {
-    b"10.0.0.9": KernelRoute(2),
-    b"198.51.100.1": KernelRoute(3),
-    b"127.0.0.9": KernelRoute(1),
-}
+ROUTES_BY_HOST = {b"10.0.0.9": KernelRoute(2), b"198.51.100.1": KernelRoute(3), b"127.0.0.9": KernelRoute(1)}
 
 
 def address_table(interfaces: dict[str, int], prefix: int = 24) -> LocalAddressTable:
     """Return the address table of a host with these addresses and interfaces."""
-    messages = [
-        address(ipaddress.ip_address(ip), at, prefix=prefix) for ip, at in interfaces.items()
-    ]
+    messages = [address(ipaddress.ip_address(ip), at, prefix=prefix) for ip, at in interfaces.items()]
     return table_after_dump(*map(link, set(interfaces.values())), *messages)
 
 
@@ -47,9 +39,7 @@ class FakeRouting:
         self.lookups: list[bytes] = []
         self.now = 0.0
         listeners = dict(enumerate(LISTENERS))
-        self.selector = ListenerSelector(
-            listeners, self.route_to, lambda: address_table(INTERFACES), lambda: self.now
-        )
+        self.selector = ListenerSelector(listeners, self.route_to, lambda: address_table(INTERFACES), lambda: self.now)
 
     def route_to(self, host: bytes) -> KernelRoute:
         self.lookups.append(host)
@@ -90,19 +80,14 @@ def test_host_address_or_address_in_wider_network_counts_as_near(prefixes):
     """The kernel would send from 10.1.0.7, which has no listener."""
     ips = map(ipaddress.ip_address, ("10.0.0.5", "10.1.0.7", "203.0.113.5", "10.1.0.8"))
     messages = [address(ip, prefix=n) for ip, n in zip(ips, (*prefixes, 24, 24), strict=True)]
-    own, route = (
-        table_after_dump(link(2), *messages),
-        KernelRoute(2, ipaddress.ip_address("10.1.0.7")),
-    )
+    own, route = (table_after_dump(link(2), *messages), KernelRoute(2, ipaddress.ip_address("10.1.0.7")))
     listeners = dict(enumerate([*LISTENERS[:2], Address.parse(b"10.1.0.8", 5060)]))
     selector = ListenerSelector(listeners, lambda _: route, lambda: own)
     assert selector(LISTENERS[2]) == (0b111 if prefixes[1] == 32 else 0b101)
 
 
 def test_listener_with_absent_address_does_not_match_missing_route():
-    selector = ListenerSelector(
-        dict(enumerate(LISTENERS)), lambda _: KernelRoute(), table_after_dump
-    )
+    selector = ListenerSelector(dict(enumerate(LISTENERS)), lambda _: KernelRoute(), table_after_dump)
     assert selector(LISTENERS[0]) == 0
 
 
@@ -120,32 +105,22 @@ def test_route_is_cached_for_ten_seconds():
 def test_new_local_address_is_used_within_seconds():
     now, machines = [0.0], iter([address_table({"10.0.0.5": 2}), address_table(INTERFACES)])
     listeners = dict(enumerate(LISTENERS))
-    selector = ListenerSelector(
-        listeners, lambda _: KernelRoute(2), machines.__next__, lambda: now[0]
-    )
+    selector = ListenerSelector(listeners, lambda _: KernelRoute(2), machines.__next__, lambda: now[0])
     assert [selector(LISTENERS[1]) for now[0] in (0.0, 10.0)] == [0b001, 0b101]
 
 
 def test_one_listener_needs_no_routes():
     assert create_listener_selector(LISTENERS[:1]) is None
     assert create_listener_selector([LISTENERS[0], LISTENERS[3]]) is None
-    assert (
-        create_listener_selector(LISTENERS[:1], [address_with_transport(LISTENERS[0], TCP)]) is None
-    )
-    assert (
-        create_listener_selector([LISTENERS[3], Address.parse(b"2001:db8:1::5", 5060)]) is not None
-    )
+    assert create_listener_selector(LISTENERS[:1], [address_with_transport(LISTENERS[0], TCP)]) is None
+    assert create_listener_selector([LISTENERS[3], Address.parse(b"2001:db8:1::5", 5060)]) is not None
 
 
 def test_listeners_of_streams_have_their_own_numbers():
-    selector = create_listener_selector(
-        [Address.parse(b"127.0.0.1", 5060)], [Address.parse(b"192.0.2.1", 5060)]
-    )
+    selector = create_listener_selector([Address.parse(b"127.0.0.1", 5060)], [Address.parse(b"192.0.2.1", 5060)])
     assert selector is not None
     assert selector(Address.parse(b"127.0.0.9", 5060)) == 1
-    selector = create_listener_selector(
-        [Address.parse(b"192.0.2.1", 5060)], [Address.parse(b"127.0.0.1", 5060)]
-    )
+    selector = create_listener_selector([Address.parse(b"192.0.2.1", 5060)], [Address.parse(b"127.0.0.1", 5060)])
     assert selector is not None
     assert selector(Address.parse(b"127.0.0.9", 5060)) == 1 << FIRST_STREAM_LISTENER_ID
 
@@ -154,9 +129,7 @@ def test_netlink_route_responses_are_parsed():
     route = struct.pack("=BBBBBBBBI", 2, 32, 0, 0, 254, 0, 0, 1, 0)
     out = struct.pack("=HHI", 8, 4, 70_000) + struct.pack("=HH4B", 8, 7, 10, 0, 0, 5)
     head = struct.pack("=IHHII", 16 + len(route) + len(out), 24, 0, 0, 0)
-    assert parse_netlink_route(head + route + out) == KernelRoute(
-        70_000, ipaddress.ip_address("10.0.0.5")
-    )
+    assert parse_netlink_route(head + route + out) == KernelRoute(70_000, ipaddress.ip_address("10.0.0.5"))
     assert parse_netlink_route(head + route) == KernelRoute()
     assert parse_netlink_route(message(2, route + out)) == KernelRoute(), (
         "a netlink error contains a copy of the request"

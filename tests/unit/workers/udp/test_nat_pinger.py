@@ -41,8 +41,7 @@ class Harness:
             self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
         self.traffic = TrafficStats(world.counters)
         loop: Any = SimpleNamespace(
-            call_dispatcher=SimpleNamespace(received_keepalive_responses=None),
-            traffic_stats=self.traffic,
+            call_dispatcher=SimpleNamespace(received_keepalive_responses=None), traffic_stats=self.traffic
         )
         self.dispatch = loop.call_dispatcher
         self.pinger = NatPinger(context, world.worker, loop)
@@ -55,9 +54,7 @@ class Harness:
             self.world.sync_clock()
             self.pinger.tick(self.world.now)
             results += self.world.collect_sent_messages()
-        self.responses = [
-            result.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for result in results
-        ]
+        self.responses = [result.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for result in results]
         self.listeners = {result.listener for result in results}
         self.keepalive_responses = [parse_ping_response(response) for response in self.responses]
         return len(results)
@@ -92,13 +89,8 @@ def test_two_workers_ping_each_phone_once_between_them(harness):
 def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
     tables, worker, harness.context.index = harness.context.tables, harness.world.worker, 1
     tables.worker_table.set_command(0, WorkerCommand.NO_WORKER)
-    (
-        tables.worker_table.increment_command_number(),
-        tables.worker_by_call_id_shard.distribute_shards([1]),
-    )
-    worker.server_identity = ServerIdentity(
-        [address("192.0.2.200:5060"), *harness.world.listeners], ()
-    )
+    (tables.worker_table.increment_command_number(), tables.worker_by_call_id_shard.distribute_shards([1]))
+    worker.server_identity = ServerIdentity([address("192.0.2.200:5060"), *harness.world.listeners], ())
     harness.context.listeners = harness.world.listeners
     worker.registrar.rules = build_registrar_rules(harness.context)
     harness.pinged()
@@ -143,27 +135,19 @@ def test_anycast_nodes_mark_their_pings(harness, anycast, marker):
     harness.pinged(1)
     harness.context.listeners = [address("192.0.2.1:5060")]
     (via,) = build_server_identity(harness.context).via_prefixes
-    assert (harness.pinger.ping_scheduler.via_node_parameter, b";node=17" in via) == (
-        marker,
-        anycast,
-    )
+    assert (harness.pinger.ping_scheduler.via_node_parameter, b";node=17" in via) == (marker, anycast)
 
 
 def test_response_to_other_workers_ping_is_forwarded(harness):
     assert harness.pinged(2 * INTERVAL) == harness.world.count("sipherd:nat_pings")
-    harness.dispatch.received_keepalive_responses = [
-        *harness.keepalive_responses[-3:],
-        481 << 32 | 7,
-    ]
+    harness.dispatch.received_keepalive_responses = [*harness.keepalive_responses[-3:], 481 << 32 | 7]
     harness.pinged(1)
     own, other = (harness.context.tables.inbox(index).pop_batch(9) for index in (0, 1))
     assert own == []
     assert [data for *_, data in other] == [bytes((InternalMessage.NAT_PING_RESPONSES, 7, 0, 0, 0))]
     assert harness.world.count("core:rcv_replies") == 4
     codes = [
-        harness.world.counters.get(
-            BASE_COLUMN_OF_RESPONSES_RECEIVED + code - LOWEST_SIP_STATUS_CODE
-        )
+        harness.world.counters.get(BASE_COLUMN_OF_RESPONSES_RECEIVED + code - LOWEST_SIP_STATUS_CODE)
         for code in (200, 481)
     ]
     assert codes == [3, 1]
@@ -180,15 +164,9 @@ def test_response_to_other_workers_ping_is_forwarded(harness):
 
 def test_ping_response_received_by_other_worker_is_recorded(harness):
     assert harness.pinged(2 * INTERVAL)
-    one, other = [
-        keepalive_response & 0xFFFFFFFF for keepalive_response in harness.keepalive_responses[-2:]
-    ]
-    harness.world.worker.internal_message_handlers[InternalMessage.NAT_PING_RESPONSES](
-        array("I", [one]).tobytes()
-    )
-    assert harness.pinger.ping_scheduler.record_ping_responses(
-        [one, other], harness.world.worker.wall_ms
-    ) == [one]
+    one, other = [keepalive_response & 0xFFFFFFFF for keepalive_response in harness.keepalive_responses[-2:]]
+    harness.world.worker.internal_message_handlers[InternalMessage.NAT_PING_RESPONSES](array("I", [one]).tobytes())
+    assert harness.pinger.ping_scheduler.record_ping_responses([one, other], harness.world.worker.wall_ms) == [one]
 
 
 def test_tracing_also_sees_ping_responses(harness):

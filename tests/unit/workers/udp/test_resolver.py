@@ -86,9 +86,7 @@ class Loop:
             if fd == self.server.socket.fileno():
                 self.server.handle()
             else:
-                self.resolver.process_ready_socket(
-                    fd, bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
-                )
+                self.resolver.process_ready_socket(fd, bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT))
 
     def run(self, count: int) -> list[NextHopResult]:
         deadline = time.monotonic() + 20
@@ -146,10 +144,7 @@ def test_naptr_and_srv_lead_to_addresses(loop, server):
             '30 1 "s" "SIP+D2U" "" _sip._udp.last.example.',
             '5 10 "s" "SIP+D2U" "!.*!sip:a@b!" _sip._udp.rewritten.example.',
         ],
-        ("_sip._udp.example.com", "SRV"): [
-            "20 1 5060 Backup.example.com.",
-            "10 9 5070 main.example.com.",
-        ],
+        ("_sip._udp.example.com", "SRV"): ["20 1 5060 Backup.example.com.", "10 9 5070 main.example.com."],
         ("main.example.com", "A"): ["192.0.2.1", "192.0.2.2"],
         ("backup.example.com", "A"): ["192.0.2.3"],
     }
@@ -281,9 +276,7 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
     with socket.create_server(server.socket.getsockname()) as listener:
         loop.resolver.resolve(b"h.example", 5060, b"", loop.results.append)
         wait_for(listener)
-        assert loop.has_wanted_to_write, (
-            "the query is sent as soon as the connection is established"
-        )
+        assert loop.has_wanted_to_write, "the query is sent as soon as the connection is established"
         with listener.accept()[0] as connection:
             wait_for(connection)
             response = server.build_response(connection.recv(4_096)[2:], by_tcp=True)
@@ -305,9 +298,7 @@ def test_all_fields_of_each_record_type_are_converted():
     srv = SimpleNamespace(priority=1, weight=2, port=3, host="Gw.Example.", ttl=7)
     assert make_dns_result("SRV", [srv], None) == DnsResult((Srv(1, 2, 3, b"gw.example"),), 7)
     texts = {"flags": "s", "service": "sip+d2t", "regex": "!a!B!", "replacement": "_Sip.Example."}
-    dns_answer = make_dns_result(
-        "NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None
-    )
+    dns_answer = make_dns_result("NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None)
     assert dns_answer == DnsResult((Naptr(1, 2, b"S", b"SIP+D2T", b"!a!B!", b"_sip.example"),), 7)
 
 
@@ -370,9 +361,7 @@ def test_outstanding_queries_are_limited(server, make_loop):
     for number in range(30):
         loop.resolver.resolve(b"h%d.example" % number, 5060, b"", loop.results.append)
     assert loop.resolver.outstanding_query_count == 10
-    assert [located.failure_reason for located in loop.results] == [
-        "too many pending DNS queries"
-    ] * 20
+    assert [located.failure_reason for located in loop.results] == ["too many pending DNS queries"] * 20
     assert loop.resolver.rejected_lookup_count == 20
     loop.run(30)
     assert sum(bool(located.targets) for located in loop.results) == 10
@@ -432,13 +421,7 @@ def test_watched_file_is_checked_once_a_second_and_change_reported_once(tmp_path
     file, seen = tmp_path / "hosts", []
     file.write_text("a")
     watched = WatchedFile(str(file))
-    for now, text, at_s in (
-        (5.0, "b", 1),
-        (5.9, "c", 2),
-        (6.0, "c", 2),
-        (7.0, "c", 2),
-        (8, "cc", 2),
-    ):
+    for now, text, at_s in ((5.0, "b", 1), (5.9, "c", 2), (6.0, "c", 2), (7.0, "c", 2), (8, "cc", 2)):
         file.write_text(text)
         os.utime(file, (at_s, at_s))
         seen.append(watched.has_changed(now))
@@ -447,9 +430,7 @@ def test_watched_file_is_checked_once_a_second_and_change_reported_once(tmp_path
     assert watched.has_changed(9.0), "a different file with the same size and mtime"
 
 
-def test_new_nameservers_are_noticed_and_get_pending_queries(
-    server, tmp_path, make_loop, monkeypatch
-):
+def test_new_nameservers_are_noticed_and_get_pending_queries(server, tmp_path, make_loop, monkeypatch):
     conf = tmp_path / "resolv.conf"
 
     def channel(**options: Any) -> Any:

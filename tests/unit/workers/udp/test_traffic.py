@@ -18,19 +18,10 @@ from proxy.transaction.layer import TransactionLayer, TransactionUser
 from proxy.transaction.states import TransactionCounterId
 from proxy.transaction.timers import TimerConfig
 from tests.support.calls.call_messages import invite
-from workers.udp.counter_publisher import (
-    PUBLISHED_COUNTERS,
-    TRANSACTION_COUNTERS,
-    WorkerCounterPublisher,
-)
+from workers.udp.counter_publisher import PUBLISHED_COUNTERS, TRANSACTION_COUNTERS, WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.resolver import DnsResolver
-from workers.udp.traffic import (
-    TrafficStats,
-    counter_index_of_sip_method,
-    histogram_bucket,
-    status_code_of,
-)
+from workers.udp.traffic import TrafficStats, counter_index_of_sip_method, histogram_bucket, status_code_of
 
 PEER = parse_address(b"192.0.2.1", 5060)
 
@@ -46,9 +37,7 @@ def test_every_method_is_known(method):
     assert measures.COUNTED_SIP_METHODS[index] == method
 
 
-@pytest.mark.parametrize(
-    "data", [b"", b"R", b"REGISTERS sip:", b"INVITEsip:", b"invite sip:a", b"\x00\xff", b"Z z z"]
-)
+@pytest.mark.parametrize("data", [b"", b"R", b"REGISTERS sip:", b"INVITEsip:", b"invite sip:a", b"\x00\xff", b"Z z z"])
 def test_anything_else_is_other(data):
     assert measures.COUNTED_SIP_METHODS[counter_index_of_sip_method(data)] == "other"
 
@@ -64,10 +53,7 @@ def test_status_code_is_read_from_status_line():
     for data in (b"SIP/2.0 200", b"SIP/2.0 700 X", b"SIP/2.0 099 X", b"SUBSCRIBE sip:aaa", b""):
         assert status_code_of(data) == 0
     assert (
-        status_code_of(b"SIP-2.0 200 OK")
-        == status_code_of(b"SIP/2.0x200 OK")
-        == status_code_of(b"SIX/2.0 200 OK")
-        == 0
+        status_code_of(b"SIP-2.0 200 OK") == status_code_of(b"SIP/2.0x200 OK") == status_code_of(b"SIX/2.0 200 OK") == 0
     )
     assert status_code_of(b"SIP/2.0 \xff\x00\xff    ") == 0
 
@@ -95,21 +81,17 @@ def test_batch_is_counted_and_its_latency_recorded(counters):
     assert counters.get(measures.BASE_COLUMN_OF_REQUESTS_SENT + method("BYE")) == 1
     register_at = (
         measures.BASE_COLUMN_OF_PROCESSING_TIMES
-        + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("REGISTER")
-        * measures.SHM_COLUMNS_PER_HISTOGRAM
+        + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("REGISTER") * measures.SHM_COLUMNS_PER_HISTOGRAM
     )
     response_at = (
         measures.BASE_COLUMN_OF_PROCESSING_TIMES
-        + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("response")
-        * measures.SHM_COLUMNS_PER_HISTOGRAM
+        + measures.SIP_MESSAGE_TYPES_WITH_HISTOGRAM.index("response") * measures.SHM_COLUMNS_PER_HISTOGRAM
     )
     assert counters.get(register_at + histogram_bucket(2_400)) == 2
     assert counters.get(register_at + measures.HISTOGRAM_BUCKET_COUNT) == 4_800
     assert counters.get(response_at + histogram_bucket(2_400)) == 1
     assert counters.get(measures.BASE_COLUMN_OF_QUEUE_TIMES + histogram_bucket(2_000)) == 3
-    assert (
-        counters.get(measures.BASE_COLUMN_OF_QUEUE_TIMES + measures.HISTOGRAM_BUCKET_COUNT) == 6_000
-    )
+    assert counters.get(measures.BASE_COLUMN_OF_QUEUE_TIMES + measures.HISTOGRAM_BUCKET_COUNT) == 6_000
 
 
 def test_last_histogram_ends_at_last_column(counters):
@@ -127,9 +109,7 @@ SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
 
 def test_every_component_count_has_a_counter_of_its_own():
     assert len(set(PUBLISHED_COUNTERS)) == len(PUBLISHED_COUNTERS)
-    assert {column for column, _ in TRANSACTION_COUNTERS} == set(
-        range(2, 1 + max(TransactionCounterId))
-    )
+    assert {column for column, _ in TRANSACTION_COUNTERS} == set(range(2, 1 + max(TransactionCounterId)))
 
 
 def test_differences_are_added_and_gauges_set(context):
@@ -142,25 +122,13 @@ def test_differences_are_added_and_gauges_set(context):
     layer.timers.fire_due(0.5)
     faults.table_full_errors = 3
     tallies.copy_counters_to_shared_memory()
-    (
-        faults.table_full_errors,
-        faults.lock_timeouts,
-        faults.corrupt_records,
-        faults.commit_conflicts,
-    ) = (
-        5,
-        6,
-        7,
-        8,
-    )
+    (faults.table_full_errors, faults.lock_timeouts, faults.corrupt_records, faults.commit_conflicts) = (5, 6, 7, 8)
     resolver.query_count, resolver.slow_query_count, resolver.failure_count = 13, 11, 12
     tallies.copy_counters_to_shared_memory()
     tallies.copy_counters_to_shared_memory()
     counts = {
         name: n
-        for name, n in zip(
-            counter_ids.COUNTER_NAMES, slots.counter_totals(counter_ids.COUNTER_COUNT), strict=True
-        )
+        for name, n in zip(counter_ids.COUNTER_NAMES, slots.counter_totals(counter_ids.COUNTER_COUNT), strict=True)
         if n
     }
     assert counts == {
@@ -205,9 +173,7 @@ def test_receive_drops_are_read_from_socket(context):
             [DatagramSocket(receiver.fileno(), 0)],
         )
         slots, row = context.tables.process_table, context.tables.process_table.counters(3)
-        row.set(
-            counter_ids.DATAGRAMS_DROPPED_BY_KERNEL, 7
-        )  # from the sockets of a previous worker in this row
+        row.set(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL, 7)  # from the sockets of a previous worker in this row
         assert tallies.start_counting_kernel_drops(None) == -7
         for _ in range(50):
             sender.sendto(b"x" * 1_000, receiver.getsockname())
@@ -220,7 +186,5 @@ def test_receive_drops_are_read_from_socket(context):
         assert slots.counter_total(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL) - 7 == dropped - 2
         row.set(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL, 0)
         tallies.copy_counters_to_shared_memory()
-        assert slots.counter_total(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL) == 0, (
-            "another worker counts these drops"
-        )
+        assert slots.counter_total(counter_ids.DATAGRAMS_DROPPED_BY_KERNEL) == 0, "another worker counts these drops"
         assert tallies.start_counting_kernel_drops(None) == dropped - 2

@@ -31,11 +31,7 @@ from proxy.errors import ConfigError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import (
-    ALIAS_QUERY_KIND,
-    ALLOWED_URIS_QUERY_KIND,
-    SUBSCRIBER_QUERY_KIND,
-)
+from proxy.features.auth.user_queries import ALIAS_QUERY_KIND, ALLOWED_URIS_QUERY_KIND, SUBSCRIBER_QUERY_KIND
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import Gateways
@@ -51,11 +47,7 @@ from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
-from proxy.limits.counters import (
-    EVENT_LOOP_ITERATIONS,
-    IPC_MESSAGES_LOST_TO_FULL_INBOX,
-    RECEIVED_DATAGRAMS,
-)
+from proxy.limits.counters import EVENT_LOOP_ITERATIONS, IPC_MESSAGES_LOST_TO_FULL_INBOX, RECEIVED_DATAGRAMS
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.gateway_table import IS_DOWN_FIELD
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -84,11 +76,7 @@ from workers.settings.routing import ResolverSettings as Settings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables.shared_files import open_shared_tables
-from workers.tables.users import (
-    ADDRESS_CACHED_TABLE_ID,
-    DIALPLAN_CACHED_TABLE_ID,
-    DOMAIN_CACHED_TABLE_ID,
-)
+from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 from workers.testing.fake_worker import FakeWorker
 from workers.udp.authentication import ROWS_SERIALIZED_PER_BATCH, setup_database_access
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
@@ -136,9 +124,7 @@ def test_resolver_queries_only_address_families_of_listeners(listeners, record_t
 
 
 def test_the_resolver_knows_each_name_server_and_each_transport(context):
-    context.config = with_setting(
-        context.config, "resolver", "nameservers", ["127.0.0.2", "127.0.0.3"]
-    )
+    context.config = with_setting(context.config, "resolver", "nameservers", ["127.0.0.2", "127.0.0.3"])
     context.stream_tables = SimpleNamespace(
         listen_addresses=[address_with_transport(V4, transport) for transport in (TLS, TCP)]
     )
@@ -165,23 +151,12 @@ def test_the_registrar_follows_its_settings(context):
         "match_call_id": True,
     }
     defaults = build_registrar_rules(context)
-    assert (
-        defaults.cseq_delay,
-        defaults.rejects_short_expires_with_423,
-        defaults.accepts_path,
-    ) == (
-        20,
-        True,
-        True,
-    )
+    assert (defaults.cseq_delay, defaults.rejects_short_expires_with_423, defaults.accepts_path) == (20, True, True)
     assert (defaults.requires_path_support, defaults.match_call_id) == (False, False)
     settings = RegistrarSettings.model_validate(registrar)
     context.config = context.config.model_copy(update={"registrar": settings})
     rules = build_registrar_rules(context)
-    assert (rules.replaces_binding_at_max_contacts, rules.retry_after) == (
-        True,
-        b"Retry-After: 7\r\n",
-    )
+    assert (rules.replaces_binding_at_max_contacts, rules.retry_after) == (True, b"Retry-After: 7\r\n")
     assert (rules.rejects_short_expires_with_423, rules.requires_path_support) == (False, True)
     assert (rules.cseq_delay, rules.match_call_id, rules.node) == (3, True, 7)
 
@@ -213,13 +188,10 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(context, 
     worker.server_identity = ServerIdentity([V4], ())  # as after a reload
     follower.tick()
     assert worker.features.get(Gateways) is gateways
-    assert worker.server_identity.advertised_name_by_hostport == {
-        (b"sbc.example.com", 5061): b"sbc.example.com:5061"
-    }
-    assert [
-        member.name
-        for member in worker.features[MediaAnchor].relay_client.relay_sets_by_number[0].members
-    ] == ["192.0.2.8:2223"]
+    assert worker.server_identity.advertised_name_by_hostport == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
+    assert [member.name for member in worker.features[MediaAnchor].relay_client.relay_sets_by_number[0].members] == [
+        "192.0.2.8:2223"
+    ]
     assert worker.features[MediaAnchor].music_on_hold_path == "/192.0.2.8:2223.wav"
 
 
@@ -288,22 +260,15 @@ def test_replacement_worker_waits_only_briefly_for_lists(monkeypatch):
     reported = run_initial_wait(list, (Lists(), Lists()), beaten_at=5.0)
     assert reported == ([], ["serving before the database is fully loaded"])
     monkeypatch.setattr("workers.udp.process.RESTART_DATA_LOAD_TIMEOUT_S", -1.0)
-    assert run_initial_wait(list, (Lists(), Lists()), commands=(None, WorkerCommand.EXIT)) == (
-        [],
-        [],
-    )
+    assert run_initial_wait(list, (Lists(), Lists()), commands=(None, WorkerCommand.EXIT)) == ([], [])
 
 
 def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
-    waiting, commands = (
-        [b"x"] * (MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2),
-        (None, None, None, WorkerCommand.EXIT),
-    )
+    waiting, commands = ([b"x"] * (MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2), (None, None, None, WorkerCommand.EXIT))
     results = run_initial_wait(waiting.copy, (Lists(), Lists()), commands=commands)
-    assert results == (
-        [],
-        [(IPC_MESSAGES_LOST_TO_FULL_INBOX, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2,
-    ), "drops start with the third batch"
+    assert results == ([], [(IPC_MESSAGES_LOST_TO_FULL_INBOX, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2), (
+        "drops start with the third batch"
+    )
     assert run_initial_wait(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
     lists = Lists(), Lists()
     lists[0].is_published = lists[1].is_published = True
@@ -330,20 +295,13 @@ def test_first_worker_rejects_policy_with_missing_await(context, tmp_path):
     context.policy_bytecode = compile_script(file)
     with pytest.raises(ConfigError, match="await"):
         load_initial_policy(context)
-    for context.is_first_process_of_role, context.predecessor_last_heartbeat_at in (
-        (False, 0.0),
-        (True, 5.0),
-    ):
+    for context.is_first_process_of_role, context.predecessor_last_heartbeat_at in ((False, 0.0), (True, 5.0)):
         assert load_initial_policy(context).on_request
 
 
 @pytest.mark.parametrize(
     ("command", "serves"),
-    [
-        (WorkerCommand.SERVE, True),
-        (WorkerCommand.REJECT_NEW_REQUESTS, True),
-        (WorkerCommand.EXIT, False),
-    ],
+    [(WorkerCommand.SERVE, True), (WorkerCommand.REJECT_NEW_REQUESTS, True), (WorkerCommand.EXIT, False)],
 )
 def test_ready_worker_stands_by_until_next_command(context, tmp_path, command, serves):
     with worker_with_settings(context, tmp_path / "own") as harness:
@@ -369,9 +327,7 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
     servers = SimpleNamespace(list_by_method=lambda method: invites)
     layer = SimpleNamespace(
         server_transactions=servers,
-        count_pending_transactions=lambda: sum(
-            invite.state < TransactionState.COMPLETED for invite in invites
-        ),
+        count_pending_transactions=lambda: sum(invite.state < TransactionState.COMPLETED for invite in invites),
     )
     worker = SimpleNamespace(
         now=100.0,
@@ -381,11 +337,7 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
     )
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
     lifecycle.worker, lifecycle.worker_table = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
-    (
-        lifecycle.rejecting_requests_since,
-        lifecycle.last_final_invite_response_at,
-        lifecycle.pending_invite_count,
-    ) = (
+    (lifecycle.rejecting_requests_since, lifecycle.last_final_invite_response_at, lifecycle.pending_invite_count) = (
         100.0,
         0.0,
         0,
@@ -419,14 +371,9 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
 
 def test_answered_calls_are_no_unfinished_work():
     lifecycle, _ = stopping([TransactionState.ACCEPTED, TransactionState.COMPLETED])
-    assert (lifecycle.count_unfinished_requests(), lifecycle.expects_acks_or_retransmissions()) == (
-        0,
-        False,
-    )
+    assert (lifecycle.count_unfinished_requests(), lifecycle.expects_acks_or_retransmissions()) == (0, False)
     lifecycle.worker.features[DelayedRegisterResponses] = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
-    assert lifecycle.count_unfinished_requests() == 1, (
-        "a REGISTER that waits for the database counts"
-    )
+    assert lifecycle.count_unfinished_requests() == 1, "a REGISTER that waits for the database counts"
     lifecycle.worker.pending_policy_operations.count = 2
     assert lifecycle.count_unfinished_requests() == 3, "a policy's pending lookups count too"
 
@@ -436,9 +383,7 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     lifecycle, invites = stopping([TransactionState.PROCEEDING])
     assert not lifecycle.expects_acks_or_retransmissions()
     lifecycle.worker.now, lifecycle.worker_table.is_stopping = 200.0, False
-    assert lifecycle.count_unfinished_requests() == 1, (
-        "a draining worker waits for as long as the call rings"
-    )
+    assert lifecycle.count_unfinished_requests() == 1, "a draining worker waits for as long as the call rings"
     lifecycle.worker_table.is_stopping = True
     invites[0].state = state
     assert lifecycle.expects_acks_or_retransmissions()
@@ -453,33 +398,19 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
 def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
     assert should_read_next_workers_sockets(False, 0, 0, 0)
     assert should_read_next_workers_sockets(
-        False,
-        100,
-        100 * MAX_DATAGRAM_BATCH_TO_START_HELPING,
-        100 * MAX_DATAGRAM_BATCH_TO_START_HELPING,
+        False, 100, 100 * MAX_DATAGRAM_BATCH_TO_START_HELPING, 100 * MAX_DATAGRAM_BATCH_TO_START_HELPING
     )
     assert not should_read_next_workers_sockets(
-        False,
-        100,
-        100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1,
-        100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1,
+        False, 100, 100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1, 100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1
     )
     assert should_read_next_workers_sockets(
-        True,
-        100,
-        100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
-        100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
+        True, 100, 100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING, 100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING
     )
     assert not should_read_next_workers_sockets(
-        True,
-        100,
-        100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1,
-        100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1,
+        True, 100, 100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1, 100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1
     )
     assert should_read_next_workers_sockets(True, 100, 100, 50)
-    assert not should_read_next_workers_sockets(True, 100, 100, 49), (
-        "the other datagrams belong to calls"
-    )
+    assert not should_read_next_workers_sockets(True, 100, 100, 49), "the other datagrams belong to calls"
 
 
 class FakeCounters(dict[int, int]):
@@ -515,9 +446,7 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
         flood_guard="guard",
         sockets=[own],
     )
-    quiet, borrowed = (
-        SimpleNamespace(fd=sock.fileno(), flood_guard=None) for sock in (neighbour, own_socket)
-    )
+    quiet, borrowed = (SimpleNamespace(fd=sock.fileno(), flood_guard=None) for sock in (neighbour, own_socket))
     with select.epoll() as poller:
         neighbours = SocketWorkStealer([quiet, borrowed], loop_stub, poller)
         neighbour.send(b"one")
@@ -548,14 +477,8 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
             assert bool(loop_stub.other_worker_sockets_by_fd) == is_helping
         neighbours.update_watched_sockets(is_serving=True)
         loop_stub.readable_other_worker_sockets = [borrowed]
-        (
-            neighbours.update_watched_sockets(is_serving=False),
-            neighbours.update_watched_sockets(is_serving=False),
-        )
-        assert (loop_stub.other_worker_sockets_by_fd, loop_stub.readable_other_worker_sockets) == (
-            {},
-            [],
-        )
+        (neighbours.update_watched_sockets(is_serving=False), neighbours.update_watched_sockets(is_serving=False))
+        assert (loop_stub.other_worker_sockets_by_fd, loop_stub.readable_other_worker_sockets) == ({}, [])
         assert poller.poll(0) == []
 
 
@@ -571,14 +494,10 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     results = []
     for recovery.cluster_state in (
         None,
-        SimpleNamespace(
-            is_this_node_responsible_for_record=lambda tag, node: (tag, node) in active_tags
-        ),
+        SimpleNamespace(is_this_node_responsible_for_record=lambda tag, node: (tag, node) in active_tags),
     ):
         rows = [(7, os.getpid()), (7, 2**31 - 1), (8, os.getpid()), (9, 2**31 - 1)]
-        results.append(
-            [recovery._is_orphaned(SimpleNamespace(owner_node=o, owner_pid=p)) for o, p in rows]
-        )
+        results.append([recovery._is_orphaned(SimpleNamespace(owner_node=o, owner_pid=p)) for o, p in rows])
     assert results == [[False, True, False, False], [False, True, True, False]]
     active_tags.clear()  # a node that has restarted as the standby
     assert not recovery._is_orphaned(SimpleNamespace(owner_node=7, owner_pid=2**31 - 1))
@@ -622,10 +541,7 @@ def test_replacement_worker_answers_stored_requests(context, tmp_path):
             counts.append(request_store.shared_request_table.count)
             core.worker.set_time(core.worker.now + EXPIRY_SWEEP_INTERVAL_S, core.worker.wall_ms)
         assert counts == [4, 3]
-        assert (
-            recovery.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S,
-            recovery._expiry_cutoffs()[0],
-        ) == (
+        assert (recovery.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S, recovery._expiry_cutoffs()[0]) == (
             core.worker.now,
             7,
         )
@@ -641,9 +557,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(context, tmp_
         for number, left in enumerate((60, 60, -1)):
             request = build_register(f"u{number}", own, domain="example.com")
             row = StoredRequest(int(time.time()) + left, 7, 2**31 - 1, 1, phone.sockaddr, request)
-            assert worker.stored_requests._write(
-                b"%016d" % number, row.encode_in_location_table_format()
-            )
+            assert worker.stored_requests._write(b"%016d" % number, row.encode_in_location_table_format())
         worker.wait_for_initial_data = lambda: slept.append(worker.transaction_layer.outbox.copy())
 
         def poll(seconds: float, limit: int) -> list[tuple[int, int]]:
@@ -664,9 +578,7 @@ def test_stored_requests_of_peer_expire_by_location_sharing_tag(context, tmp_pat
         page.set_expiry_cutoffs(77, 88, 5)
         context.config = with_setting(context.config, "location", "sharing_tag", "vip")
         before = int(time.time())
-        node, now, *rest = RequestRecoveryAfterCrash(
-            context, harness.worker.loop.proxy_core, None
-        )._expiry_cutoffs()
+        node, now, *rest = RequestRecoveryAfterCrash(context, harness.worker.loop.proxy_core, None)._expiry_cutoffs()
         assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
 
 
@@ -676,32 +588,20 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(context, tmp_path):
         ann = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
         harness.send(ann.register())
         names = (f"call-{n}" for n in range(99))
-        own = (
-            n
-            for n in names
-            if worker_index_for_call(context, hash_call_id(n.encode())) == context.index
-        )
+        own = (n for n in names if worker_index_for_call(context, hash_call_id(n.encode())) == context.index)
         invites = []
         for number in range(2):
             ann.received += harness.send(ann.request("INVITE", ann.aor, call_id=next(own)))
             harness.send(ann.reply(180, "INVITE"))
-            row = StoredRequest(
-                int(time.time()) + 60, 7, 2**31 - 1, 0, ann.at.sockaddr, ann.invite.data
-            )
-            assert harness.worker.stored_requests._write(
-                b"%016d" % number, row.encode_in_location_table_format()
-            )
+            row = StoredRequest(int(time.time()) + 60, 7, 2**31 - 1, 0, ann.at.sockaddr, ann.invite.data)
+            assert harness.worker.stored_requests._write(b"%016d" % number, row.encode_in_location_table_format())
             invites.append(ann.invite)
         RequestRecoveryAfterCrash(
             context, harness.worker.loop.proxy_core, harness.worker.stored_requests
         ).resume_orphaned_requests()
         for invite in invites:
-            dialog = harness.worker.worker_context.dialog_tracker.find_dialog_created_by_invite(
-                invite, invite.branch
-            )
-            assert [leg.flags & LEG_FLAG_LOST_IN_CRASH for leg in dialog.record().callees] == [
-                LEG_FLAG_LOST_IN_CRASH
-            ]
+            dialog = harness.worker.worker_context.dialog_tracker.find_dialog_created_by_invite(invite, invite.branch)
+            assert [leg.flags & LEG_FLAG_LOST_IN_CRASH for leg in dialog.record().callees] == [LEG_FLAG_LOST_IN_CRASH]
         bridges = harness.worker.worker_context.features[CallTracker].bridged_calls
         assert bridges.resume_transfer_callback.func is resume_transfer, "transfers are resumed too"
 
@@ -715,9 +615,7 @@ def test_tag_takeover_resumes_stored_requests_at_once(context, tmp_path, monkeyp
             "_on_sharing_tag_change",
             lambda _: resumed.append(page.version_of_sharing_tag(b"vip")),
         )
-        recovery = RequestRecoveryAfterCrash(
-            context, harness.worker.loop.proxy_core, harness.worker.stored_requests
-        )
+        recovery = RequestRecoveryAfterCrash(context, harness.worker.loop.proxy_core, harness.worker.stored_requests)
         recovery.tick()
         page.set_sharing_tag_state(b"vip", 5, True)
         recovery.tick()
@@ -755,19 +653,13 @@ def test_register_gets_503_when_database_write_times_out(context, tmp_path):
             == worker.features[DelayedRegisterResponses].send_responses_for_stored_bindings
         )
         parked = worker.features.get(DelayedRegisterResponses)
-        assert (
-            parked.storage_process_reader_index,
-            parked.max_wait_s,
-            parked.max_queue_length,
-        ) == (
+        assert (parked.storage_process_reader_index, parked.max_wait_s, parked.max_queue_length) == (
             CHANGE_LOG_READER_ID_FOR_STORAGE,
             0.1,
             77,
         )
         parked.counters.add(IPC_MESSAGES_LOST_TO_FULL_INBOX, 1)
-        assert worker.counters.get(IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1, (
-            "counted in the worker's own row"
-        )
+        assert worker.counters.get(IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1, "counted in the worker's own row"
         assert harness.send() == []
         harness.worker.worker_context.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
         assert harness.worker.max_idle_between_heartbeats_s() == HEARTBEAT_INTERVAL_S
@@ -778,19 +670,11 @@ def test_register_gets_503_when_database_write_times_out(context, tmp_path):
 
 def test_a_worker_has_the_parts_that_its_settings_ask_for(context, tmp_path):
     push, storage = {"url": "http://127.0.0.1:1/"}, {"mode": "sql-only", "urls": ["sqlite:///x.db"]}
-    with worker_with_settings(
-        context, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}
-    ) as harness:
+    with worker_with_settings(context, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}) as harness:
         first = harness.worker.worker_context
-        assert (first.features[RequestStore].worker_pid, PolicySqlClient in first.features) == (
-            os.getpid(),
-            True,
-        )
+        assert (first.features[RequestStore].worker_pid, PolicySqlClient in first.features) == (os.getpid(), True)
         assert (PushNotifier in first.features, first.timer_c_s) == (True, 500.0)
-        assert (
-            first.features.get(RegistrarNodeRouter),
-            first.branch_and_route_signer.mac_key_first_half,
-        ) == (
+        assert (first.features.get(RegistrarNodeRouter), first.branch_and_route_signer.mac_key_first_half) == (
             None,
             BranchAndRouteSigner(context.secret).mac_key_first_half,
         )
@@ -806,12 +690,8 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(context, tmp_path):
         assert harness.worker.max_idle_between_heartbeats_s() == HEARTBEAT_INTERVAL_S
         assert worker.registrar.location_table is not context.tables.location
         assert worker.features[SqlOnlyLocationClient].retry_after_header == b"Retry-After: 12\r\n"
-        assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), (
-            "query IDs differ from a predecessor's"
-        )
-        assert worker.load_shedder.hash_salt != first.load_shedder.hash_salt, (
-            "one worker may admit what another sheds"
-        )
+        assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), "query IDs differ from a predecessor's"
+        assert worker.load_shedder.hash_salt != first.load_shedder.hash_salt, "one worker may admit what another sheds"
 
 
 def test_cluster_worker_knows_home_nodes_and_anycast_peers(context, tmp_path):
@@ -820,17 +700,12 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(context, tmp_path):
     far = {"id": 2, "contents": [], "homes": {"10.2.0.10": [4, 5], "10.3.0.10": [6]}}
     cluster["further"] = [far | {"peers": {n: f"tcp://127.0.0.{n}" for n in (4, 5, 6)}}]
     others = {node: b"10.%d.0.10:5060" % site for node, site in ((3, 1), (4, 2), (5, 2), (6, 3))}
-    with worker_with_settings(
-        context, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}
-    ) as harness:
+    with worker_with_settings(context, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}) as harness:
         worker, sockets = harness.worker.worker_context, harness.worker.loop.sockets
         assert (
             worker.features[RegistrarNodeRouter].own_address,
             worker.features[RegistrarNodeRouter].peer_addresses,
-        ) == (
-            b"10.0.0.10:5060",
-            others,
-        )
+        ) == (b"10.0.0.10:5060", others)
         assert [*worker.features[PolicyServices].tables] == ["kept"]
         assert worker.features[PolicyServices].tables["kept"]._context.node_id == 7, (
             "peers can tell which node wrote a record"
@@ -863,9 +738,7 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(context, tmp_path)
         second = UdpWorker(context)
         assert (second.loop.wake_fd, second.loop.ipc_inbox.is_empty) == (99_999, False)
         assert second.loop.call_dispatcher.owns_call_id(b"any")
-        assert [
-            worker.old_listener_id_by_current_id for worker in second.lifecycle.draining_workers
-        ] == [
+        assert [worker.old_listener_id_by_current_id for worker in second.lifecycle.draining_workers] == [
             (0, 1),
             (1, 0),
         ]
@@ -880,8 +753,7 @@ def test_http_lookup_carries_worker_position_and_unique_number(context, tmp_path
     with worker_with_settings(context, tmp_path / "own") as harness:
         worker, context.index = harness.worker.worker_context, 1
         assert (
-            worker.internal_message_handlers[InternalMessage.HTTP_RESULT]
-            == worker.features[HttpLookupClient].on_result
+            worker.internal_message_handlers[InternalMessage.HTTP_RESULT] == worker.features[HttpLookupClient].on_result
         )
         create_http_lookup_client(context, context.lookups_mailbox, worker).start_lookup(
             "http://127.0.0.1/", None, "", 1.0, worker.now
@@ -898,9 +770,7 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(context, 
         context.tables.access_control_tables.domain_and_address_rows.publish_rows(
             DOMAIN_CACHED_TABLE_ID, [[b"new.example", None, b"0"]]
         )
-        setup_database_access(
-            context, worker, lambda kind, fields, pending: queries.append((kind, fields))
-        )
+        setup_database_access(context, worker, lambda kind, fields, pending: queries.append((kind, fields)))
         assert worker.server_identity.domains.is_local_host(b"new.example"), "known from the start"
         assert worker.features[Authentication].nonce_issuer.lifetime_ms == 77_000
         for kind in (SUBSCRIBER_QUERY_KIND, ALIAS_QUERY_KIND, ALLOWED_URIS_QUERY_KIND):
@@ -923,9 +793,7 @@ def test_response_to_other_workers_ping_is_broadcast(context, tmp_path):
 
 def test_reload_keeps_domains_from_database(context, tmp_path):
     storage = {"urls": ["sqlite:///x.db"]}
-    with worker_with_settings(
-        context, tmp_path / "own", storage=storage, auth={"enabled": True}
-    ) as harness:
+    with worker_with_settings(context, tmp_path / "own", storage=storage, auth={"enabled": True}) as harness:
         worker = harness.worker.worker_context
         context.tables.access_control_tables.domain_and_address_rows.publish_rows(
             DOMAIN_CACHED_TABLE_ID, [[b"new.example", None, b"0"]]
@@ -936,9 +804,7 @@ def test_reload_keeps_domains_from_database(context, tmp_path):
         assert worker.registrar.rules.domains.is_local_host(b"new.example")
         queries = context.tables.storage_query_inbox
         queries.pop_batch(99)
-        worker.internal_message_handlers[InternalMessage.RELOAD_CACHED_TABLE](
-            bytes((ADDRESS_CACHED_TABLE_ID,))
-        )
+        worker.internal_message_handlers[InternalMessage.RELOAD_CACHED_TABLE](bytes((ADDRESS_CACHED_TABLE_ID,)))
         ((*_, query),) = queries.pop_batch(99)
         assert decode_storage_query(query).kind == QueryKind.READ_ADDRESS_TABLE
         assert (
@@ -946,29 +812,19 @@ def test_reload_keeps_domains_from_database(context, tmp_path):
             == worker.features[UserLookup].on_worker_notification
         )
         assert worker.features.get(Authentication) is not None
-        context.tables.access_control_tables.domain_and_address_rows.publish_rows(
-            DOMAIN_CACHED_TABLE_ID, []
-        )
+        context.tables.access_control_tables.domain_and_address_rows.publish_rows(DOMAIN_CACHED_TABLE_ID, [])
         harness.worker.loop.run_timers(worker.now + 2.0)
-        assert not worker.server_identity.domains.is_local_host(b"new.example"), (
-            "the list is checked every second"
-        )
+        assert not worker.server_identity.domains.is_local_host(b"new.example"), "the list is checked every second"
 
 
 def test_address_is_untrusted_after_last_table_row_is_removed(context, tmp_path):
     """This holds even though the dialplan list has been empty all along."""
     storage, groups = {"urls": ["sqlite:///x.db"]}, []
-    with worker_with_settings(
-        context, tmp_path / "own", storage=storage, auth={"enabled": True}
-    ) as harness:
-        page, index = context.tables.access_control_tables.locate_cached_database_table(
-            DIALPLAN_CACHED_TABLE_ID
-        )
+    with worker_with_settings(context, tmp_path / "own", storage=storage, auth={"enabled": True}) as harness:
+        page, index = context.tables.access_control_tables.locate_cached_database_table(DIALPLAN_CACHED_TABLE_ID)
         page.publish_rows(index, [])
         for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
-            context.tables.access_control_tables.domain_and_address_rows.publish_rows(
-                ADDRESS_CACHED_TABLE_ID, rows
-            )
+            context.tables.access_control_tables.domain_and_address_rows.publish_rows(ADDRESS_CACHED_TABLE_ID, rows)
             harness.worker.database_lists.apply_updates_from_shared_memory()
             groups.append(
                 harness.worker.worker_context.features[AddressGroups].group_id_for_address(
@@ -981,13 +837,9 @@ def test_address_is_untrusted_after_last_table_row_is_removed(context, tmp_path)
 def test_reload_keeps_offered_digest_algorithms(context, tmp_path):
     """The database may be slow or unreachable when asked again."""
     storage = {"urls": ["sqlite:///x.db"]}
-    with worker_with_settings(
-        context, tmp_path / "own", storage=storage, auth={"enabled": True}
-    ) as harness:
+    with worker_with_settings(context, tmp_path / "own", storage=storage, auth={"enabled": True}) as harness:
         result = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"0", b"0"]])
-        harness.worker.database_lists.on_digest_algorithm_query_result(
-            SimpleNamespace(result=result)
-        )
+        harness.worker.database_lists.on_digest_algorithm_query_result(SimpleNamespace(result=result))
         nonces = harness.worker.worker_context.features[Authentication].nonce_issuer
         context.reload_prepare_callback(context)()
         assert harness.worker.worker_context.features[Authentication].offered_algorithms == (MD5,)
@@ -999,37 +851,19 @@ def test_reload_keeps_offered_digest_algorithms(context, tmp_path):
 def test_later_of_two_list_loads_wins(context, tmp_path):
     """This holds even if the first list is longer and is published incrementally."""
     storage = {"urls": ["sqlite:///x.db"]}
-    with worker_with_settings(
-        context, tmp_path / "own", storage=storage, auth={"enabled": True}
-    ) as harness:
+    with worker_with_settings(context, tmp_path / "own", storage=storage, auth={"enabled": True}) as harness:
         worker, lists = harness.worker.worker_context, harness.worker.database_lists
         lists.tick()
         for rows in ([[b"old.example", None, b"0"]] * (ROWS_SERIALIZED_PER_BATCH + 1), []):
-            lists.on_table_loaded(
-                DOMAIN_CACHED_TABLE_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=rows)
-            )
+            lists.on_table_loaded(DOMAIN_CACHED_TABLE_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=rows))
         for step in range(1, 4):
             worker.transaction_layer.timers.fire_due(worker.now + step)
-        assert (
-            context.tables.access_control_tables.domain_and_address_rows.read_rows(
-                DOMAIN_CACHED_TABLE_ID
-            )[1]
-            == []
-        )
+        assert context.tables.access_control_tables.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID)[1] == []
         rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_SERIALIZED_PER_BATCH + 1)]
         steps = lists.write_table_to_shared_memory(DOMAIN_CACHED_TABLE_ID, rows)
         # publishing another list does not interfere
-        (
-            next(steps),
-            deque(lists.write_table_to_shared_memory(ADDRESS_CACHED_TABLE_ID, [])),
-            deque(steps),
-        )
-        assert (
-            context.tables.access_control_tables.domain_and_address_rows.read_rows(
-                DOMAIN_CACHED_TABLE_ID
-            )[1]
-            == rows
-        )
+        (next(steps), deque(lists.write_table_to_shared_memory(ADDRESS_CACHED_TABLE_ID, [])), deque(steps))
+        assert context.tables.access_control_tables.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID)[1] == rows
 
 
 def test_tagged_periodic_task_runs_on_active_node_only(context):
@@ -1047,9 +881,7 @@ def test_periodic_task_run_blocks_next_while_its_process_lives(context):
     for context.process_table_row in (5, 3, 0):  # the first row has no process
         works = create_task_scheduler(context, None)  # type: ignore[arg-type]
         results.append(
-            works._job_runs_of_all_workers.try_begin_task_run(
-                b"work", 1, 1_000 + len(results), works._is_process_alive
-            )
+            works._job_runs_of_all_workers.try_begin_task_run(b"work", 1, 1_000 + len(results), works._is_process_alive)
         )
     assert results == [True, True, False]
 
@@ -1061,9 +893,7 @@ def test_worker_waits_for_first_load_of_gateway_and_relay_tables(context, tmp_pa
     results = []
     for n, sections in enumerate((gateway_settings, gateways, media_settings)):
         storage = {"urls": ["sqlite:///x.db"]}
-        with worker_with_settings(
-            context, tmp_path / f"own{n}", storage=storage, **sections
-        ) as harness:
+        with worker_with_settings(context, tmp_path / f"own{n}", storage=storage, **sections) as harness:
             results.append(harness.worker.gateways.is_initial_load_done)
             context.tables.gateways.count_db_load_attempt()
             results.append(harness.worker.gateways.is_initial_load_done)
@@ -1084,13 +914,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
         )
         context.tables.gateways.publish_gateway_list_version(1)
         harness.worker.loop.run_timers(worker.now + 1.0)
-        assert (
-            harness.worker.gateways.is_initial_load_done,
-            context.tables.gateways.db_load_attempts,
-        ) == (
-            True,
-            0,
-        )
+        assert (harness.worker.gateways.is_initial_load_done, context.tables.gateways.db_load_attempts) == (True, 0)
         config, groups = context.config, context.config.gateways
         for more, is_complete in (({}, True), ({**groups, "new": groups["out"]}, False)):
             context.config = config.model_copy(update={"gateways": more})
@@ -1098,9 +922,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
                 "the snapshot predates the new gateway set"
             )
         context.config = config
-        assert [*worker.features[Gateways].index_by_source_address.addresses_by_gateway_name()] == [
-            "a"
-        ]
+        assert [*worker.features[Gateways].index_by_source_address.addresses_by_gateway_name()] == ["a"]
         assert [*worker.features[MediaAnchor].relay_client.relays_by_name] == ["192.0.2.7:2223"]
         worker.features[MediaAnchor].relays_with_playback_error.add("192.0.2.7:2223")
         harness.worker.gateways.tick()
@@ -1112,36 +934,25 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
 
 def test_reload_applies_gateways_and_worker_registers_trunk_on_request(context, tmp_path):
     with worker_with_settings(context, tmp_path / "own") as harness:
-        worker, uri = (
-            harness.worker.worker_context,
-            f"sip:127.0.0.1:{harness.phone.getsockname()[1]}",
-        )
+        worker, uri = (harness.worker.worker_context, f"sip:127.0.0.1:{harness.phone.getsockname()[1]}")
         gateways = {"out": {"members": {"a": {"uri": uri}}}}
         context.config = Config.model_validate({"node": context.config.node, "gateways": gateways})
         context.reload_prepare_callback(context)()
         assert [*worker.features[Gateways].sets] == ["out"]
         entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
-        worker.internal_message_handlers[InternalMessage.REGISTER_TRUNK](
-            GatewayRegistration("c", 1, 0, entry).as_json
-        )
+        worker.internal_message_handlers[InternalMessage.REGISTER_TRUNK](GatewayRegistration("c", 1, 0, entry).as_json)
         assert harness.send(b"\r\n")[0].method == "REGISTER"
 
 
 def test_disabled_media_relay_is_unused_within_a_second(context, tmp_path):
     media = {"rtpengine": ["192.0.2.7", "192.0.2.8", "3 == 192.0.2.7"]}
-    with worker_with_settings(
-        context, tmp_path / "own", dialog={"enabled": True}, media=media
-    ) as harness:
+    with worker_with_settings(context, tmp_path / "own", dialog={"enabled": True}, media=media) as harness:
         worker = harness.worker.worker_context
-        assert (
-            CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
-        )
+        assert CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
         harness.worker.loop.run_timers(worker.now + 1.0)
         used = {
             n: [e.name for e in gateway_set.members]
-            for n, gateway_set in worker.features[
-                MediaAnchor
-            ].relay_client.relay_sets_by_number.items()
+            for n, gateway_set in worker.features[MediaAnchor].relay_client.relay_sets_by_number.items()
         }
         table, off = context.tables.gateways, []
         # disabled by another node
@@ -1165,16 +976,12 @@ def test_media_relay_that_is_down_is_pinged(context, tmp_path, host):
         with worker_with_settings(context, tmp_path / "own", **sections) as harness:
             worker = harness.worker.worker_context
             context.tables.gateways.write_u32(
-                worker.features[MediaAnchor].relay_client.relays_by_name[name].state_table_row,
-                IS_DOWN_FIELD,
-                1,
+                worker.features[MediaAnchor].relay_client.relays_by_name[name].state_table_row, IS_DOWN_FIELD, 1
             )
             harness.worker.loop.run_timers(worker.now + 1.0)
             ping, source = relay.recvfrom(999)
             assert b"ping" in ping
-            harness.worker.resolver.process_ready_socket = lambda *arguments: received.append(
-                arguments
-            )
+            harness.worker.resolver.process_ready_socket = lambda *arguments: received.append(arguments)
             harness.worker.on_socket_event(99_999, select.EPOLLIN)
             assert received == [(99_999, True, False)], "resolver sockets are still handled"
             relay.sendto(ping.split()[0] + b" d6:result4:ponge", source)
@@ -1182,8 +989,7 @@ def test_media_relay_that_is_down_is_pinged(context, tmp_path, host):
             assert harness.worker.loop.wait_for_events() is None
             harness.worker.loop.run_iteration()
             assert not context.tables.gateways.read_u32(
-                worker.features[MediaAnchor].relay_client.relays_by_name[name].state_table_row,
-                IS_DOWN_FIELD,
+                worker.features[MediaAnchor].relay_client.relays_by_name[name].state_table_row, IS_DOWN_FIELD
             )
             for opened in harness.worker.media_relay_sockets.socket_by_fd.values():
                 opened.close()
@@ -1213,17 +1019,12 @@ def test_foreign_sockets_are_watched_for_requested_events(context, tmp_path, pai
 def test_worker_sleeps_longer_while_no_timer_is_pending(context, tmp_path, settings, seconds):
     with worker_with_settings(context, tmp_path / "own", **settings) as harness:
         harness.worker.loop.run_iteration()
-        assert harness.worker.max_idle_between_heartbeats_s() > HEARTBEAT_INTERVAL_S, (
-            "there is no phone to ping"
-        )
+        assert harness.worker.max_idle_between_heartbeats_s() > HEARTBEAT_INTERVAL_S, "there is no phone to ping"
         assert harness.worker.loop.call_dispatcher.received_keepalive_responses == (
             [] if settings["nat"]["ping"] else None
         )
         assert harness.send(), "register a phone, which may be behind NAT"
-        worker, rests = (
-            harness.worker.worker_context,
-            [harness.worker.max_idle_between_heartbeats_s()],
-        )
+        worker, rests = (harness.worker.worker_context, [harness.worker.max_idle_between_heartbeats_s()])
         for later in (0.9, 0.2):
             worker.set_time(worker.now + later, worker.wall_ms)
             rests.append(harness.worker.max_idle_between_heartbeats_s())
@@ -1236,9 +1037,4 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(context, tmp_path, setti
         harness.worker.resolver.active_lookups.clear()
         harness.command(WorkerCommand.DRAIN)
         rests.append(harness.worker.max_idle_between_heartbeats_s())
-    assert rests == [
-        HEARTBEAT_INTERVAL_S,
-        HEARTBEAT_INTERVAL_S,
-        seconds,
-        *[HEARTBEAT_INTERVAL_S] * 3,
-    ]
+    assert rests == [HEARTBEAT_INTERVAL_S, HEARTBEAT_INTERVAL_S, seconds, *[HEARTBEAT_INTERVAL_S] * 3]

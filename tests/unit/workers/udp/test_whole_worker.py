@@ -88,10 +88,7 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
     assert harness.worker.transaction_layer.capacity == 3_000
     assert harness.command(WorkerCommand.SERVE)
     assert harness.worker_table.lifecycle_phase(0) is WorkerPhase.SERVING
-    assert (
-        harness.worker_table.last_acknowledged_command_number(0)
-        == harness.worker_table.latest_command_number
-    )
+    assert harness.worker_table.last_acknowledged_command_number(0) == harness.worker_table.latest_command_number
     assert harness.worker_table.last_kernel_drop_count(0) == 0, "stored for a replacement worker"
     assert [response.status for response in harness.send()] == [200]
     assert harness.count(counter_ids.RECEIVED_DATAGRAMS) == 1
@@ -116,9 +113,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
         context._on_ready_callback = lambda: beats.append(None)
         harness.worker_table.set_command(0, WorkerCommand.EXIT)
         os.eventfd_write(context.stop_fd, 1)
-        yield [
-            (context.stop_fd if is_commanded else context.supervisor_liveness_fd, select.EPOLLIN)
-        ]
+        yield [(context.stop_fd if is_commanded else context.supervisor_liveness_fd, select.EPOLLIN)]
 
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
@@ -179,9 +174,7 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(harness, by
     def another_comes(*_: object) -> bool:
         batches.append(None)
         if not received and len(batches) < 20 * BATCH:
-            send_internal_message(harness.context, 0, 99, b"") if by_inbox else harness.phone.send(
-                b"SIP/2.0"
-            )
+            send_internal_message(harness.context, 0, 99, b"") if by_inbox else harness.phone.send(b"SIP/2.0")
         return True
 
     def hear(fd: int, events: int) -> None:
@@ -190,9 +183,7 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(harness, by
 
     worker.on_socket_event = hear
     worker.worker_context.internal_message_handlers[99] = another_comes
-    worker.loop.sockets[0].anycast_router = SimpleNamespace(
-        forward_if_owned_by_other_node=another_comes
-    )
+    worker.loop.sockets[0].anycast_router = SimpleNamespace(forward_if_owned_by_other_node=another_comes)
     worker.watch_socket(server := os.eventfd(1), True, False)
     harness.command(WorkerCommand.SERVE)
     for _ in range(BATCH):
@@ -242,20 +233,13 @@ def test_worker_has_handler_for_every_internal_message(harness):
         "APPLY_AND_CONFIRM_CACHED_TABLES",
     }
     unhandled = {kind.name for kind in InternalMessage if kind not in internal_messages}
-    assert unhandled == to_others | by_databases | {
-        "REQUEST_SEND_FAILED",
-        "HTTP_RESULT",
-        "ANYCAST_BROADCAST",
-    }
+    assert unhandled == to_others | by_databases | {"REQUEST_SEND_FAILED", "HTTP_RESULT", "ANYCAST_BROADCAST"}
 
 
 def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     harness.command(WorkerCommand.SERVE)
     harness.send()
-    worker, worker_address = (
-        harness.worker.worker_context,
-        b"127.0.0.1:%d" % harness.phone.getpeername()[1],
-    )
+    worker, worker_address = (harness.worker.worker_context, b"127.0.0.1:%d" % harness.phone.getpeername()[1])
     phone = b"127.0.0.1:%d" % harness.phone.getsockname()[1]
     head = BYE.partition(b"\r\n")[2].replace(b"BYE", b"INVITE")[:-2]
     head += b"Contact: <sip:%b>\r\n\r\n" % phone
@@ -268,12 +252,8 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     assert worker.dialog_tracker.subscriptions.table is harness.context.tables.subscriptions
 
 
-@pytest.mark.parametrize(
-    ("silent_s", "waited_s", "dropped"), [(90, 60, 1), (90, -60, 0), (-60, 60, 0), (None, 60, 0)]
-)
-def test_replacement_worker_drops_datagrams_queued_during_stall(
-    context, monkeypatch, silent_s, waited_s, dropped
-):
+@pytest.mark.parametrize(("silent_s", "waited_s", "dropped"), [(90, 60, 1), (90, -60, 0), (-60, 60, 0), (None, 60, 0)])
+def test_replacement_worker_drops_datagrams_queued_during_stall(context, monkeypatch, silent_s, waited_s, dropped):
     context.predecessor_last_heartbeat_at = 0.0 if silent_s is None else time.monotonic() - silent_s
     clock = SimpleNamespace(monotonic=time.monotonic, time=lambda: time.time() + waited_s)
     monkeypatch.setattr("workers.udp.lifecycle.time", clock)
@@ -282,10 +262,7 @@ def test_replacement_worker_drops_datagrams_queued_during_stall(
         harness.worker_table.set_command(0, WorkerCommand.SERVE)
         assert harness.send() == [], "the first iteration precedes the first poll for commands"
         harness.worker.loop.run_iteration()
-        results = (
-            context.tables.location.count,
-            harness.count(counter_ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL),
-        )
+        results = (context.tables.location.count, harness.count(counter_ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL))
         assert results == (1 - dropped, dropped)
 
 
@@ -298,25 +275,17 @@ def test_each_counter_is_incremented_once_per_request(harness):
     assert harness.statistics() == dict.fromkeys(each, 1) | received
     phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
     second = build_register("second", phone.port, domain="example.com")
-    harness.worker.loop.ipc_inbox.push(
-        0, phone.sockaddr, 0, second
-    )  # handed over by another worker
+    harness.worker.loop.ipc_inbox.push(0, phone.sockaddr, 0, second)  # handed over by another worker
     harness.worker.loop.run_iteration()
     assert harness.statistics() == dict.fromkeys(each, 2) | received | {"sipherd:handed_in": 1}
     assert (
-        harness.count(
-            measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
-            + measures.COUNTED_SIP_METHODS.index("REGISTER")
-        )
-        == 2
+        harness.count(measures.BASE_COLUMN_OF_REQUESTS_RECEIVED + measures.COUNTED_SIP_METHODS.index("REGISTER")) == 2
     )
 
 
 def test_worker_checks_overload_and_traces_each_second(harness):
     harness.worker.worker_context.load_shedder.shed_fraction = 0.4
-    harness.context.tables.traces.write(
-        encode_traces([Trace(1, "page", STATUS_PAGE_AS_TRACE_DESTINATION)])
-    )
+    harness.context.tables.traces.write(encode_traces([Trace(1, "page", STATUS_PAGE_AS_TRACE_DESTINATION)]))
     harness.worker.loop.run_timers(1.0)
     assert harness.count(counter_ids.OVERLOAD_EPISODES) == 1
     assert harness.worker.loop.traffic_stats.sip_trace_tap is not None
@@ -331,17 +300,11 @@ def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness)
     harness.command(WorkerCommand.SERVE)
     worker.transaction_layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     worker.loop.run_iteration()
-    assert harness.send(
-        build_register("u" * 60, harness.phone.getsockname()[1], domain="example.com")
-    )
+    assert harness.send(build_register("u" * 60, harness.phone.getsockname()[1], domain="example.com"))
     harness.command(WorkerCommand.DRAIN)
     done[2:] = []
     worker.loop.run_timers(worker.worker_context.now + 1.0)
-    assert done == [
-        worker.transaction_layer.capacity_slots_used,
-        "work",
-        worker.transaction_layer.capacity_slots_used,
-    ]
+    assert done == [worker.transaction_layer.capacity_slots_used, "work", worker.transaction_layer.capacity_slots_used]
 
 
 def test_sleeping_processes_are_woken_for_their_work(harness):
@@ -353,9 +316,7 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
     assert tables.inbox(1).request_wakeup()
     assert tables.change_ring.request_reader_wakeup(0, tables.change_ring.head_position)
     other_call = next(
-        n
-        for n in range(99)
-        if tables.worker_by_call_id_shard.owning_worker(hash_call_id(b"%d" % n)) == 1
+        n for n in range(99) if tables.worker_by_call_id_shard.owning_worker(hash_call_id(b"%d" % n)) == 1
     )
     assert harness.send(BYE.replace(b"of-before", b"%d" % other_call)) == []
     assert [response.status for response in harness.send()] == [200]
@@ -392,11 +353,7 @@ def test_reload_applies_new_settings_and_policy(harness, tmp_path):
 
 
 def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp_path):
-    worker, core, file = (
-        harness.worker.worker_context,
-        harness.worker.loop.proxy_core,
-        tmp_path / "policy.py",
-    )
+    worker, core, file = (harness.worker.worker_context, harness.worker.loop.proxy_core, tmp_path / "policy.py")
     file.write_bytes(LOGGING_POLICY)
     harness.context.policy_bytecode = compile_script(file)
     before = harness.worker.policy_script.namespace
@@ -445,9 +402,7 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     assert harness.count(counter_ids.REJECTED_DURING_SHUTDOWN) == 1
     assert harness.worker_table.lifecycle_phase(0) is WorkerPhase.EMPTY
     worker, phases = harness.worker.worker_context, []
-    harness.worker.transaction_layer.create_server_transaction(
-        invite(), SOMEWHERE, 0, TransactionUser()
-    )
+    harness.worker.transaction_layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     for seconds in (0.0, SHUTDOWN_RESPONSE_WAIT_S - 1.0, 1.0):
         worker.set_time(worker.now + seconds, worker.wall_ms)
         harness.worker.lifecycle.execute_supervisor_command()
@@ -484,14 +439,9 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
     assert harness.worker.poller.poll(0) == [], "the other listener does not wake it"
     layer.send_request(b"z9hG4bKbye", "BYE", request, phone, 0, TransactionUser(), now)
     loop.run_iteration()
-    assert draining_calls.contains_call(datagram_call_id_hash(request)), (
-        "the response must reach this worker"
-    )
+    assert draining_calls.contains_call(datagram_call_id_hash(request)), "the response must reach this worker"
     harness.worker.lifecycle.execute_supervisor_command()
-    assert (harness.worker_table.lifecycle_phase(0), harness.worker_table.active_calls(0)) == (
-        WorkerPhase.DRAINING,
-        1,
-    )
+    assert (harness.worker_table.lifecycle_phase(0), harness.worker_table.active_calls(0)) == (WorkerPhase.DRAINING, 1)
     layer.match_received_message(parse(b"SIP/2.0 200 OK\r\n" + request.partition(b"\n")[2]), now)
     harness.worker.lifecycle.execute_supervisor_command()
     assert (harness.worker_table.lifecycle_phase(0), harness.worker_table.active_calls(0)) == (
@@ -499,22 +449,15 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
         0,
     ), "a completed transaction is not an active call"
     loop.run_timers(now + 40.0)
-    assert not draining_calls.contains_call(datagram_call_id_hash(request)), (
-        "the call is released after the timeout"
-    )
-    layer.create_server_transaction(invite(), phone, 0, TransactionUser()).send_response(
-        486, response(486).data, now
-    )
+    assert not draining_calls.contains_call(datagram_call_id_hash(request)), "the call is released after the timeout"
+    layer.create_server_transaction(invite(), phone, 0, TransactionUser()).send_response(486, response(486).data, now)
     harness.worker.lifecycle.execute_supervisor_command()
     assert (harness.worker_table.lifecycle_phase(0), harness.worker_table.active_calls(0)) == (
         WorkerPhase.DRAINING,
         0,
     ), "its ACK"
     shards = harness.context.tables.worker_by_call_id_shard
-    calls = {
-        shards.owning_worker(hash_call_id(call_id)): call_id
-        for call_id in (b"%d" % n for n in range(99))
-    }
+    calls = {shards.owning_worker(hash_call_id(call_id)): call_id for call_id in (b"%d" % n for n in range(99))}
     shards.distribute_shards([1])
     keeping = loop.call_id_publisher_while_draining
     assert harness.command(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, retained_listeners)
@@ -542,16 +485,11 @@ def test_draining_worker_keeps_only_the_removed_listener(context, left):
 def test_worker_answers_datagram_on_neighbours_socket(harness):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as neighbour:
         neighbour.bind(("127.0.0.1", 0))
-        harness.context.other_worker_sockets_by_fd, own = (
-            [[neighbour.fileno()]],
-            harness.phone.getsockname()[1],
-        )
+        harness.context.other_worker_sockets_by_fd, own = ([[neighbour.fileno()]], harness.phone.getsockname()[1])
         worker = harness.worker = UdpWorker(harness.context)
         harness.command(WorkerCommand.SERVE)
         worker.next_worker_socket_watcher.update_watched_sockets(is_serving=True)
-        harness.phone.sendto(
-            build_register("u", own, domain="example.com"), neighbour.getsockname()
-        )
+        harness.phone.sendto(build_register("u", own, domain="example.com"), neighbour.getsockname())
         worker.loop.wait_for_events(), worker.loop.run_iteration()
     assert parse(harness.phone.recv(4_096)).status == 200
 
@@ -573,9 +511,7 @@ def test_draining_call_is_passed_to_predecessor(context):
         assert os.eventfd_read(eventfd) == 1
 
 
-@pytest.mark.parametrize(
-    ("transport", "udp_bytes", "limit"), [("tcp", 900, 900), ("tcp", 0, None), ("ws", 900, None)]
-)
+@pytest.mark.parametrize(("transport", "udp_bytes", "limit"), [("tcp", 900, 900), ("tcp", 0, None), ("ws", 900, None)])
 def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_bytes, limit):
     listen = ListenSettings.model_validate({transport: [f"127.0.0.1:{find_free_port()}"]})
     update = {"listen": listen, "streams": StreamSettings(udp_bytes=udp_bytes)}
@@ -590,9 +526,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_b
         assert (None if large is None else large.max_udp_bytes) == limit
         assert worker.worker_context.open_connection_tables is context.stream_tables.flow_tables
         assert worker.resolver._supported_sip_transports == (UDP, TCP if transport == "tcp" else WS)
-        assert (
-            InternalMessage.REQUEST_SEND_FAILED in worker.worker_context.internal_message_handlers
-        )
+        assert InternalMessage.REQUEST_SEND_FAILED in worker.worker_context.internal_message_handlers
         flows.reset()
         # messages that are not sent over UDP go to the streams process
         for data in (response(200).data, BYE):
@@ -607,9 +541,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_b
             )
         worker.loop.send_queued_messages()
         byes = measures.BASE_COLUMN_OF_REQUESTS_SENT + measures.COUNTED_SIP_METHODS.index("BYE")
-        assert [
-            worker.loop.counters.get(counter) for counter in (byes, counter_ids.SEND_ERRORS)
-        ] == [2, 2]
+        assert [worker.loop.counters.get(counter) for counter in (byes, counter_ids.SEND_ERRORS)] == [2, 2]
     context.stream_tables.stop_listening()
 
 
@@ -621,9 +553,7 @@ def test_kernel_drops_after_handover_are_not_counted_here(harness):
 
     with socket.socket(fileno=os.dup(harness.context.sockets[0][0])) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-    harness.worker_table.set_socket_drop_baseline(
-        0, 0
-    )  # noted by a worker that died before any drops
+    harness.worker_table.set_socket_drop_baseline(0, 0)  # noted by a worker that died before any drops
     overflow()
     harness.command(WorkerCommand.SERVE)
     dropped = overflow()
@@ -633,16 +563,12 @@ def test_kernel_drops_after_handover_are_not_counted_here(harness):
 
 
 def test_replacement_worker_counts_drops_since_crash(harness):
-    harness.worker_table.set_socket_drop_baseline(
-        0, harness.worker.loop.sockets[0].kernel_drop_count() - 5
-    )
+    harness.worker_table.set_socket_drop_baseline(0, harness.worker.loop.sockets[0].kernel_drop_count() - 5)
     harness.command(WorkerCommand.SERVE)
     assert harness.statistics()["sipherd:receive_drops"] == 5
 
 
-@pytest.mark.parametrize(
-    ("order", "reads"), [(WorkerCommand.REJECT_NEW_REQUESTS, 1), (WorkerCommand.EXIT, 0)]
-)
+@pytest.mark.parametrize(("order", "reads"), [(WorkerCommand.REJECT_NEW_REQUESTS, 1), (WorkerCommand.EXIT, 0)])
 def test_worker_started_during_shutdown_rejects_or_reads_nothing(harness, order, reads):
     harness.command(order)
     assert [response.status for response in harness.send()] == [503] * reads
@@ -652,10 +578,7 @@ def test_draining_worker_rejects_only_on_removed_listeners(harness):
     async def policy(request: SimpleNamespace) -> None:
         served.append(request.listener)
 
-    served, decide = (
-        [],
-        wrap_policy_to_reject_new_requests(policy, frozenset({1}), harness.worker.loop.counters),
-    )
+    served, decide = ([], wrap_policy_to_reject_new_requests(policy, frozenset({1}), harness.worker.loop.counters))
     for listener in (0, 1):
         request = SimpleNamespace(in_dialog=False, listener=listener, reply=lambda *_, **__: None)
         next(decide(request).__await__(), None)
@@ -670,13 +593,7 @@ def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch
         monkeypatch.setattr(time, "monotonic", lambda later=later: now + later)
         harness.phone.send(BYE.replace(b"of-before", b"%d" % other_call))
         harness.send(BYE.replace(b"of-before", b"%d" % other_call))
-    assert (
-        harness.count(counter_ids.RECEIVED_DATAGRAMS),
-        harness.count(counter_ids.EVENT_LOOP_ITERATIONS),
-    ) == (
-        4,
-        2,
-    )
+    assert (harness.count(counter_ids.RECEIVED_DATAGRAMS), harness.count(counter_ids.EVENT_LOOP_ITERATIONS)) == (4, 2)
     assert harness.worker.loop.last_received_at == now + 0.001
 
 
@@ -713,10 +630,7 @@ def test_flooding_source_is_dropped_except_emergency_calls(harness):
     assert (
         harness.count(counter_ids.DATAGRAMS_FROM_BANNED_SOURCES),
         harness.count(counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE),
-    ) == (
-        received.count(0),
-        0,
-    )
+    ) == (received.count(0), 0)
     phone = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
     harness.context.tables.worker_by_call_id_shard.distribute_shards([0])
     time.sleep(0.002)  # only a few datagrams of a flood are inspected per millisecond
