@@ -480,10 +480,7 @@ class BuildModules(build_ext):
             extra_postargs=[*flags, "-include", self.headers[flags[0]]],
         )
         copy_atomically(compiled, self.cached_object(name))
-        if is_member:
-            built = self.link_stub(name)
-        else:
-            built = self.link_code(f"{name}.so", [name], self.source_hashes[name])
+        built = self.link_stub(name) if is_member else self.link_code(f"{name}.so", [name], self.source_hashes[name])
         copy_atomically(built, self.cached_path(ext.name))
 
 

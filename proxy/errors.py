@@ -82,15 +82,11 @@ class VersionClockOverflowError(SipherdError):
 
 
 class BadClusterFrame(SipherdError):
-    """A frame received from another cluster node violates the protocol. It has not changed any
-    state.
-    """
+    """A frame received from another cluster node violates the protocol. It has not changed any state."""
 
 
 class MissingDeltaBaseError(SipherdError):
-    """A peer sent only the changes to a record, but this node lacks the version that they apply
-    to.
-    """
+    """A peer sent only the changes to a record, but this node lacks the version that they apply to."""
 
 
 class SocketError(SipherdError):
@@ -114,9 +110,7 @@ class PolicyAborted(BaseException):
 
 
 class RequestRejected(BadMessage):
-    """A well-formed SIP request that the server's rules reject. `headers` holds extra header lines
-    for the response.
-    """
+    """A well-formed SIP request that the server's rules reject. `headers` holds extra header lines for the response."""
 
     def __init__(self, reason: str, status: int, headers: bytes = b"") -> None:
         super().__init__(reason, status)

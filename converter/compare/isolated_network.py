@@ -1,5 +1,4 @@
-"""Runs a SIP server in a private network namespace, and exchanges the SIP messages of test
-scenarios with it.
+"""Runs a SIP server in a private network namespace, and exchanges the SIP messages of test scenarios with it.
 
 Every address is local there and no packet can leave, so no carrier is called and no real database
 is written.

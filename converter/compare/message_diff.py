@@ -26,9 +26,7 @@ _IGNORED_TOKEN_REGEX_BY_HEADER: Final = {
 
 
 def describe_message(captured: CapturedMessage) -> list[str]:
-    """Return a SIP message as text lines for comparison: addresses and start line, headers,
-    body.
-    """
+    """Return a SIP message as text lines for comparison: addresses and start line, headers, body."""
     (transport, (host, port), server), message = captured.flow, parse(captured.data)
     head, _, body = captured.data.decode("utf-8", "replace").partition("\r\n\r\n")
     start, *lines = head.split("\r\n")
@@ -63,9 +61,7 @@ def format_messages_of_scenario_step(step: ScenarioStep | None) -> list[str]:
 
 
 def find_differences(old: list[ScenarioStep], new: list[ScenarioStep]) -> list[str]:
-    """Return a diff of the first scenario step in which two servers' messages differ, or [] if none
-    does.
-    """
+    """Return a diff of the first scenario step in which two servers' messages differ, or [] if none does."""
     for theirs, ours in zip_longest(old, new):
         lines = list(
             unified_diff(

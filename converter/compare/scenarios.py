@@ -53,8 +53,7 @@ class ScenarioTransport(Protocol):
 
 
 class Scenario(NamedTuple):
-    """A test call for comparing two servers: an initial request and the simulated callees'
-    responses.
+    """A test call for comparing two servers: an initial request and the simulated callees' responses.
 
     `responses` has one entry per branch, and the last one repeats: status codes such as "180 486",
     "180 CANCEL" if the caller hangs up, or "" for no response. `in_dialog_requests` lists the

@@ -1,3 +1,1 @@
-"""Translation of OpenSIPS and Kamailio script functions into Python policy code. Each module covers
-one topic.
-"""
+"""Translation of OpenSIPS and Kamailio script functions into Python policy code. Each module covers one topic."""

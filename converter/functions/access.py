@@ -358,9 +358,7 @@ def _convert_rate_limit(scope: TranslationScope, call: FunctionCall) -> PythonEx
 
 
 def _convert_update_stat(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
-    """Translate `update_stat("name", "+1")` into `request.count()`. Emit nothing for other
-    forms.
-    """
+    """Translate `update_stat("name", "+1")` into `request.count()`. Emit nothing for other forms."""
     name = re.sub(r"\W", "_", argument_text(scope, call))
     by = argument_text(scope, call, 1).lstrip("+")
     if name[:1].isalpha() and by.isdigit():

@@ -317,9 +317,7 @@ def _translate_unquoted_variable(scope: TranslationScope, variable: str) -> str:
 
 
 def _alias_ambiguous_columns(statement: str) -> str:
-    """Add aliases to the columns of a SELECT that might have the same name, because result rows are
-    dicts.
-    """
+    """Add aliases to the columns of a SELECT that might have the same name, because result rows are dicts."""
     if not re.match(r"(?i)select\b", statement):
         return statement
     head, *rest = split_outside_brackets(statement, (" FROM ", " from ", " From "))

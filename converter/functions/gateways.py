@@ -99,9 +99,7 @@ def _build_skip_argument(scope: TranslationScope, module: str) -> str:
 
 
 def _gateway_set_name(scope: TranslationScope, module: str, group: PythonExpression) -> str:
-    """Return Python code for the name of the gateway set that corresponds to a module's group
-    ID.
-    """
+    """Return Python code for the name of the gateway set that corresponds to a module's group ID."""
     is_listed = module == "dispatcher" and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in scope.constants
     return concatenate([str_literal(f"{module}{'-' if is_listed else ':'}"), group]).text
 

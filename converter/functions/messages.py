@@ -67,9 +67,7 @@ _HEADER_MANAGED_BY_SIPHERD_NOTE: Final = "sipherd manages this header itself"
 
 
 def build_out_of_dialog_condition(scope: TranslationScope) -> PythonExpression:
-    """Return a Python expression for the generated policy that is true for a request outside a
-    dialog.
-    """
+    """Return a Python expression for the generated policy that is true for a request outside a dialog."""
     if scope.flow_state.in_dialog is None:
         return PythonExpression("not request.in_dialog", BOOL_TYPE, NOT_PRECEDENCE)
     return FALSE_LITERAL if scope.flow_state.in_dialog else TRUE_LITERAL
@@ -125,8 +123,7 @@ def _is_header_managed_by_sipherd(name: str) -> bool:
 
 
 def translate_header_lines(scope: TranslationScope, call: FunctionCall) -> list[str] | str | PythonExpression:
-    """Translate the SIP header lines in the first argument of a script function call into Python
-    code.
+    """Translate the SIP header lines in the first argument of a script function call into Python code.
 
     Return the code `name, value` for each line, or the code for a list of pairs if the names are
     only known at run time. If the call cannot be converted, return a `PythonExpression`.

@@ -1,6 +1,4 @@
-"""Generates the password argument of `authorize()` for scripts that do not use the standard
-`subscriber` table.
-"""
+"""Generates the password argument of `authorize()` for scripts that do not use the standard `subscriber` table."""
 
 from __future__ import annotations
 
@@ -67,9 +65,7 @@ def _password_from_modparams(scope: TranslationScope, call: FunctionCall) -> str
 
 
 def _credential_column_by_avp(scope: TranslationScope) -> dict[str, str]:
-    """Return the database column of each AVP that auth_db's `load_credentials` sets and the script
-    reads.
-    """
+    """Return the database column of each AVP that auth_db's `load_credentials` sets and the script reads."""
     column_by_avp = {}
     reads_rpid = scope.script.uses_of("$avp(rpid)")
     default = "rpid" if reads_rpid and not scope.is_kamailio else ""
@@ -82,9 +78,7 @@ def _credential_column_by_avp(scope: TranslationScope) -> dict[str, str]:
 
 
 def _query_subscriber(scope: TranslationScope, call: FunctionCall) -> str | None:
-    """Emit the SQL query that the auth_db module would run, unless `authorize()` already runs the
-    same query.
-    """
+    """Emit the SQL query that the auth_db module would run, unless `authorize()` already runs the same query."""
     is_plain = scope.is_modparam_enabled("auth_db.calculate_ha1")
     loaded = _credential_column_by_avp(scope)
     secret, user, domain = (

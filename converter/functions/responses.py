@@ -92,9 +92,7 @@ def _convert_reply(scope: TranslationScope, call: FunctionCall) -> PythonExpress
 
 
 def _convert_options_reply(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
-    """Translate `options_reply()`, which sends 200 to an OPTIONS whose Request-URI has no user
-    part.
-    """
+    """Translate `options_reply()`, which sends 200 to an OPTIONS whose Request-URI has no user part."""
     report_ignored_message_edits(scope, call)
     has_no_user = PythonExpression("not request.uri.user", BOOL_TYPE, NOT_PRECEDENCE)
     test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)

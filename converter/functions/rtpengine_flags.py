@@ -72,10 +72,7 @@ def _possible_texts(
     """
     texts = {""}
     for part in split_format_string(text):
-        if isinstance(part, str):
-            values = {part}
-        else:
-            values = _possible_values(scope, part.text, statement, known)
+        values = {part} if isinstance(part, str) else _possible_values(scope, part.text, statement, known)
         texts = {start + value for start in texts for value in values}
         if len(texts) > _MAX_VALUES:
             return {text}

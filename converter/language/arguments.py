@@ -42,16 +42,12 @@ def check_arguments(
 def reject_script_function_call(
     scope: TranslationScope, call: FunctionCall, reason: str, severity: str = SEVERITY_ROUTING
 ) -> PythonExpression:
-    """Report a script function call as unsupported, and return code that fails the request with
-    500.
-    """
+    """Report a script function call as unsupported, and return code that fails the request with 500."""
     return scope.report_unsupported(format_expression(call), reason, severity)
 
 
 def translate_argument_to_str(scope: TranslationScope, call: FunctionCall, index: int = 0) -> PythonExpression:
-    """Translate argument number `index` of a script function call into a Python expression of type
-    str.
-    """
+    """Translate argument number `index` of a script function call into a Python expression of type str."""
     return as_str(translate_argument(scope, call.arguments[index]))
 
 

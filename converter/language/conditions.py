@@ -98,9 +98,7 @@ def translate_rc_variable(scope: TranslationScope, variable: ParsedVariable) -> 
 
 
 def report_unsupported_error_code_check(scope: TranslationScope) -> None:
-    """Report that the script distinguishes between a function's error return codes, which sipherd
-    does not provide.
-    """
+    """Report that the script distinguishes between a function's error return codes, which sipherd does not provide."""
     scope.add_report_note(f"{scope.function_with_unknown_error_code}() returns 1 or -1 here, and no other codes")
 
 
@@ -228,9 +226,7 @@ def _check_ack_and_cancel_actions(
 
 
 def _unreachable_statements(scope: TranslationScope, branch: list[Statement]) -> list[Statement]:
-    """Return the script statements that can never run because the `if` branch `branch` is never
-    taken.
-    """
+    """Return the script statements that can never run because the `if` branch `branch` is never taken."""
     is_reached = scope.flow_state.possible_sip_methods - {"ACK"}
     if is_reached or (branch and isinstance(branch[-1], JumpStatement)):
         return branch
@@ -336,9 +332,7 @@ def _return_code_in_if_branch(
 
 
 def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
-    """Translate a `while` loop. As in OpenSIPS and Kamailio, it ends after at most
-    `max_while_loops` iterations.
-    """
+    """Translate a `while` loop. As in OpenSIPS and Kamailio, it ends after at most `max_while_loops` iterations."""
     outer, assigned = scope.flow_states_at_loop_breaks, scope.current_function.assigned_variables
     verdict_count = len(scope.report.verdicts_with_line_ranges)
     rows = (statement.first_line, statement.first_line)

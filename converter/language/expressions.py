@@ -145,9 +145,7 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
 
 
 def _fold_constant_condition(code: PythonExpression) -> PythonExpression:
-    """Fold a constant expression into `TRUE_LITERAL` or `FALSE_LITERAL`; return any other
-    unchanged.
-    """
+    """Fold a constant expression into `TRUE_LITERAL` or `FALSE_LITERAL`; return any other unchanged."""
     constant = int_literal_value(code) if code.kind == INT_TYPE else str_literal_value(code)
     if code.kind == NONE_TYPE or constant is not None:
         return TRUE_LITERAL if constant else FALSE_LITERAL

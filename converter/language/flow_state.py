@@ -24,8 +24,7 @@ ACK_MASK: Final = _METHOD_MASKS["ACK"]
 
 
 class DataFlowFact(StrEnum):
-    """A condition, such as "the request has been relayed", that the converter's flow analysis
-    tracks through a script.
+    """A condition, such as "the request has been relayed", that the converter's flow analysis tracks through a script.
 
     Facts are strings. Besides these, the flow analysis stores the key of each route that
     `t_on_failure()` or a similar function has set, such as "failure_route[X]".
@@ -104,9 +103,7 @@ class DataFlowState:
         return DataFlowState(both)
 
     def restricted_to_request_types(self, mask: int) -> DataFlowState:
-        """Return a copy restricted to the kinds of request (method, initial or in-dialog) in
-        `mask`.
-        """
+        """Return a copy restricted to the kinds of request (method, initial or in-dialog) in `mask`."""
         return DataFlowState((facts, kinds & mask) for facts, kinds in self.request_type_mask_by_facts.items())
 
     def with_facts(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> DataFlowState:

@@ -140,9 +140,7 @@ class TranslationPass(RouteTranslator):
     route_entry_states: dict[str, dict[str, DataFlowState]]
 
     def run(self, previous_pass: TranslationPass | None) -> bool:
-        """Translate all reachable routes; return True if nothing has changed since
-        `previous_pass`.
-        """
+        """Translate all reachable routes; return True if nothing has changed since `previous_pass`."""
         self.route_entry_states = previous_pass.route_entry_states if previous_pass else {}
         order = _routes_in_dependency_order(previous_pass.translation_by_route) if previous_pass else []
         # Alternate the order, so that facts flow from callers to callees and back.
@@ -209,9 +207,7 @@ class TranslationPass(RouteTranslator):
         )
 
     def _merge_result(self, key: str, translation: RouteTranslation) -> None:
-        """Add one route's translation (its code, variable usage and report entries) to this
-        pass.
-        """
+        """Add one route's translation (its code, variable usage and report entries) to this pass."""
         self.route_summaries[key] = translation.summary
         for name, usage in translation.route_state.variable_usage.items():
             total = self.variable_usage.setdefault(name, VariableUsage())
@@ -233,9 +229,7 @@ class TranslationPass(RouteTranslator):
 
 
 def _routes_in_dependency_order(translations: dict[str, RouteTranslation]) -> list[str]:
-    """Return the reachable routes, each before the routes that call it, unless they call each other
-    in a cycle.
-    """
+    """Return the reachable routes, each before the routes that call it, unless they call each other in a cycle."""
     order: dict[str, None] = {}
     visited: set[str] = set()
     for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_ONREPLY_ROUTE_KEY}):

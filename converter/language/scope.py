@@ -143,9 +143,7 @@ class _PreviousAnalysisPassResults(dict[str, ResultT]):
         self.dependencies: dict[str, ResultT | None] = {}
 
     def get(self, key: str, default: Any = None) -> Any:
-        """Return the previous pass's result for `key`, and record that the current route depends on
-        it.
-        """
+        """Return the previous pass's result for `key`, and record that the current route depends on it."""
         result = super().get(key)
         self.dependencies[key] = result
         return default if result is None else result
@@ -284,9 +282,7 @@ class TranslationScope:
 
     @property
     def routing_phase(self) -> str:
-        """The phase of routing in which the current route runs: request, reply, failure or
-        branch.
-        """
+        """The phase of routing in which the current route runs: request, reply, failure or branch."""
         return self.current_function.routing_phase
 
     @property
@@ -298,9 +294,7 @@ class TranslationScope:
 
     @property
     def is_in_log_statement(self) -> bool:
-        """True if the script statement that is being translated is a logging call, such as
-        `xlog()`.
-        """
+        """True if the script statement that is being translated is a logging call, such as `xlog()`."""
         return (
             isinstance(self.current_call_if_result_unused, FunctionCall)
             and self.current_call_if_result_unused.name in LOG_FUNCTIONS
@@ -315,9 +309,7 @@ class TranslationScope:
         return (self.modparam(name) or "0").lower() not in ("0", "no", "false", "off")
 
     def update_data_flow_facts(self, *added: str, removed: Iterable[str] = ()) -> None:
-        """Update the flow analysis: add facts about the request, such as "relayed", and drop
-        `removed`.
-        """
+        """Update the flow analysis: add facts about the request, such as "relayed", and drop `removed`."""
         self.current_function.added_request_facts.update(added)
         self.flow_state = self.flow_state.with_facts(added, removed)
 
@@ -386,8 +378,7 @@ class TranslationScope:
         )
 
     def emit_expression_as_statement(self, expression: PythonExpression) -> None:
-        """Emit an expression as a statement of the generated policy, because only its side effects
-        are needed.
+        """Emit an expression as a statement of the generated policy, because only its side effects are needed.
 
         Nothing is emitted if the expression has no side effects.
         """

@@ -75,9 +75,7 @@ _AVP_USAGE_WRITTEN_REPEATEDLY = "repeated"
 
 
 def translate_variable_index(scope: TranslationScope, index_text: str) -> str:
-    """Translate the index of a script variable, which is a number or another variable, into
-    Python.
-    """
+    """Translate the index of a script variable, which is a number or another variable, into Python."""
     if re.fullmatch(r"-?\d+", index_text):
         return str(int(index_text))
     if index_text.startswith("$"):
@@ -117,9 +115,7 @@ def find_modparam_that_refers_to(scope: TranslationScope, variable: ParsedVariab
 
 
 def _known_types(scope: TranslationScope, name: str) -> set[str]:
-    """Return the types of the values assigned to a script variable, as far as they are known
-    yet.
-    """
+    """Return the types of the values assigned to a script variable, as far as they are known yet."""
     previous = scope.previous_pass_variable_usage.get(name)
     return scope.get_variable_usage(name).value_types | (previous.value_types if previous else set())
 
@@ -224,9 +220,7 @@ def _may_be_set_outside_converted_code(scope: TranslationScope, variable: Parsed
 
 
 def avps_local_to_reply_route(scope: TranslationScope) -> list[str]:
-    """Return the keys in `request.values` of the AVPs that the old server keeps only while it
-    handles one response.
-    """
+    """Return the keys in `request.values` of the AVPs that the old server keeps only while it handles one response."""
     return sorted(
         name
         for (kind, _), name in scope.python_name_by_script_name.items()

@@ -18,9 +18,7 @@ from converter.script.grammar import (
 
 
 class CaseLabelComparison(BinaryOperation):
-    """Syntax node that compares a `switch` value with a case label, as the label's type
-    requires.
-    """
+    """Syntax node that compares a `switch` value with a case label, as the label's type requires."""
 
 
 def may_change_between_evaluations(value: Expression) -> bool:

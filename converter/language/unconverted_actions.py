@@ -62,9 +62,7 @@ def translator_names_for_expression(expression: Expression) -> set[str]:
 
 
 def _tested_methods(test: Expression) -> set[str] | None:
-    """Return the SIP methods for which a condition can be true; None if it can be true for any
-    method.
-    """
+    """Return the SIP methods for which a condition can be true; None if it can be true for any method."""
     if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
         left, right = _tested_methods(test.left), _tested_methods(test.right)
         return left | right if left and right else left or right
@@ -144,9 +142,7 @@ def find_unconverted_actions(
 
 
 def severity_of_unconverted_route(block: RouteBlock, routes: RouteBlocksByTypeAndName) -> str:
-    """Return the report severity for a route block that is not converted, such as an event
-    route.
-    """
+    """Return the report severity for a route block that is not converted, such as an event route."""
     statements = [*walk_statements(block.body, routes)]
     names = {call.name for node in statements for call in called_functions(node)}
     tests = " ".join(format_expression(node.test) for node in statements if hasattr(node, "test"))

@@ -1,5 +1,4 @@
-"""Translates each read of a pseudo-variable in an OpenSIPS or Kamailio script into a Python
-expression.
+"""Translates each read of a pseudo-variable in an OpenSIPS or Kamailio script into a Python expression.
 
 Routing variables, such as `$ru` and `$du`, use the handlers in
 `scope.variable_read_translators`.
@@ -229,9 +228,7 @@ def _translate_without_transformations(
 
 
 def _translate_sip_header_read(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
-    """Return the Python expression for a read of a SIP header: `$hdr(name)`, `$(hdr(name)[index])`
-    or `$hdrc(name)`.
-    """
+    """Return the Python expression for a read of a SIP header: `$hdr(name)`, `$(hdr(name)[index])` or `$hdrc(name)`."""
     name = translate_interpolated_string(scope, variable.argument)
     headers = f"{python_expression_for_received_message(scope)}.headers"
     if not re.fullmatch(r"[\w.!%+~-]+", str_literal_value(name) or "variable") or not variable.argument:
@@ -250,9 +247,7 @@ def _translate_sip_header_read(scope: TranslationScope, variable: ParsedVariable
 
 
 def _translate_formatted_time(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
-    """Return the Python expression for the formatted current time: Kamailio's `$timef(%H)` or
-    OpenSIPS' `$time(%H)`.
-    """
+    """Return the Python expression for the formatted current time: Kamailio's `$timef(%H)` or OpenSIPS' `$time(%H)`."""
     code = PythonExpression(f"time.strftime({quote_python_string(variable.argument)})", STR_TYPE)
     return code if "%" in variable.argument else None
 
@@ -287,9 +282,7 @@ def _translate_dialog_variable(scope: TranslationScope, variable: ParsedVariable
 
 
 def _translate_sql_result(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
-    """Return the Python expression for a read of an SQL result: `$dbr(name=>rows)` or
-    `$dbr(name=>[row,column])`.
-    """
+    """Return the Python expression for a read of an SQL result: `$dbr(name=>rows)` or `$dbr(name=>[row,column])`."""
     name, _, selector = variable.argument.replace(" ", "").partition("=>")
     result = f"request.values.get({sql_result_key(name)})"
     if selector == "rows":

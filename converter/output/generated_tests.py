@@ -118,9 +118,7 @@ def generate_policy_tests(directory: Path, domain: str, policy: str) -> str:
 
 
 def _explain_failure(log: list[str], lines: list[str]) -> str:
-    """Return the reason why a sample request failed with a server error, or "" if it did not
-    fail.
-    """
+    """Return the reason why a sample request failed with a server error, or "" if it did not fail."""
     if match := re.search(r"NotImplementedError\(?[\"': ]*([\w./-]+:\d+)", " ".join(log)):
         return f"{match[1]} is not converted: see convert.txt"
     if any(line.split()[1] == "500" for line in lines):

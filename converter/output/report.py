@@ -47,8 +47,7 @@ class ReportCollector:
     def record_verdict(
         self, first_line: int, last_line: int, verdict: str, text: str, severity: str = SEVERITY_ROUTING
     ) -> None:
-        """Record for the report how the script lines with indexes `first_line` to `last_line` were
-        converted.
+        """Record for the report how the script lines with indexes `first_line` to `last_line` were converted.
 
         `text` explains the verdict, and `severity` is its severity.
         """

@@ -150,9 +150,7 @@ def _end_of_variable(text: str, offset: int) -> int:
 
 
 def _offset_after_closing_bracket(text: str, open_offset: int) -> int:
-    """Return the offset after the bracket that closes the one at `open_offset`, or `open_offset +
-    1` if none does.
-    """
+    """Return the offset after the bracket that closes the one at `open_offset`, or `open_offset + 1` if none does."""
     opener, closer, depth = text[open_offset], _CLOSING_BRACKETS[text[open_offset]], 0
     for i in range(open_offset, min(len(text), open_offset + 2_000)):
         if text[i] == opener:

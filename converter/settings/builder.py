@@ -205,9 +205,7 @@ class SettingsBuilder:
                 self._carried_over.append((self.current_script_setting, target[1], target[2]))
 
     def report_settings_missing_from_output(self) -> None:
-        """Correct the verdict of each line that was carried over to a setting which the finished
-        sipherd.toml lacks.
-        """
+        """Correct the verdict of each line that was carried over to a setting which the finished sipherd.toml lacks."""
         self._reason_against_review = ""
         for line, section, key in self._carried_over:
             if self.get_setting(section, key) in (None, []):
@@ -215,9 +213,7 @@ class SettingsBuilder:
                 self.report_setting_has_no_effect(f"it gives no value for [{section}] {key}")
 
     def report_overridden_setting(self, section: str, key: str, reason: str) -> None:
-        """Correct the verdict of each line that was carried over to a setting which has since got
-        another value.
-        """
+        """Correct the verdict of each line that was carried over to a setting which has since got another value."""
         for line, *setting in self._carried_over:
             if setting == [section, key]:
                 self.current_script_setting = line

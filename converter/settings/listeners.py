@@ -222,9 +222,7 @@ def convert_alias(builder: SettingsBuilder, name: str, value: str) -> None:
 
 
 def check_advertised_address(builder: SettingsBuilder, name: str, value: str) -> None:
-    """Report an invalid `advertised_address` or `advertised_port`; see
-    `apply_listener_defaults`.
-    """
+    """Report an invalid `advertised_address` or `advertised_port`; see `apply_listener_defaults`."""
     if name == "advertised_port":
         check_port(builder, name, value)
     elif not is_unicast_ip(value):

@@ -348,9 +348,7 @@ class OpenSipsDeployment(Deployment):
         return [OpenSips(self.directory, self.executable)]
 
     def wait_until_ready(self) -> None:
-        """Run a warm-up load, because first use of each shared memory page costs OpenSIPS CPU
-        time.
-        """
+        """Run a warm-up load, because first use of each shared memory page costs OpenSIPS CPU time."""
         run_load_generator(self.nodes[0], "call", "-w", 64, "-u", 1_000, "-d", 15, strict=False)
 
 

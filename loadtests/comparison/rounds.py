@@ -57,9 +57,7 @@ class CpuCostMeter:
         self.load_results.append(run)
 
     def add_cleanup_cpu_time(self) -> None:
-        """Wait until the server is idle, record the CPU time used outside its load rounds, and stop
-        it.
-        """
+        """Wait until the server is idle, record the CPU time used outside its load rounds, and stop it."""
         deployment = self.deployment
         if not deployment.benchmark_case.uses_tcp_or_tls:
             time.sleep(max(0.0, self._last_round_ended_at + deployment.state_cleanup_wait_s - time.monotonic()))
@@ -90,9 +88,7 @@ class CpuCostMeter:
 
     @property
     def cpu_us_per_operation(self) -> list[float]:
-        """The CPU microseconds per operation in each load round, including the server's cleanup
-        after the load.
-        """
+        """The CPU microseconds per operation in each load round, including the server's cleanup after the load."""
         return [run["server_cpu_us"] + self.cleanup_cpu_us_per_operation for run in self.load_results[1:]]
 
     def summarize(self) -> dict[str, Any]:

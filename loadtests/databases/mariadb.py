@@ -98,14 +98,10 @@ class MariaDb(SqlServer):
         self.execute_sql(f"CREATE DATABASE IF NOT EXISTS `{database}` CHARACTER SET utf8mb4")
 
     def make_tcp_proxy(self) -> DatabaseProxy:
-        """Return a TCP proxy for the database server, with which a test can simulate a network
-        outage.
-        """
+        """Return a TCP proxy for the database server, with which a test can simulate a network outage."""
         return DatabaseProxy(self.port)
 
     def stop(self) -> None:
-        """Stop the TCP proxy in front of the database server, if any, and kill the server, whatever
-        its state.
-        """
+        """Stop the TCP proxy in front of the database server, if any, and kill the server, whatever its state."""
         self.tcp_proxy_exit_stack.close()
         super().stop()

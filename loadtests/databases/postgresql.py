@@ -145,7 +145,5 @@ class PostgreSql(SqlServer):
         self.start()
 
     def make_tcp_proxy(self) -> RawTcpProxy:
-        """Return a TCP proxy for the database server, with which a test can simulate a network
-        outage.
-        """
+        """Return a TCP proxy for the database server, with which a test can simulate a network outage."""
         return RawTcpProxy(self.port)

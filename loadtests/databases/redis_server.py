@@ -93,15 +93,11 @@ class RedisServer(DatabaseServerProcess):
         return cseq_by_user
 
     def make_tcp_proxy(self) -> RawTcpProxy:
-        """Return a TCP proxy for the Redis server, with which a test can simulate a network
-        outage.
-        """
+        """Return a TCP proxy for the Redis server, with which a test can simulate a network outage."""
         return RawTcpProxy(self.port)
 
     def iter_stored_bindings(self) -> Iterator[tuple[str, Binding]]:
-        """Yield each (user, binding) pair in Redis, including bindings that are marked as
-        removed.
-        """
+        """Yield each (user, binding) pair in Redis, including bindings that are marked as removed."""
         with self.open_admin_client() as client:
             for key in client.scan_iter(LOCATION_KEY_PREFIX + b"*"):
                 record = decode_location_document(client.get(key) or b"")

@@ -111,9 +111,7 @@ class SimulatedHost:
         self.network.run_ip_command(PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", state)
 
     def set_isolated_from_peers(self, is_isolated: bool) -> None:
-        """Cut this host off from the other cluster nodes, or reconnect it. The phones can reach it
-        in both cases.
-        """
+        """Cut this host off from the other cluster nodes, or reconnect it. The phones can reach it in both cases."""
         state = "on" if is_isolated else "off"
         bridge = ["bridge", "link", "set", "dev", f"node{self.node_number}", "isolated", state]
         subprocess.run(self.network.command_in_namespace(PHONES_NAMESPACE, bridge), check=True)

@@ -29,9 +29,7 @@ def _is_free(port: int) -> bool:
 
 
 def find_free_port(consecutive_count: int = 1) -> int:
-    """Return the first of `consecutive_count` consecutive free ports that were not allocated
-    recently.
-    """
+    """Return the first of `consecutive_count` consecutive free ports that were not allocated recently."""
     while True:
         for _ in itertools.repeat(None, 5_000):
             port = random.randrange(FIRST_PORT, LAST_PORT - consecutive_count + 2)

@@ -108,9 +108,7 @@ def issue_ca_certificate(name: str, issuer: CertificateWithKey | None = None, **
 def issue_signer_certificate(
     service_provider_code: str, issuer: CertificateWithKey, **options: Any
 ) -> CertificateWithKey:
-    """Issue a certificate for signing SHAKEN PASSporTs. `options` are passed to
-    `issue_certificate`.
-    """
+    """Issue a certificate for signing SHAKEN PASSporTs. `options` are passed to `issue_certificate`."""
     policies = x509.CertificatePolicies([x509.PolicyInformation(_SHAKEN_POLICY_OID, None)])
     extensions = (x509.BasicConstraints(False, None), build_key_usage(False), policies)
     return issue_certificate(
@@ -177,9 +175,7 @@ class CertificateRepository(ThreadingHTTPServer):
         return f"http://127.0.0.1:{self.server_port}{path}"
 
     def handle_error(self, *_: object) -> None:
-        """Suppress the traceback for a failed request, because clients may close the connection
-        early.
-        """
+        """Suppress the traceback for a failed request, because clients may close the connection early."""
 
     def __enter__(self) -> Self:
         self._thread.start()

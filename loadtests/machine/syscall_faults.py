@@ -1,5 +1,4 @@
-"""System call fault injection: makes the nth invocation of a chosen system call fail in selected
-processes.
+"""System call fault injection: makes the nth invocation of a chosen system call fail in selected processes.
 
 `failing_calls.c` is preloaded into a process tree and wraps the C library. It reads which call is
 to fail from a control file that all the processes map, so a change takes effect everywhere at once.
@@ -108,9 +107,7 @@ class SyscallFaultInjector:
 
     @property
     def syscall_counts(self) -> dict[str, int]:
-        """The number of system calls of each kind that the targeted processes made since
-        `inject`.
-        """
+        """The number of system calls of each kind that the targeted processes made since `inject`."""
         counts = _SYSCALL_COUNTS_STRUCT.unpack_from(
             self._control_mmap, _PID_RANGE_STRUCT.size + _SYSCALL_FAULT_STRUCT.size
         )
@@ -123,9 +120,7 @@ class SyscallFaultInjector:
 
 
 def write_target_pids(path: str, pid_range: PidRange) -> None:
-    """Write into the fault injection control file the range of PIDs whose system calls are made to
-    fail.
-    """
+    """Write into the fault injection control file the range of PIDs whose system calls are made to fail."""
     file = os.open(path, os.O_RDWR)
     try:
         os.pwrite(file, _PID_RANGE_STRUCT.pack(*pid_range), 0)

@@ -51,9 +51,7 @@ def write_policy_and_build_settings(directory: Path) -> str:
 
 
 class ProvisioningEndToEndTest:
-    """Writes through the provisioning API of the first node and checks the effect on all nodes with
-    SIP requests.
-    """
+    """Writes through the provisioning API of the first node and checks the effect on all nodes with SIP requests."""
 
     def __init__(self, api: ApiClient, nodes: Sequence[Address]) -> None:
         self.api, self.nodes = api, nodes

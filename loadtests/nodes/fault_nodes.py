@@ -68,9 +68,7 @@ class FaultInjectionNode(Sipherd):
         self.shift_clock(0)
 
     def configure(self, key_pair_by_node: dict[int, tuple[str, str]], capacity: int, extra_settings: str) -> None:
-        """Write the configuration; `key_pair_by_node` maps each node to its public and secret
-        key.
-        """
+        """Write the configuration; `key_pair_by_node` maps each node to its public and secret key."""
         key_file = self.directory / "cluster.key"
         key_file.write_text(key_pair_by_node[self.node_number][1])
         key_file.chmod(0o600)
@@ -170,9 +168,7 @@ def make_nodes(
 
 
 def are_nodes_in_sync(nodes: list[FaultInjectionNode]) -> bool:
-    """Return True if all nodes report that they are synced and have the same checksum over their
-    replicated data.
-    """
+    """Return True if all nodes report that they are synced and have the same checksum over their replicated data."""
     statuses = [node.cluster_status() for node in nodes]
     return all(item.get("synced") for item in statuses) and len({s["digest"] for s in statuses}) == 1
 

@@ -216,9 +216,7 @@ class SyscallFaultTestBench:
         return server
 
     def killed_server_runtime_dir(self) -> Path:
-        """Return a copy of the runtime directory that a server left behind when it was killed with
-        users registered.
-        """
+        """Return a copy of the runtime directory that a server left behind when it was killed with users registered."""
         if self._killed_server_runtime_dir is None:
             server = self.ensure_running(uses_database=False)
             server.kill_supervisor()

@@ -43,9 +43,7 @@ class InstalledSipherdVersions:
         return root
 
     def install_from(self, version: str, directory: Path) -> None:
-        """Add the compiled sipherd tree in `directory` as `version`, and make it the current
-        version.
-        """
+        """Add the compiled sipherd tree in `directory` as `version`, and make it the current version."""
         (self.directory / version).symlink_to(directory.resolve())
         self._select_version(version)
 

@@ -187,9 +187,7 @@ class NodeBenchmark(WorkerBenchmark):
         ).replace(self.caller_hostport, self.callee_hostport)
 
     def send_invites(self, batch_number: int) -> list[str]:
-        """Send a batch of INVITEs, respond to digest challenges, and return what the callee
-        receives.
-        """
+        """Send a batch of INVITEs, respond to digest challenges, and return what the callee receives."""
         invites = [self._build_invite(f"{batch_number}.{i}", 1) for i in range(self.batch_size)]
         challenges, received = self.exchange_datagrams(invites, self.phone_socket)
         if self.kind.server_config_name != "provider":
@@ -260,9 +258,7 @@ class NodeBenchmark(WorkerBenchmark):
         return bool(messages)
 
     def _respond_to_rtpengine(self) -> bool:
-        """Act as rtpengine and respond "ok" to the worker's pending commands; return True if there
-        were any.
-        """
+        """Act as rtpengine and respond "ok" to the worker's pending commands; return True if there were any."""
         has_responded = False
         while select.select([self.relay], [], [], 0)[0]:
             datagram, sender = self.relay.recvfrom(65_535)
@@ -274,9 +270,7 @@ class NodeBenchmark(WorkerBenchmark):
         return has_responded
 
     def advance_clocks(self, seconds: float) -> None:
-        """Advance the simulated clocks by `seconds`. If that is more than one second, also run the
-        worker's timers.
-        """
+        """Advance the simulated clocks by `seconds`. If that is more than one second, also run the worker's timers."""
         super().advance_clocks(seconds)
         process.time = event_loop.time  # type: ignore[attr-defined]
 

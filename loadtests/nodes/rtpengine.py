@@ -68,9 +68,7 @@ class Rtpengine:
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
 
     def ng_command(self, command: str, timeout: float = 5.0, **options: Any) -> dict[bytes, Any] | None:
-        """Send a command in rtpengine's ng control protocol. Return the response, or None if none
-        arrives.
-        """
+        """Send a command in rtpengine's ng control protocol. Return the response, or None if none arrives."""
         cookie = f"test{os.getpid()}-{next(_ng_cookie_counter)}".encode()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             sock.settimeout(timeout)

@@ -207,9 +207,7 @@ def run_batches(benchmark: TcpTlsBenchmark, mode: str, batch_count: int) -> None
 
 
 def _count_instructions(operation: str, batch_size: int, batch_count: int) -> None:
-    """Set up and run one benchmark operation, such as a TCP call, while Valgrind counts its
-    instructions.
-    """
+    """Set up and run one benchmark operation, such as a TCP call, while Valgrind counts its instructions."""
     gc.disable()  # as in every worker
     allocator.install_object_allocator()
     transport, _, mode = operation.partition("-")

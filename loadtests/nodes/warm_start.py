@@ -41,8 +41,7 @@ START_TIMEOUT_S = 90.0  # a program may have to be compiled first
 
 
 def main() -> None:
-    """Run the fork server: preload sipherd's modules, then serve one JSON request per line of
-    stdin.
+    """Run the fork server: preload sipherd's modules, then serve one JSON request per line of stdin.
 
     Each response is one number: the PID of a program that was started, the exit status of one that
     was waited for, or 0 after loading a module.
@@ -231,9 +230,7 @@ class PreloadedServer:
 
     @property
     def runtime_dir(self) -> Path:
-        """The directory in which the server keeps its shared memory tables and its control
-        socket.
-        """
+        """The directory in which the server keeps its shared memory tables and its control socket."""
         return self.directory / "var"
 
     @property

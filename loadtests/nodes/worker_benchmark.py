@@ -246,9 +246,7 @@ class WorkerBenchmark:
     def send_registers_in_vendor_format(
         self, vendor: str, cseq: int, authorization: Callable[[int], str] = lambda i: ""
     ) -> list[str]:
-        """Send a batch of REGISTERs from behind NAT in one vendor's format; return the
-        responses.
-        """
+        """Send a batch of REGISTERs from behind NAT in one vendor's format; return the responses."""
         requests = []
         for i in range(self.batch_size):
             substitutions = {
@@ -318,9 +316,7 @@ class WorkerBenchmark:
 
 
 def _wrap_policy_with_topology_hiding(hide: Callable[[Any], None], policy: Policy) -> Policy:
-    """Return a policy that enables topology hiding on each initial INVITE by calling `hide`, and
-    then runs `policy`.
-    """
+    """Return a policy that enables topology hiding on each initial INVITE by calling `hide`, and then runs `policy`."""
 
     async def on_request(request: Any) -> None:
         if request.method == "INVITE" and not request.in_dialog:

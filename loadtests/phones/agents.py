@@ -35,9 +35,7 @@ _unique_id_counter = itertools.count(1)
 
 @dataclass
 class TrafficCounters:
-    """The counts of the simulated phones' registrations, calls and retransmissions in a test run,
-    and the failures.
-    """
+    """The counts of the simulated phones' registrations, calls and retransmissions in a test run, and the failures."""
 
     registration_count: int = 0
     unregistration_count: int = 0
@@ -315,9 +313,7 @@ class OutgoingCall:
         return self.transaction.retransmissions + self.other_requests_retransmit_count > 0
 
     async def place_call(self) -> None:
-        """Send the INVITE, then complete or cancel the call as its scenario (`scenario_name`)
-        prescribes.
-        """
+        """Send the INVITE, then complete or cancel the call as its scenario (`scenario_name`) prescribes."""
         self.transaction.send()
         if self.scenario_name == "cancel" and not await self.cancel():
             return

@@ -182,9 +182,7 @@ class SipMessageFuzzer:
         ]
 
     def mutate(self, message: bytes, message_to_splice_in: bytes) -> bytes:
-        """Apply one to four mutations to a message, sometimes after splicing in
-        `message_to_splice_in`.
-        """
+        """Apply one to four mutations to a message, sometimes after splicing in `message_to_splice_in`."""
         rng = self.rng
         mutated: bytes | bytearray = message
         if rng.random() < 0.08:

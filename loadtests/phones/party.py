@@ -141,9 +141,7 @@ class SharedStreamTransport(SharedUdpTransport):
 
 
 def _addressed_user(message: ReceivedSipMessage) -> str:
-    """Return the name of the simulated user to whom a received request or response must be
-    delivered.
-    """
+    """Return the name of the simulated user to whom a received request or response must be delivered."""
     if message.status:
         return message.branch.partition("~")[2]
     return message.uri.removeprefix("sip:").partition("@")[0]
@@ -280,8 +278,7 @@ class AutoReplyUserAgent:
             return find_messages()
 
     def send_request(self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = "") -> str:
-        """Send a request with retransmissions and return its text, to pass to
-        `wait_for_final_response`.
+        """Send a request with retransmissions and return its text, to pass to `wait_for_final_response`.
 
         The request is sent within `dialog` if that is given, and otherwise to `uri`. `extra` holds
         additional header lines, each ending in CRLF.

@@ -118,9 +118,7 @@ class Phone:
             pass
 
     def expect_nothing(self, seconds: float = 0.3, skip: tuple[int, ...] = ()) -> None:
-        """Assert that nothing arrives for `seconds`, except responses whose status code is in
-        `skip`.
-        """
+        """Assert that nothing arrives for `seconds`, except responses whose status code is in `skip`."""
         deadline = time.monotonic() + seconds
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
             assert ReceivedSipMessage(data).status in skip, f"{self.user} expected nothing, got:\n{data!r}"
@@ -211,9 +209,8 @@ class Phone:
 # --- whole calls ---
 
 
-EstablishedCallMessages = tuple[
-    str, ReceivedSipMessage, ReceivedSipMessage
-]  # INVITE as sent, INVITE as received, and the 200
+# INVITE as sent, INVITE as received, and the 200
+EstablishedCallMessages = tuple[str, ReceivedSipMessage, ReceivedSipMessage]
 
 
 def make_two_calls(caller: Phone, callee: Phone) -> None:

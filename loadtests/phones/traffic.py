@@ -25,9 +25,7 @@ _CALL_STATE_RETENTION_S = 2 * TRANSACTION_TIMEOUT_S
 
 @dataclass(frozen=True)
 class TrafficProfile:
-    """The settings of the background traffic: the number of phones and the rates of calls and
-    registrations.
-    """
+    """The settings of the background traffic: the number of phones and the rates of calls and registrations."""
 
     phone_count: int = 300
     calls_per_second: float = 20.0

@@ -346,9 +346,7 @@ class Dialog:
 
     @classmethod
     def for_callee(cls, invite: ReceivedSipMessage, tag: str) -> Dialog:
-        """Create the callee's dialog from the received INVITE and the callee's To tag (RFC 3261
-        §12.1.1).
-        """
+        """Create the callee's dialog from the received INVITE and the callee's To tag (RFC 3261 §12.1.1)."""
         local_header, routes = f"{invite.get('to')};tag={tag}", _format_route_headers(invite.route)
         return cls(invite.get("call-id"), local_header, invite.get("from"), invite.contact_uri, routes)
 

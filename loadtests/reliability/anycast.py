@@ -179,9 +179,7 @@ class _AnycastRun:
         self.calls: list[FailoverCall] = []
 
     async def run_calls_with_slow_node(self) -> None:
-        """Make the test calls while the last node is slowed down by repeatedly suspending its
-        processes.
-        """
+        """Make the test calls while the last node is slowed down by repeatedly suspending its processes."""
         async with freeze_node_intermittently(self.nodes[-1]):
             await self.run_calls()
 

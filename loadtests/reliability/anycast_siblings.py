@@ -483,9 +483,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
 
 
 def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[str], list[object]]:
-    """Run all call scenarios repeatedly. Return the failures, and the CDRs that differ from the
-    expected ones.
-    """
+    """Run all call scenarios repeatedly. Return the failures, and the CDRs that differ from the expected ones."""
     calls: dict[str, tuple[str, int]] = {}
     rounds = []
     for number in range(args.rounds):

@@ -51,9 +51,7 @@ class _BlfStaleTimeTracker(blf.BlfTracker):
         self.record_latency_if_all_notified(phone)
 
     def longest_stale_time_s(self, first_sample_index: int) -> float:
-        """Return the longest stale time from sample `first_sample_index` on, including ongoing
-        ones.
-        """
+        """Return the longest stale time from sample `first_sample_index` on, including ongoing ones."""
         now = time.monotonic()
         ongoing_s = [now - since for _, since in self.phones_with_stale_blf.values()]
         return max([ms / 1_000 for ms in self.latencies_ms[first_sample_index:]] + ongoing_s, default=0.0)

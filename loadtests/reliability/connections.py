@@ -125,9 +125,7 @@ class _TlsPhone:
 
 
 async def _connect_and_register(phones: list[_TlsPhone]) -> None:
-    """Connect and register all phones, with a limited number of TLS handshakes in progress at
-    once.
-    """
+    """Connect and register all phones, with a limited number of TLS handshakes in progress at once."""
     context, semaphore = insecure_tls_context(), asyncio.Semaphore(_CONCURRENT_HANDSHAKES)
 
     async def connect_one(phone: _TlsPhone) -> None:
@@ -139,9 +137,7 @@ async def _connect_and_register(phones: list[_TlsPhone]) -> None:
 
 
 def _stream_process_memory_bytes(server: Sipherd) -> int:
-    """Return the memory (PSS) in bytes of the server processes that handle TCP and TLS
-    connections.
-    """
+    """Return the memory (PSS) in bytes of the server processes that handle TCP and TLS connections."""
     return sum(map(processes.pss_bytes, processes.child_pids_by_role(server.pid)["streams"]))
 
 

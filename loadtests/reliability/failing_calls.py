@@ -1,5 +1,4 @@
-"""Makes each invocation of each system call fail once, during the server's startup, operation and
-shutdown.
+"""Makes each invocation of each system call fail once, during the server's startup, operation and shutdown.
 
     python -m loadtests.reliability.failing_calls [--upto 200] [--beyond 30] [--sample N]
         [--seed N] [WORD …]
@@ -93,8 +92,7 @@ def _storage_process_pid_range(bench: SyscallFaultTestBench) -> PidRange:
 
 @dataclass(frozen=True)
 class SyscallFaultScenario:
-    """A test scenario that performs an action on a running server while one system call is made to
-    fail.
+    """A test scenario that performs an action on a running server while one system call is made to fail.
 
     The fault applies only to the processes whose PIDs are in the range that
     `target_pid_range_getter` returns.
@@ -420,8 +418,7 @@ class _FaultInjectionRun:
     def inject_random_faults(
         self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
-        """Run `args.sample` scenarios, each with one randomly chosen system call invocation
-        failing.
+        """Run `args.sample` scenarios, each with one randomly chosen system call invocation failing.
 
         `call_counts` gives the number of invocations for each pair of scenario and system call.
         Every pair is equally likely.

@@ -146,9 +146,7 @@ class FailoverNode(Sipherd):
         return states == {"Ok"} and all(node["link_state"] == "Up" for node in nodes)
 
     def is_active(self) -> bool:
-        """Return True if this node considers itself the holder of the virtual IP (its sharing tag
-        is active).
-        """
+        """Return True if this node considers itself the holder of the virtual IP (its sharing tag is active)."""
         tags = self.ctl("clusterer_list_shtags")
         return any(tag["Tag"].startswith("vip") and tag["State"] == "active" for tag in tags)
 
@@ -176,9 +174,7 @@ class FailoverNode(Sipherd):
 
 
 class _FailoverRun:
-    """One run of the failover test: its two nodes, and the calls that are in progress when the
-    virtual IP moves.
-    """
+    """One run of the failover test: its two nodes, and the calls that are in progress when the virtual IP moves."""
 
     def __init__(self, network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace) -> None:
         self.network, self.nodes, self.args = network, nodes, args
@@ -256,9 +252,7 @@ class _FailoverRun:
         return {node.node_number: node.dialog_counts() for node in nodes}
 
     def _end_calls_by_command(self) -> None:
-        """Run `dlg_end_dlg` on the second node for each call whose test scenario is to be ended by
-        an operator.
-        """
+        """Run `dlg_end_dlg` on the second node for each call whose test scenario is to be ended by an operator."""
         for call in self.calls:
             if call.scenario_name == "operator":
                 self.nodes[1].ctl("dlg_end_dlg", dialog_id=call.call_id)

@@ -108,9 +108,7 @@ class PhoneWithRegisterLog(Registrant):
 
 
 class _RegistrationLoad:
-    """The simulated phones that keep registering during a cluster fault scenario, and the counts of
-    their results.
-    """
+    """The simulated phones that keep registering during a cluster fault scenario, and the counts of their results."""
 
     def __init__(self, node_addresses: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
         self.node_addresses, self.phones_use_any_node = node_addresses, roaming

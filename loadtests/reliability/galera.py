@@ -180,9 +180,7 @@ class GaleraCluster:
         return sum(int(node.wsrep_status(name) or 0) for node in self.nodes for name in names)
 
     def wait_synced(self) -> None:
-        """Wait until all running Galera nodes have applied the writes received from the other
-        nodes.
-        """
+        """Wait until all running Galera nodes have applied the writes received from the other nodes."""
         deadline = time.monotonic() + _SYNC_TIMEOUT_S
         for node in self.nodes:
             while node.wsrep_status("local_recv_queue") not in {"0", ""}:
@@ -288,9 +286,7 @@ class _ConcurrentlyRegisteringPhones:
 
 @contextmanager
 def running_sipherd_pair(directory: Path, url: str, mode: str) -> Iterator[list[StorageNode]]:
-    """Run two sipherd servers on the database at `url`, in the storage mode `mode`, and yield
-    them.
-    """
+    """Run two sipherd servers on the database at `url`, in the storage mode `mode`, and yield them."""
     nodes = []
     try:
         for name in ("one", "two"):

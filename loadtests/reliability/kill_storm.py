@@ -79,9 +79,8 @@ class ProcessKiller:
             role: len(pids) for role, pids in processes.child_pids_by_role(server.pid).items()
         }
         self.restart_times_ms_by_role: dict[str, list[float]] = defaultdict(list)  # milliseconds
-        self.kill_to_heartbeat_ms_by_role: dict[str, list[float]] = defaultdict(
-            list
-        )  # milliseconds to the first heartbeat
+        # milliseconds to the first heartbeat
+        self.kill_to_heartbeat_ms_by_role: dict[str, list[float]] = defaultdict(list)
         self.unrestarted_process_count = 0
         self.kill_count = 0
         self.poll_interval_s = POLL_INTERVAL_S
@@ -187,9 +186,7 @@ enabled = {lookups}
 
 
 class _KillStormRun:
-    """One run of the test that kills random server processes under traffic, with its
-    measurements.
-    """
+    """One run of the test that kills random server processes under traffic, with its measurements."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args

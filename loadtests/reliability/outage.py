@@ -158,15 +158,11 @@ class DatabaseOutageTest:
         return row
 
     def wait_for_queued_writes(self) -> bool:
-        """Wait until the server has written its queued changes to the database; return False on
-        timeout.
-        """
+        """Wait until the server has written its queued changes to the database; return False on timeout."""
         return wait_until(self.is_primary_database_up_to_date, _BACKLOG_DRAIN_TIMEOUT_S, 0.2)
 
     def is_primary_database_up_to_date(self) -> bool:
-        """Return True if the server is using its first configured database and has no changes left
-        to write to it.
-        """
+        """Return True if the server is using its first configured database and has no changes left to write to it."""
         row = self._primary_database_status()
         return bool(row["in_use"] and row["current"])
 
@@ -228,9 +224,7 @@ def _fill_database_disk(database: MariaDb) -> None:
 
 
 def _free_database_disk(database: MariaDb) -> None:
-    """Undo `_fill_database_disk`: free the disk space, and delete the dummy rows that filled the
-    tables.
-    """
+    """Undo `_fill_database_disk`: free the disk space, and delete the dummy rows that filled the tables."""
     release_filled_disk_space(database.directory)
     database.execute_sql("DELETE FROM dialog WHERE state = 9", "sipherd")
     database.execute_sql("DELETE FROM location WHERE contact = 'x'", "sipherd")

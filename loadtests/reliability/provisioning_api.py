@@ -71,9 +71,7 @@ class OpenApiGeneratedClient(ApiClient):
 
 
 def run_python_env_tool(directory: Path, tool: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the command-line program `tool` that is installed next to the current Python
-    interpreter.
-    """
+    """Run the command-line program `tool` that is installed next to the current Python interpreter."""
     command = [str(Path(sys.executable).with_name(tool)), *arguments]
     environment = os.environ | {"no_proxy": "*", "NO_PROXY": "*"}
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)

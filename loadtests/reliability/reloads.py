@@ -71,9 +71,7 @@ _RESOURCE_SAMPLE_COUNT = 100
 
 
 class _ReloadTestRun:
-    """One run of the reload test: a server under traffic, its configuration reloads and the
-    measurements.
-    """
+    """One run of the reload test: a server under traffic, its configuration reloads and the measurements."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace, rate: float) -> None:
         self.server, self.args = server, args

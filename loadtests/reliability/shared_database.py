@@ -128,9 +128,7 @@ class SharedDatabaseDeployment:
         return process.pid if process is not None and process.poll() is None else 0
 
     def inject_or_undo_random_fault(self, rng: random.Random) -> None:
-        """Cause or undo one randomly chosen failure of a database link, the database or a
-        server.
-        """
+        """Cause or undo one randomly chosen failure of a database link, the database or a server."""
         index = rng.randrange(2)
         node = self.nodes[index]
         event = rng.choice(("cut", "mend", "storage", "server", "database"))
@@ -153,9 +151,7 @@ class SharedDatabaseDeployment:
             proxy.is_link_down = is_cut
 
     def undo_all_faults(self) -> None:
-        """Undo all injected faults, and wait until both servers have written their pending changes
-        to the database.
-        """
+        """Undo all injected faults, and wait until both servers have written their pending changes to the database."""
         self.database.resume_or_restart()
         for index in range(2):
             self._set_database_link_cut(index, False)
@@ -232,9 +228,7 @@ class _RegisteringPhones:
     def _send_registers(
         self, server_by_user: dict[str, int], registers_by_user: dict[str, bool], failures: int
     ) -> set[str]:
-        """Send one REGISTER per user while injecting `failures` random faults, and return the users
-        who got no 200.
-        """
+        """Send one REGISTER per user while injecting `failures` random faults, and return the users who got no 200."""
         self.cseq += 1
         pids = [self.deployment.server_pid(index) for index in range(2)]
         for user, index in server_by_user.items():
@@ -277,9 +271,7 @@ class _RegisteringPhones:
         return None
 
     def find_database_mismatches(self) -> list[str]:
-        """Return an error message for each user whose database row does not match the last REGISTER
-        that got a 200.
-        """
+        """Return an error message for each user whose database row does not match the last REGISTER that got a 200."""
         rows, errors = self.deployment.stored_cseq_by_user(), []
         for user in self.users:
             if (user in rows) not in self.possible_registration_states[user]:

@@ -31,9 +31,7 @@ _RANDOM_SEEDS_PER_PROCESS: Final = 100
 
 
 def _simulate_random_seeds(seeds: range) -> dict[str, int]:
-    """Run the simulation for these seeds in a subprocess, print the failed checks, and return the
-    summed counts.
-    """
+    """Run the simulation for these seeds in a subprocess, print the failed checks, and return the summed counts."""
     command = [sys.executable, "-m", "tests.simulation.nodes", f"{seeds[0]}-{seeds[-1]}"]
     result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
     if result.stderr:

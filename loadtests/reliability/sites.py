@@ -83,9 +83,7 @@ class CustomerPhone(Callee):
         return True
 
     async def stay_registered(self, interval: float) -> None:
-        """Refresh the registration every `interval` seconds. If a REGISTER fails, switch to the
-        other site.
-        """
+        """Refresh the registration every `interval` seconds. If a REGISTER fails, switch to the other site."""
         while True:
             if await self.register():
                 await asyncio.sleep(interval)
@@ -226,9 +224,7 @@ class TwoSiteDeployment:
         return int(statistics["usrloc:registered_users"]) == phones
 
     def calls_per_node(self) -> list[int]:
-        """Return the number of the test customer's active calls, as counted by each node's dialog
-        profile.
-        """
+        """Return the number of the test customer's active calls, as counted by each node's dialog profile."""
         command = ("profile_get_size", "profile=customer", "value=acme")
         return [
             int(json.loads(self._run_sipherd_command(node_number, "ctl", *command))["Profile"]["count"])
@@ -276,9 +272,7 @@ class _SiteMonitor:
         self.reset_measurements()
 
     def reset_measurements(self) -> None:
-        """Discard the ping and call statistics collected so far, to start a new phase of the
-        test.
-        """
+        """Discard the ping and call statistics collected so far, to start a new phase of the test."""
         self.longest_gap_s = self.slowest_answer_s = 0.0
         self.calls = self.lost_calls = 0
         self.last_response_at = time.monotonic()

@@ -67,9 +67,7 @@ _HOUR_S = 3_600.0
 
 
 class _SoakTestRun:
-    """One run of the soak test: long-running mixed traffic, and samples of the server's resource
-    usage.
-    """
+    """One run of the soak test: long-running mixed traffic, and samples of the server's resource usage."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace, is_isolated: bool) -> None:
         self.server, self.args = server, args
@@ -112,9 +110,7 @@ class _SoakTestRun:
         print(line, file=sys.stderr, flush=True)
 
     async def _register_without_refreshing(self) -> None:
-        """Keep registering new phones that never refresh, so that their short-lived bindings
-        expire.
-        """
+        """Keep registering new phones that never refresh, so that their short-lived bindings expire."""
         traffic = self.traffic
         while not traffic.is_stopping:
             await asyncio.sleep(1 / _UNREFRESHED_BINDINGS_PER_S)

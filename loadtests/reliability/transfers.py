@@ -137,9 +137,7 @@ class _TransferTestRun:
         return (caller, caller_dialog), (bob, dialog)
 
     def _run_blind_transfer(self, scenario_number: int) -> None:
-        """Run a blind transfer of the caller to a carrier number. `scenario_number` makes the
-        usernames unique.
-        """
+        """Run a blind transfer of the caller to a carrier number. `scenario_number` makes the usernames unique."""
         caller, (bob, call) = self._establish_initial_call(scenario_number)
         party = self._create_party("carrier", f"far{scenario_number}")
         bob.refer(call, f"{party.user}@{DOMAIN}")
@@ -155,9 +153,7 @@ class _TransferTestRun:
         self._exchange_info_and_hang_up(caller, (bob, call))
 
     def _run_attended_transfer(self, scenario_number: int) -> None:
-        """Run an attended transfer of the caller to a carrier number. `scenario_number` makes the
-        usernames unique.
-        """
+        """Run an attended transfer of the caller to a carrier number. `scenario_number` makes the usernames unique."""
         caller, (bob, call) = self._establish_initial_call(scenario_number)
         party = self._create_party("carrier", f"far{scenario_number}")
         dialog = bob.call(f"sip:{party.user}@{DOMAIN}")

@@ -140,9 +140,7 @@ class _BurstCallAttempt(CallAttempt):
 async def _keep_dialling(
     phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random, deadline: float
 ) -> int:
-    """Call repeatedly from one phone until the deadline, and return the number of rejected
-    calls.
-    """
+    """Call repeatedly from one phone until the deadline, and return the number of rejected calls."""
     rejected = 0
     while time.monotonic() < deadline:
         attempt = CallAttempt(phone_socket, counters, rng)
@@ -182,9 +180,7 @@ RoundReport = dict[str, Any]
 
 
 class _TrunkLimitRun:
-    """One run of the trunk call limit test, with its two nodes, the simulated carrier and the
-    callers.
-    """
+    """One run of the trunk call limit test, with its two nodes, the simulated carrier and the callers."""
 
     def __init__(self, directory: Path, args: argparse.Namespace) -> None:
         self.directory = directory
@@ -232,8 +228,7 @@ class _TrunkLimitRun:
         await self.run_round("node 2 back", self.nodes)
 
     async def _place_calls_via_alternating_nodes(self) -> None:
-        """Make one call at a time, at each node in turn, to check that the nodes pass quota to each
-        other.
+        """Make one call at a time, at each node in turn, to check that the nodes pass quota to each other.
 
         A node's quota is its share of the gateway's limit on concurrent calls.
         """

@@ -66,8 +66,7 @@ def _exchange_requests_and_hang_up(caller: AutoReplyUserAgent, dialog: Dialog, c
 
 
 def _start_direct_call(party: _PartyFactory) -> _FinishCallCallback:
-    """Set up a call between two parties, and return a function that checks and ends it after the
-    upgrade.
+    """Set up a call between two parties, and return a function that checks and ends it after the upgrade.
 
     `party` creates the user agents. The test policy selects topology hiding or B2BUA mode by the
     username that `party` gives the callee.

@@ -40,9 +40,7 @@ def take_sample(server: Sipherd, elapsed_s: float, statistic_names: Sequence[str
 
 
 def read_statistics(server: Sipherd, *names: str) -> dict[str, int]:
-    """Return the named statistics, read directly from the control socket rather than by running
-    `sipherd ctl`.
-    """
+    """Return the named statistics, read directly from the control socket rather than by running `sipherd ctl`."""
     response = send_command(server.runtime_dir, "get_statistics", {"statistics": list(names)})
     values: dict[str, int] = response["result"]
     return values

@@ -77,9 +77,7 @@ def _run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Pat
 
 
 def _read_progress(progress_file: Path) -> list[dict[str, Any]]:
-    """Return the per-second statistics that avalanche.c has written so far, skipping an incomplete
-    line.
-    """
+    """Return the per-second statistics that avalanche.c has written so far, skipping an incomplete line."""
     lines = progress_file.read_text().splitlines() if progress_file.exists() else []
     return [json.loads(line) for line in lines if line.endswith("}")]
 

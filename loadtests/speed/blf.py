@@ -61,9 +61,7 @@ class BlfTracker:
         self.notify_count = 0
 
     def set_expected_state(self, phone: int, state: str) -> None:
-        """Record a phone's new BLF state, which all its watchers are now expected to receive in a
-        NOTIFY.
-        """
+        """Record a phone's new BLF state, which all its watchers are now expected to receive in a NOTIFY."""
         if self.watchers_per_phone:
             self.changes_before_all_notified_count += phone in self.phones_with_stale_blf
             self.phones_with_stale_blf[phone] = (state, time.monotonic())
@@ -163,9 +161,7 @@ class BlfBenchmark:
         }
 
     async def make_calls(self, should_continue: Callable[[int], bool]) -> None:
-        """Start calls at the set rate while `should_continue` returns True, then wait for them to
-        end.
-        """
+        """Start calls at the set rate while `should_continue` returns True, then wait for them to end."""
         tasks: list[asyncio.Task[None]] = []
         started_at = time.monotonic()
         while should_continue(len(tasks)):

@@ -79,9 +79,7 @@ def run_profiler(
 
 
 def _collect_lowest_cost_profiles(operations: Sequence[str], runs: int, directory: Path) -> dict[str, Path]:
-    """Profile the operations `runs` times, and return for each the profile file with the lowest
-    instruction count.
-    """
+    """Profile the operations `runs` times, and return for each the profile file with the lowest instruction count."""
     all_profiles = [run_profiler(operations, PROFILED_BATCH_COUNT, directory, 1_000 * run) for run in range(runs)]
     return {
         operation: min((run[operation] for run in all_profiles), key=instructions_per_operation)
@@ -104,9 +102,7 @@ def mangle_module_name(module: str) -> str:
 
 @functools.cache
 def compiled_modules() -> dict[str, str]:
-    """Return the names of the modules compiled with Cython, keyed by the form in which they appear
-    in C symbols.
-    """
+    """Return the names of the modules compiled with Cython, keyed by the form in which they appear in C symbols."""
     files = [path for package in SIPHERD_PACKAGES for path in (PROJECT_ROOT / package).rglob("*.so")]
     names = [str(path.relative_to(PROJECT_ROOT)).partition(".")[0].replace("/", ".") for path in files]
     return {mangle_module_name(name): name for name in names}
@@ -151,9 +147,7 @@ def _cost_by_function(profile: Path, inclusive: bool = False) -> _CostByFunction
 
 
 class _PythonCallCounter(ValgrindInstructionCounter):
-    """Counts calls of sipherd's uncompiled Python functions during the measured parts of a
-    benchmark.
-    """
+    """Counts calls of sipherd's uncompiled Python functions during the measured parts of a benchmark."""
 
     def __init__(self) -> None:
         self.call_counts: collections.Counter[str] = collections.Counter()
@@ -202,9 +196,7 @@ def _sum_costs_by_label(costs: _CostByFunction, label: Callable[[_ProfiledFuncti
 
 
 def _print_uncompiled_function_calls(operations: Sequence[str], rows: int) -> None:
-    """Print, for each benchmark operation, the most frequently called functions that are not
-    compiled with Cython.
-    """
+    """Print, for each benchmark operation, the most frequently called functions that are not compiled with Cython."""
     for operation in operations:
         with tempfile.TemporaryDirectory() as directory:
             calls = count_uncompiled_function_calls(operation, Path(directory), _OPERATIONS_PER_BATCH)

@@ -127,9 +127,7 @@ def _describe_rate_check_cost(algorithm: int) -> str:
 
 
 def _describe_flood_guard_cost() -> str:
-    """Measure and describe the flood protection's time per datagram for one source, many sources
-    and banned sources.
-    """
+    """Measure and describe the flood protection's time per datagram for one source, many sources and banned sources."""
     sources = FloodSourceTable.create(
         None, 65_536, sampling_interval_ms=2_000, max_datagrams_per_interval=2**31, seed=7
     )

@@ -31,10 +31,7 @@ def _measure_registration_memory(args: argparse.Namespace, directory: Path, *ext
     """Register the phones on a new server and return its memory before and after."""
     directory.mkdir()
     server: Server
-    if args.server == "kamailio":
-        server = Kamailio(directory)
-    else:
-        server = Sipherd(directory, capacity=args.phones)
+    server = Kamailio(directory) if args.server == "kamailio" else Sipherd(directory, capacity=args.phones)
     with server:
         # warm up, to exclude the fixed cost of serving
         run_load_generator(server, "options", "-d", 1.0, "-w", 128)

@@ -61,9 +61,7 @@ class _PhonesBehindNat:
         self.respond_to_pings_until(lambda: self.registered_count >= phones, 30)
 
     def respond_to_pings_until(self, is_done: Callable[[], bool], seconds: float) -> None:
-        """Respond to NAT keepalive pings until `is_done()` returns True or `seconds` have
-        passed.
-        """
+        """Respond to NAT keepalive pings until `is_done()` returns True or `seconds` have passed."""
         deadline = time.monotonic() + seconds
         while not is_done() and time.monotonic() < deadline:
             self._respond_to_due_pings(0.05)
@@ -107,9 +105,7 @@ def _measure_cpu_percent(server: Sipherd, phones: _PhonesBehindNat, seconds: flo
 
 
 def _pings_per_second(phones: _PhonesBehindNat, begin: int, end: int) -> list[int]:
-    """Return the number of pings received in each second from `begin` up to, but excluding,
-    `end`.
-    """
+    """Return the number of pings received in each second from `begin` up to, but excluding, `end`."""
     return [phones.ping_count_by_second[second] for second in range(begin, end)]
 
 

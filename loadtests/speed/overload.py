@@ -159,9 +159,7 @@ def _measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dic
 
 
 def _evaluate_pass_criteria(results: dict[str, Any], skip_timing_checks: bool) -> dict[str, bool]:
-    """Return the description of each pass criterion of the overload test, with True if it was
-    met.
-    """
+    """Return the description of each pass criterion of the overload test, with True if it was met."""
     shed = results["shed"]
     untimed_criteria = {
         "every BYE got a response": results["byes"] == results["byes_answered"] > 0,

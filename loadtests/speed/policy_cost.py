@@ -82,9 +82,7 @@ class _PolicyBenchmark:
 
 
 def _measure_policy_cost(sip_method: str) -> tuple[float, float]:
-    """Measure the CPU microseconds per request of one SIP method, without and with the default
-    policy.
-    """
+    """Measure the CPU microseconds per request of one SIP method, without and with the default policy."""
     with tempfile.TemporaryDirectory() as directory:
         pair = []
         for with_policy in (False, True):

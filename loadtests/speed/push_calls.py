@@ -52,9 +52,7 @@ _PUSH_COUNTER_NAMES: Final = ("pushes_sent", "pushes_refused", "phones_woken", "
 
 
 def _build_push_register(local_address: HasLocalAddress, user: str, transport: str) -> str:
-    """Build a mobile app's REGISTER, with push notification parameters (RFC 8599) in its
-    Contact.
-    """
+    """Build a mobile app's REGISTER, with push notification parameters (RFC 8599) in its Contact."""
     return build_register_for_transport(
         local_address, user, transport, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
     )
@@ -116,9 +114,7 @@ class _PushCallRun:
         return results
 
     async def _handle_push_request(self, request: web.Request) -> web.Response:
-        """Act as a slow push service: wait, then respond to the push request and make the app
-        re-register.
-        """
+        """Act as a slow push service: wait, then respond to the push request and make the app re-register."""
         push = await request.json()
         self.pending_calls += 1
         self.peak_pending_calls = max(self.pending_calls, self.peak_pending_calls)

@@ -104,9 +104,7 @@ PASS_THRESHOLDS = {
 
 
 def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
-    """Return True if both nodes report that they are synced and have the same checksum over their
-    replicated data.
-    """
+    """Return True if both nodes report that they are synced and have the same checksum over their replicated data."""
     first_status, second_status = first.cluster_status(), second.cluster_status()
     return bool(
         first_status.get("synced")
@@ -125,9 +123,7 @@ def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
 
 
 def _measure_register_refresh_cpu(server: Server, args: argparse.Namespace) -> _MeasurementsByName:
-    """Send REGISTER refreshes as fast as the server responds, and return the load generator's
-    measurements.
-    """
+    """Send REGISTER refreshes as fast as the server responds, and return the load generator's measurements."""
     return run_load_generator(server, "refresh", "-u", args.users, "-d", args.seconds, "-w", REGISTERS_IN_FLIGHT)
 
 

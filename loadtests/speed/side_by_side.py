@@ -82,9 +82,7 @@ class ServerComparisonRun:
         self.result_futures: dict[str, Future[ComparisonResult]] = {}
 
     def measure(self, name: str) -> None:
-        """Run the benchmark case `name`, and store a future for its result or exception in
-        `result_futures`.
-        """
+        """Run the benchmark case `name`, and store a future for its result or exception in `result_futures`."""
         directory = self.directory / name
         directory.mkdir()
         outcome: Future[ComparisonResult] = Future()
@@ -189,9 +187,7 @@ def _describe_error(error: BaseException) -> str:
 
 
 def print_results(results: dict[str, ComparisonResult], chart: Path | None) -> None:
-    """Print the benchmark results as tables. If `chart` is a path, also draw a chart into that
-    file.
-    """
+    """Print the benchmark results as tables. If `chart` is a path, also draw a chart into that file."""
     costs = [result for name, result in results.items() if name in ALL_CASES]
     rates = [result for name, result in results.items() if name in _SUSTAINED_RATE_BENCHMARK_CASES]
     if costs:
@@ -205,9 +201,7 @@ def print_results(results: dict[str, ComparisonResult], chart: Path | None) -> N
 
 
 def parse_arguments() -> argparse.Namespace:
-    """Parse the command line. The `--rows` option is expanded to a list of the benchmark cases to
-    run.
-    """
+    """Parse the command line. The `--rows` option is expanded to a list of the benchmark cases to run."""
     parser = build_option_parser(
         __doc__,
         rows=(_DEFAULT_CASES, f"groups or rows, separated by commas: {' '.join(ALL_CASES)}"),

@@ -78,9 +78,7 @@ _KAMAILIO_CODE_BY_OPERATION = {
 
 
 class _SecsipidKamailio(Server):
-    """A Kamailio server configured with the secsipid module for one of the benchmarked STIR/SHAKEN
-    operations.
-    """
+    """A Kamailio server configured with the secsipid module for one of the benchmarked STIR/SHAKEN operations."""
 
     name = "kamailio"
 
@@ -113,9 +111,7 @@ def _create_sipherd(directory: Path, files: Path, url: str, operation: str) -> S
 
 
 class _BenchmarkCallGenerator:
-    """Places test calls through the server, acting as both the caller and the callee on one
-    socket.
-    """
+    """Places test calls through the server, acting as both the caller and the callee on one socket."""
 
     def __init__(self, sock: socket.socket, server: Server, expects_identity_header: bool) -> None:
         self.sock = sock

@@ -13,9 +13,7 @@ BranchHandler = Callable[[Any, Target, str | None], None]
 
 
 class BranchHook(Feature):
-    """A hook that runs before a request is relayed and calls the policy's `on_branch` handler for
-    each target.
-    """
+    """A hook that runs before a request is relayed and calls the policy's `on_branch` handler for each target."""
 
     def __init__(self, handler: BranchHandler) -> None:
         self._handler = handler

@@ -146,9 +146,7 @@ class Request(ProxyRequest, Server):
 
     @property
     def behind_nat(self) -> bool:
-        """True if the sender is behind NAT: its Via or Contact address differs from the source
-        address.
-        """
+        """True if the sender is behind NAT: its Via or Contact address differs from the source address."""
         return is_behind_nat(self.message, self.source, None)
 
     @property
@@ -556,9 +554,7 @@ class Request(ProxyRequest, Server):
         self.send_response(result.status, result.reason, result.headers, b"")
 
     def _save_without_response(self) -> bool:
-        """Store a REGISTER's bindings, and leave the response to the policy. Return False if they
-        were not stored.
-        """
+        """Store a REGISTER's bindings, and leave the response to the policy. Return False if they were not stored."""
         if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
             raise self.make_missing_await_error()
         if self.worker.features.hooks_for_save_registration:
@@ -591,8 +587,7 @@ class Request(ProxyRequest, Server):
         return MissingAwaitDetector("follow", follow_if_redirected(self, outcome, at_most))
 
     def routes(self, number: str | bytes = "", *, group: int | None = None) -> Routes:
-        """Return the gateways that the `dr_rules` routing table lists for the called number,
-        to pass to `relay_to`.
+        """Return the gateways that the `dr_rules` routing table lists for the called number, to pass to `relay_to`.
 
         The result is false if no rule matches. `group` is the rule group; the default is the
         caller's group in dr_groups.
@@ -638,9 +633,7 @@ class Request(ProxyRequest, Server):
         user: StrOrBytes | None,
         host: StrOrBytes | None,
     ) -> None:
-        """Change the display name or URI in the From or To header, keeping the tag and other
-        parameters.
-        """
+        """Change the display name or URI in the From or To header, keeping the tag and other parameters."""
         if self.in_dialog:
             raise ValueError("From and To cannot be changed within a dialog (RFC 3261 §12.2.1.1)")
         display = None if display is None else as_bytes(display)

@@ -236,6 +236,4 @@ class Server(_Runner):
 
 
 class PolicyBackgroundTask(Server, PolicyRunner):
-    """One run of a policy handler that is not triggered by a SIP request, such as a periodic
-    job.
-    """
+    """One run of a policy handler that is not triggered by a SIP request, such as a periodic job."""

@@ -1,3 +1,1 @@
-"""Replication of tables between cluster nodes: record versions, conflict resolution and peer
-links.
-"""
+"""Replication of tables between cluster nodes: record versions, conflict resolution and peer links."""

@@ -105,9 +105,7 @@ class AntiEntropy:
 
     @property
     def is_transferring_snapshot(self) -> bool:
-        """True while this node is sending a data snapshot to a peer or receiving one from a
-        peer.
-        """
+        """True while this node is sending a data snapshot to a peer or receiving one from a peer."""
         return self.incoming_snapshot is not None or self.outgoing_snapshot is not None
 
     @property
@@ -141,8 +139,7 @@ class AntiEntropy:
         return f"synced: {self.unsynced_reason}" if self.unsynced_reason else "synced"
 
     def mark_initial_sync_complete(self, reason: str) -> None:
-        """Mark this node's replicated data as a complete copy of the cluster's data, and log
-        `reason`.
+        """Mark this node's replicated data as a complete copy of the cluster's data, and log `reason`.
 
         Called after a complete snapshot, on a seed node that found no peer to copy from, and on an
         operator's command.
@@ -425,8 +422,7 @@ class AntiEntropy:
         )
 
     def on_snapshot_ack(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
-        """Handle a peer's acknowledgement (SNAPSHOT_ACK) of the snapshot frames that this node
-        sent.
+        """Handle a peer's acknowledgement (SNAPSHOT_ACK) of the snapshot frames that this node sent.
 
         Acknowledged frames are discarded. If the peer reports a gap, the remaining frames are
         retransmitted.

@@ -94,9 +94,7 @@ def encode_backlog_entry(table: int, key: bytes) -> bytes:
 
 
 def append_backlog_entry(buffer: BytesBuilder, table: int, key: bytes) -> int:
-    """Append a changed record's table ID and key to `buffer`, encoded as an entry of the
-    replication backlog.
-    """
+    """Append a changed record's table ID and key to `buffer`, encoded as an entry of the replication backlog."""
     offset = buffer.length
     buffer.add(_EMPTY_ENTRY_HEADER)
     p = buffer.buffer

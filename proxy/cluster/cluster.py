@@ -447,9 +447,7 @@ class Cluster:
         self.settings = self.anti_entropy.settings = replace(self.settings, is_seed_node=seed)
 
     def set_table_replication(self, table: int, enabled: bool, now: int) -> None:
-        """Enable or disable sending and receiving a table's changes
-        (`clusterer_set_cap_status`).
-        """
+        """Enable or disable sending and receiving a table's changes (`clusterer_set_cap_status`)."""
         disabled = self.replication.disabled_tables
         if enabled and table in disabled:
             disabled.discard(table)

@@ -1,6 +1,4 @@
-"""The queue of frames that a cluster node is about to send to its peers, and of cluster events to
-be logged.
-"""
+"""The queue of frames that a cluster node is about to send to its peers, and of cluster events to be logged."""
 
 from __future__ import annotations
 

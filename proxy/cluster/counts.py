@@ -1,5 +1,4 @@
-"""Cluster-wide counts of the calls in each dialog profile and of the requests under each rate
-limit.
+"""Cluster-wide counts of the calls in each dialog profile and of the requests under each rate limit.
 
 Each node sends absolute values, never increments, so counts cannot drift or become negative. The
 cluster's count is the sum over all nodes. A count that is not refreshed for ten seconds expires
@@ -134,9 +133,7 @@ class ClusterCallAndRateCounts:
             self._drop_peer_counts(node, list(self._counts_by_peer[node].counts))
 
     def expire_counts_from_peers(self, now: int) -> None:
-        """Discard the dialog profile and rate-limit counts that peers have not refreshed in
-        time.
-        """
+        """Discard the dialog profile and rate-limit counts that peers have not refreshed in time."""
         for node, peer_counts in self._counts_by_peer.items():
             expired = [key for key, entry in peer_counts.counts.items() if now - entry[2] >= self.peer_count_ttl_ms]
             self._drop_peer_counts(node, expired)

@@ -195,16 +195,12 @@ class AntiEntropyDigests:
 
     @property
     def bucket_checksums(self) -> bytes:
-        """The checksum of each bucket (group) of replicated records, packed as little-endian 64-bit
-        integers.
-        """
+        """The checksum of each bucket (group) of replicated records, packed as little-endian 64-bit integers."""
         return bytes(self._bucket_checksums)
 
     @property
     def live_record_count(self) -> int:
-        """The number of replicated records that hold live data, not only deletion markers
-        (tombstones).
-        """
+        """The number of replicated records that hold live data, not only deletion markers (tombstones)."""
         return self._live_record_fingerprints.used_entry_count
 
     @property
@@ -213,8 +209,7 @@ class AntiEntropyDigests:
         return len(self._tombstone_fingerprints)
 
     def differing_buckets(self, peer_checksums: bytes) -> bytes:
-        """Compare a peer's bucket checksums (`peer_checksums`) with this node's to find
-        differences.
+        """Compare a peer's bucket checksums (`peer_checksums`) with this node's to find differences.
 
         Return one byte per bucket of records: 1 if the checksums differ, otherwise 0.
         """

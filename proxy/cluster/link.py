@@ -34,9 +34,7 @@ class ReplicationLinkState(IntEnum):
 
 
 class ReplicationLinkEvent(IntEnum):
-    """Events that change the state of receiving a peer's replicated changes
-    (`ReplicationLinkState`).
-    """
+    """Events that change the state of receiving a peer's replicated changes (`ReplicationLinkState`)."""
 
     PEER_REACHABLE = 0  # the peer became reachable
     PEER_UNREACHABLE = 1  # the peer became unreachable
@@ -67,9 +65,7 @@ LINK_TRANSITIONS = {
 
 
 class ReplicationReceiver:
-    """The receiving side of replication with one peer: how many of the peer's record changes this
-    node has applied.
-    """
+    """The receiving side of replication with one peer: how many of the peer's record changes this node has applied."""
 
     def __init__(self) -> None:
         self.state = ReplicationLinkState.DOWN
@@ -174,8 +170,7 @@ class ReplicationSender:
         return len(self._unacked_batch_end_positions)
 
     def on_frame_sent(self, end_position: int, now: int) -> None:
-        """Record that a batch of record changes was sent to the peer and awaits its
-        acknowledgement.
+        """Record that a batch of record changes was sent to the peer and awaits its acknowledgement.
 
         `end_position` is the position after the batch in the backlog, this node's log of recent
         changes.

@@ -30,9 +30,7 @@ class Peer:
 
 
 class Membership:
-    """This node's record of which cluster peers are up and through which node each can be
-    reached.
-    """
+    """This node's record of which cluster peers are up and through which node each can be reached."""
 
     def __init__(
         self, local_node_id: int, peers: tuple[int, ...], failure_timeout_ms: int, allows_relay_via_peers: bool

@@ -1,5 +1,4 @@
-"""Last-writer-wins merging of replicated records that are always replaced as a whole (rule R11 in
-ARCHITECTURE.md).
+"""Last-writer-wins merging of replicated records that are always replaced as a whole (rule R11 in ARCHITECTURE.md).
 
 A body is a 16-byte header followed by the payload. The header is: u64 version, u16 origin node, u8
 flags, u8 zero, u32 expiry time in seconds (0 = never).
@@ -87,8 +86,7 @@ class LastWriterWinsCodec(RecordCodec):
     def copy_without_expired_entries(
         self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
-        """Return None if a replicated record can be deleted; otherwise return `encoded_record`
-        unchanged.
+        """Return None if a replicated record can be deleted; otherwise return `encoded_record` unchanged.
 
         A tombstone can be deleted if its version is below `tombstone_cutoff`. Any other record can
         be deleted once it has expired. A record that another node wrote is kept for `grace_s` extra

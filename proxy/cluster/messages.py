@@ -214,9 +214,7 @@ class HelloMessage(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> HelloMessage:
-        """Parse the body of a HELLO frame, with which a peer subscribes to this node's record
-        changes.
-        """
+        """Parse the body of a HELLO frame, with which a peer subscribes to this node's record changes."""
         hello_id, epoch, position, wall_ms, count = unpack_integers(_HELLO_STRUCT, body, 0)
         tables = read_bytes(body, _HELLO_STRUCT.size, count)
         offset = _HELLO_STRUCT.size + count
@@ -281,8 +279,7 @@ class ReplicationAck(NamedTuple):
 
 
 class SnapshotRequest(NamedTuple):
-    """Cluster message (SNAPSHOT_REQUEST) that asks a peer for a snapshot of the records that
-    differ.
+    """Cluster message (SNAPSHOT_REQUEST) that asks a peer for a snapshot of the records that differ.
 
     Records are grouped into buckets. The message carries the sender's checksum of each bucket, and
     the peer sends all records of the buckets whose checksums differ from its own.
@@ -297,9 +294,7 @@ class SnapshotRequest(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> SnapshotRequest:
-        """Parse the body of a SNAPSHOT_REQUEST frame, in which a peer asks for the records that
-        differ from its own.
-        """
+        """Parse the body of a SNAPSHOT_REQUEST frame, in which a peer asks for the records that differ from its own."""
         request_id, buckets = unpack_integers(_SNAPSHOT_REQUEST_STRUCT, body, 0)
         if buckets != CHECKSUM_BUCKET_COUNT:
             raise BadClusterFrame(f"checksums for {buckets} buckets instead of {CHECKSUM_BUCKET_COUNT}")
@@ -418,9 +413,7 @@ class ClusterHeartbeat(NamedTuple):
 
     @classmethod
     def _decode_sharing_tags(cls, body: bytes, offset: int) -> tuple[tuple[tuple[str, int, int], ...], int]:
-        """Decode the sharing tags at `offset` in a heartbeat body; return them and the next
-        offset.
-        """
+        """Decode the sharing tags at `offset` in a heartbeat body; return them and the next offset."""
         count = int.from_bytes(read_bytes(body, offset, 2), "little")
         if count > bounds.MAX_SHARING_TAGS:
             raise BadClusterFrame(f"too many sharing tags: {count}")
@@ -452,9 +445,7 @@ class CallAndRateCountsMessage(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> CallAndRateCountsMessage:
-        """Parse the body of the cluster frame in which a peer reports its dialog profile and
-        rate-limit counts.
-        """
+        """Parse the body of the cluster frame in which a peer reports its dialog profile and rate-limit counts."""
         entry_count = int.from_bytes(read_bytes(body, 0, 2), "little")
         if entry_count > bounds.MAX_CLUSTER_COUNTERS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of counters: {entry_count}")

@@ -59,9 +59,7 @@ class DialogReplicationMonitor:
         return len(links) > 0 and all(map(self._is_caught_up_with_peer, links))
 
     def is_any_peer_heartbeat_late(self, now: int) -> bool:
-        """Return True if a peer's heartbeats are overdue although it has not been declared down
-        yet.
-        """
+        """Return True if a peer's heartbeats are overdue although it has not been declared down yet."""
         cluster = self.cluster
         late_before = now - _INTERVALS_UNTIL_HEARTBEAT_IS_LATE * cluster.settings.timers.heartbeat_interval_ms
         return self.lost_peer_wait_ms > 0 and any(

@@ -9,9 +9,7 @@ from typing import NamedTuple
 
 
 class NodeChannelUsage(NamedTuple):
-    """One node's share of a gateway's concurrent call limit, with its active calls and recently
-    rejected calls.
-    """
+    """One node's share of a gateway's concurrent call limit, with its active calls and recently rejected calls."""
 
     quota: int  # channels that the node may use
     active_calls: int  # channels in use
@@ -24,8 +22,7 @@ class NodeChannelUsage(NamedTuple):
 
     @property
     def reserved_channels(self) -> int:
-        """The number of gateway channels that this node holds: the larger of its quota and its
-        active calls.
+        """The number of gateway channels that this node holds: the larger of its quota and its active calls.
 
         These channels cannot be assigned to other nodes.
         """

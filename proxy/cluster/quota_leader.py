@@ -1,5 +1,4 @@
-"""The leader node's part in dividing gateway call limits: it tracks each peer's usage and assigns
-quotas.
+"""The leader node's part in dividing gateway call limits: it tracks each peer's usage and assigns quotas.
 
 An assignment is a quota with a serial number. The leader counts a node as holding the larger of its
 last report and any later assignment, so an assignment that is in flight or lost can never push the
@@ -42,8 +41,7 @@ class LocalGatewayQuota:
     needs_report_to_leader: bool = True
 
     def build_quota_report(self, gateway_name: bytes) -> GatewayQuotaReport:
-        """Build the report of this node's concurrent call quota and usage for the gateway
-        `gateway_name`.
+        """Build the report of this node's concurrent call quota and usage for the gateway `gateway_name`.
 
         The leader node, which divides a gateway's channels, gets the same kind of report from each
         peer.
@@ -94,9 +92,7 @@ class PeerQuotaState:
         return is_same_leader and len(self.report_by_gateway) >= min(self.gateway_count, bounds.MAX_GATEWAYS)
 
     def has_unconfirmed_quota(self, gateway_name: bytes) -> bool:
-        """Return True if the peer has not yet confirmed the channel quota last assigned to it for a
-        gateway.
-        """
+        """Return True if the peer has not yet confirmed the channel quota last assigned to it for a gateway."""
         assignment = self.assignment_by_gateway.get(gateway_name)
         return (
             assignment is not None
@@ -126,9 +122,7 @@ class PeersByReachability(NamedTuple):
 
 
 class QuotaAllocator:
-    """Divides each gateway's concurrent call limit among the cluster nodes; runs on the leader
-    node.
-    """
+    """Divides each gateway's concurrent call limit among the cluster nodes; runs on the leader node."""
 
     def __init__(self, local_node_id: int, outbox: ClusterOutbox, link_by_peer: dict[int, PeerLink]) -> None:
         self.local_node_id = local_node_id

@@ -86,9 +86,7 @@ class QuotaReportMessage(NamedTuple):
 
 
 class QuotaAssignment(NamedTuple):
-    """The number of a gateway's concurrent calls (channels) that the leader node allows one cluster
-    node to use.
-    """
+    """The number of a gateway's concurrent calls (channels) that the leader node allows one cluster node to use."""
 
     gateway_name: bytes
     serial_number: int
@@ -96,8 +94,7 @@ class QuotaAssignment(NamedTuple):
 
 
 class QuotaAssignmentMessage(NamedTuple):
-    """Cluster message (QUOTA_ASSIGNMENT) in which the leader node assigns gateway channel quotas to
-    a peer.
+    """Cluster message (QUOTA_ASSIGNMENT) in which the leader node assigns gateway channel quotas to a peer.
 
     The assignments are valid only for the peer's current session, which began when it chose this
     leader.

@@ -193,8 +193,7 @@ class Replication:
         )
 
     def _skip_unsent_changes_for_peer(self, link: PeerLink, now: int) -> None:
-        """Make replication to a peer continue from this node's newest record change, skipping the
-        older unsent ones.
+        """Make replication to a peer continue from this node's newest record change, skipping the older unsent ones.
 
         The peer is told the new position with an unsolicited WELCOME frame. If it was behind, it
         must fetch the skipped changes with a snapshot.
@@ -352,9 +351,7 @@ class Replication:
         self.frame_and_log_outbox.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
 
     def _incompatibility_reason(self, hello: HelloMessage) -> str:
-        """Return why the peer that sent this HELLO frame cannot replicate with this node, or "" if
-        it can.
-        """
+        """Return why the peer that sent this HELLO frame cannot replicate with this node, or "" if it can."""
         tables = tuple(sorted(self.settings.tables))
         if hello.replicated_tables != tables:
             return f"it keeps the tables {hello.replicated_tables} and we {tables}"
@@ -616,8 +613,7 @@ class Replication:
         return max(cutoffs_ms) << 16
 
     def fully_replicated_version(self) -> int:
-        """Return the record version (a timestamp) below which all changes have reached every
-        cluster node.
+        """Return the record version (a timestamp) below which all changes have reached every cluster node.
 
         The value includes a margin for clock skew. Ended dialogs with a lower version can be
         dropped, because no node can still send an older state.

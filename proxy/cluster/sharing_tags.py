@@ -1,5 +1,4 @@
-"""Sharing tags, as in OpenSIPS: cluster-wide names that each select one active node (rule R13 in
-ARCHITECTURE.md).
+"""Sharing tags, as in OpenSIPS: cluster-wide names that each select one active node (rule R13 in ARCHITECTURE.md).
 
 The other nodes are backups for the tag. The active node sends pings, ends calls that exceed their
 lifetime, and sends everything else that must be sent only once. Every node starts as a backup. Only
@@ -121,9 +120,7 @@ class SharingTags:
         return True
 
     def is_newer_epoch(self, epoch: int, known_epoch: int) -> bool:
-        """Return True if `epoch`, the version of a sharing tag's state, is newer than
-        `known_epoch`.
-        """
+        """Return True if `epoch`, the version of a sharing tag's state, is newer than `known_epoch`."""
         return epoch > known_epoch
 
     def tag_states_for_heartbeat(self) -> list[tuple[str, int, int]]:

@@ -58,9 +58,7 @@ _U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a
 
 
 def snapshot_checksum(records: list[ReplicatedRecord]) -> int:
-    """Return a checksum over the replicated records of a snapshot that does not depend on their
-    order.
-    """
+    """Return a checksum over the replicated records of a snapshot that does not depend on their order."""
     total = 0
     for table, key, body in records:
         total = (total + mix64(hash_bytes(key, table) ^ hash_64bit_words(body, 0))) & _U64_MASK
@@ -205,9 +203,7 @@ class OutgoingSnapshot:
         return frame
 
     def on_ack(self, next_frame_number: int, now: int) -> None:
-        """Discard the sent snapshot frames below `next_frame_number`, which the peer has
-        acknowledged.
-        """
+        """Discard the sent snapshot frames below `next_frame_number`, which the peer has acknowledged."""
         while self.frames_in_flight and self.frames_in_flight[0][0] < next_frame_number:
             self.frames_in_flight.popleft()
             self.last_progress_at = now

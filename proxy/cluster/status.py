@@ -78,9 +78,7 @@ def replicated_tables_report(cluster: Cluster) -> StatusDict:
 
 
 def sharing_tags_report(cluster: Cluster) -> list[StatusDict]:
-    """Return each sharing tag's state (active or backup) for the `clusterer_list_shtags`
-    command.
-    """
+    """Return each sharing tag's state (active or backup) for the `clusterer_list_shtags` command."""
     return [
         {"Tag": name, "Cluster": cluster.settings.cluster, "State": cluster.sharing_tags.state(name)}
         for name in cluster.sharing_tags.names

@@ -1,6 +1,4 @@
-"""The interface through which cluster replication reads a node's tables and merges records from
-peers into them.
-"""
+"""The interface through which cluster replication reads a node's tables and merges records from peers into them."""
 
 from __future__ import annotations
 

@@ -18,9 +18,7 @@ from proxy.transaction.timers import TimerOwner, Timers
 
 
 class TimedOutResult:
-    """The result of an asynchronous operation that timed out or could not be started. It is
-    falsy.
-    """
+    """The result of an asynchronous operation that timed out or could not be started. It is falsy."""
 
     def __bool__(self) -> bool:
         return False
@@ -66,9 +64,7 @@ class AsyncOperation(TimerOwner):
         return self.result
 
     def finish(self, result: Any) -> None:
-        """Complete the operation with `result`, and resume the coroutine that awaits it. Later
-        calls are ignored.
-        """
+        """Complete the operation with `result`, and resume the coroutine that awaits it. Later calls are ignored."""
         if self.is_done:
             return
         self.is_done = True

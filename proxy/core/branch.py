@@ -187,9 +187,7 @@ class Branch(TransactionUser):
             fork.on_branch_failed(self, 408, now)
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
-        """Treat a transport error as 503 (RFC 3261 §16.9), or as 430 for a closed flow (RFC 5626
-        §5.3).
-        """
+        """Treat a transport error as 503 (RFC 3261 §16.9), or as 430 for a closed flow (RFC 5626 §5.3)."""
         fork = self.fork
         if transaction is self.client_transaction and fork is not None:
             fork.on_branch_failed(self, STATUS_FLOW_FAILED if transaction.address.flow else 503, now)

@@ -156,9 +156,7 @@ class UacRequest(TransactionUser):
             self.report_final_status(status)
 
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
-        """Report 408 as the request's final status, because its client transaction has timed
-        out.
-        """
+        """Report 408 as the request's final status, because its client transaction has timed out."""
         self.report_final_status(STATUS_TIMEOUT)
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:

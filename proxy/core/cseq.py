@@ -41,9 +41,7 @@ def read_cseq_offset(route: bytes) -> int:
 
 
 def outgoing_cseq(forwarding_state: ForwardingState) -> int:
-    """Return the CSeq number with which a request is forwarded, after this server has changed
-    it.
-    """
+    """Return the CSeq number with which a request is forwarded, after this server has changed it."""
     return int(forwarding_state.header_changes().new_header_value(CSEQ).split()[0])
 
 

@@ -50,7 +50,7 @@ class EmergencyMatcher:
             return True
         if self._matches_uri(request.data, request.to_offsets[2], request.to_offsets[3]):
             return True
-        for value in request.named(b"Resource-Priority"):
+        for value in request.named(b"Resource-Priority"):  # noqa: SIM110 - a cpdef function has no closures
             if self._resource_priority_pattern.search(value):
                 return True
         return False

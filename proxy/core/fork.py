@@ -168,9 +168,7 @@ class Fork(ResponseContext):
             self.start_branch(target, breadth // len(group), now)
 
     def _fail_max_breadth_exceeded(self, target: Target, now: float) -> None:
-        """Fail a target with 440 because Max-Breadth allows no further branch (RFC 5393
-        §5.3.3.3).
-        """
+        """Fail a target with 440 because Max-Breadth allows no further branch (RFC 5393 §5.3.3.3)."""
         branch = self.add_branch(target, 0)
         self.close_branch(branch, 440, None, now)
 
@@ -428,9 +426,7 @@ class Fork(ResponseContext):
             self.close_branch(branch, status, None, now)
 
     def _try_next_address(self, branch: Branch, now: float) -> bool:
-        """Retry a branch at its target's next DNS address (RFC 3263 §4.3); False if there is
-        none.
-        """
+        """Retry a branch at its target's next DNS address (RFC 3263 §4.3); False if there is none."""
         if (
             branch.resolved_address_index + 1 >= len(branch.resolved_addresses)
             or branch.is_failover_stopped
@@ -554,8 +550,7 @@ class Fork(ResponseContext):
         self._cancel_open_branches(now)
 
     def end_with_status(self, status: int, now: float) -> None:
-        """Cancel all branches and end the fork, because this server has sent its own final
-        response.
+        """Cancel all branches and end the fork, because this server has sent its own final response.
 
         `status` is the code of that response. The policy may have sent it, for example.
         """
@@ -649,8 +644,7 @@ class Fork(ResponseContext):
         ]
 
     def end_without_responding_upstream(self, status: int, now: float) -> None:
-        """End the fork without sending a final response upstream, because another anycast node
-        handles the call.
+        """End the fork without sending a final response upstream, because another anycast node handles the call.
 
         That node also keeps the dialog record.
         """
@@ -666,9 +660,7 @@ class Fork(ResponseContext):
             owner.on_call_taken_over_by_peer()
 
     def time_out_open_branches(self, now: float) -> None:
-        """Give up all unanswered branches, because the timeout that the policy gave `relay()`
-        expired.
-        """
+        """Give up all unanswered branches, because the timeout that the policy gave `relay()` expired."""
         if self.final_status or (
             self.dialog_observer is not None and self.dialog_observer.should_delay_ring_timeout(self)
         ):

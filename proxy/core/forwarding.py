@@ -161,9 +161,7 @@ class ForwardingState:
         )
 
     def fix_contact_after_nat_change(self) -> None:
-        """Put the sender's real address into its Contact if its NAT mapping has changed
-        mid-dialog.
-        """
+        """Put the sender's real address into its Contact if its NAT mapping has changed mid-dialog."""
         message = self.message
         index = message.first_header_index(CONTACT)
         if index < 0 or message.method not in _TARGET_REFRESH_METHODS:
@@ -245,9 +243,7 @@ class ForwardingState:
         return address
 
     def cache_target_address(self, target: Target, address: Address) -> None:
-        """Cache a target's address for `get_cached_target_address`; a full cache is cleared
-        first.
-        """
+        """Cache a target's address for `get_cached_target_address`; a full cache is cleared first."""
         text = target.received or self._address_cache_key(target)
         if target.next_hop:
             return
@@ -473,8 +469,7 @@ class ForwardingState:
         return self.is_sent_by_caller and stored_contact == [contact_uri(contact)]
 
     def put_caller_contact_in_request_uri(self) -> None:
-        """Put the caller's real Contact into the Request-URI of an in-dialog request from the
-        callee.
+        """Put the caller's real Contact into the Request-URI of an in-dialog request from the callee.
 
         Some gateways are given a Contact with this server's host name in place of the caller's, and
         send their requests to that URI. The real Contact is read from a token in this server's

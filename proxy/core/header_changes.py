@@ -208,9 +208,7 @@ def _line_has_header_name(line: bytes, name: bytes) -> bool:
 
 
 def _validate_header_name(name: bytes) -> None:
-    """Raise ValueError if a header name is invalid, or names a header that a policy may not change,
-    such as Via.
-    """
+    """Raise ValueError if a header name is invalid, or names a header that a policy may not change, such as Via."""
     p = name
     end = 0
     while end < len(name) and TOKEN_CHARS[p[end]]:

@@ -19,9 +19,7 @@ if TYPE_CHECKING:
 
 
 def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: int) -> None:
-    """Record a rejected REGISTER, or a rejected INVITE without dialog tracking, in the event
-    history.
-    """
+    """Record a rejected REGISTER, or a rejected INVITE without dialog tracking, in the event history."""
     log = request.worker.log
     if not log.is_event_history_enabled or request.method not in ("INVITE", "REGISTER"):
         return

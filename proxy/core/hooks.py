@@ -64,16 +64,13 @@ class InviteCrashRecovery(Protocol):
 
 
 class Feature:
-    """Base class of an optional feature, such as media relaying, that takes part in routing by
-    overriding hook methods.
+    """Base class of an optional feature, such as media relaying, that takes part in routing by overriding hook methods.
 
     Requests and forks are typed `Any` here because their modules import this one.
     """
 
     def attach_hooks(self, feature_registry: FeatureRegistry) -> None:
-        """Add this feature to the worker's subscriber list of each hook method that it
-        overrides.
-        """
+        """Add this feature to the worker's subscriber list of each hook method that it overrides."""
         for name in HOOK_NAMES:
             if getattr(type(self), name) is not getattr(Feature, name):
                 setattr(feature_registry, f"hooks_for_{name}", (*getattr(feature_registry, f"hooks_for_{name}"), self))
@@ -107,9 +104,7 @@ class Feature:
     # -- a REGISTER is saved ----------------------------------------------------------------------
 
     def save_registration(self, request: Any) -> bool:
-        """Handle a REGISTER in place of the registrar; return False to leave it to the
-        registrar.
-        """
+        """Handle a REGISTER in place of the registrar; return False to leave it to the registrar."""
         return False
 
     def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
@@ -122,9 +117,7 @@ class Feature:
     # -- peers are identified ---------------------------------------------------------------------
 
     def serves_realm(self, realm: bytes) -> bool:
-        """Return True if this server authenticates for a digest realm that is not a local
-        domain.
-        """
+        """Return True if this server authenticates for a digest realm that is not a local domain."""
         return False
 
     def has_credentials_with_fresh_nonce(self, request: Message, source: Address, now_ms: int) -> bool:
@@ -161,8 +154,7 @@ class Feature:
         return False
 
     def target_from_route_token(self, forwarding_state: ForwardingState) -> Target | None:
-        """Return the target of an initial request, if a token in this server's Route entry names
-        it.
+        """Return the target of an initial request, if a token in this server's Route entry names it.
 
         For example, a feature may have put a phone's flow token into a Path entry that now returns
         as Route. Return None if the entry has no token of this feature.
@@ -209,8 +201,7 @@ class Feature:
         return b""
 
     def on_ringing_ended(self, invite_key: bytes) -> None:
-        """Handle the end of ringing for an INVITE that was earlier reported to this feature as
-        still ringing.
+        """Handle the end of ringing for an INVITE that was earlier reported to this feature as still ringing.
 
         `invite_key` is the value that `on_invite_still_ringing` returned for that INVITE.
         """
@@ -266,9 +257,7 @@ class Feature:
 
 
 class DialogObserver:
-    """Base class of the feature that tracks dialogs; `forwarding.dialog` is the dialog of a
-    request.
-    """
+    """Base class of the feature that tracks dialogs; `forwarding.dialog` is the dialog of a request."""
 
     def attach_hooks(self, features: FeatureRegistry) -> None:
         """Install this object as the worker's only dialog observer."""
@@ -308,9 +297,7 @@ class DialogObserver:
         return False
 
     def has_peer_node_sent_final_response(self, fork: Any) -> bool:
-        """Return True if another cluster node has already forwarded the final response of a fork's
-        call.
-        """
+        """Return True if another cluster node has already forwarded the final response of a fork's call."""
         return False
 
     def should_delay_ring_timeout(self, fork: Any) -> bool:
@@ -334,9 +321,7 @@ class DialogObserver:
         return []
 
     def peers_may_have_unreplicated_calls(self) -> bool:
-        """Return True while another cluster node may have calls that this node does not know
-        yet.
-        """
+        """Return True while another cluster node may have calls that this node does not know yet."""
         return False
 
     def take_over_orphaned_call_setup(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
@@ -362,9 +347,7 @@ class DialogObserver:
         """
 
     def on_all_branches_failed(self, fork: BranchEventHandler, best_branch: Branch | None) -> None:
-        """Handle a fork that has ended without a 2xx response; `best_branch` is its best
-        failure.
-        """
+        """Handle a fork that has ended without a 2xx response; `best_branch` is its best failure."""
 
     def are_responses_routed_to_anycast_peer(
         self, forwarding_state: ForwardingState, has_response: bool, unresponsive_branches: list[Branch]
@@ -442,8 +425,7 @@ class TopologyHidingHooks:
     def build_outgoing_request(
         self, forwarding_state: ForwardingState, target: Target, via_branch: bytes, listener: int, max_breadth: int
     ) -> bytes:
-        """Build the request for one branch as `ForwardingState.build_branch_request` does, with the
-        topology hidden.
+        """Build the request for one branch as `ForwardingState.build_branch_request` does, with the topology hidden.
 
         This is called for a request that has `forwarding_state.topology_hiding_state` set.
         """

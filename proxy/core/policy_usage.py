@@ -106,9 +106,7 @@ def wrap_to_encode_str_arguments(method: Callable[..., Any]) -> Callable[..., An
 
 
 def target_for(uri: str | bytes, next_hop: str | bytes = b"", socket: str | bytes = b"") -> lookup.Target:
-    """Create a forwarding target from a URI, without a location lookup; arguments may be str or
-    bytes.
-    """
+    """Create a forwarding target from a URI, without a location lookup; arguments may be str or bytes."""
     return _make_target_from_bytes(as_bytes(uri), as_bytes(next_hop), as_bytes(socket))
 
 

@@ -289,9 +289,7 @@ class ProxyCore:
             worker.send_to_anycast_peers(message.data)
 
     def _receive_cancel(self, request: ProxyRequest) -> None:
-        """Reply to a CANCEL and cancel its INVITE, or forward it statelessly (RFC 3261 §9.2,
-        §16.10).
-        """
+        """Reply to a CANCEL and cancel its INVITE, or forward it statelessly (RFC 3261 §9.2, §16.10)."""
         worker = self.worker
         server = worker.transaction_layer.find_cancelled_invite(request.message)
         if server is None:

@@ -25,9 +25,7 @@ class RelayFuture(AsyncOperation):
         self.init_relay_fields()
 
     def init_relay_fields(self) -> None:
-        """Initialise the result of a new `relay()` call. It replaces `__init__`, which is slower in
-        compiled code.
-        """
+        """Initialise the result of a new `relay()` call. It replaces `__init__`, which is slower in compiled code."""
         self.init_fields()
         self.status = 0
         self.is_operation_running = True

@@ -74,17 +74,13 @@ def _allocate_fork_object(forwarding_state: ForwardingState) -> Fork:
 
 
 class ServerRequest(PolicyRunner):
-    """A received request that the server processes, from running the policy to the final
-    response.
-    """
+    """A received request that the server processes, from running the policy to the final response."""
 
     def __init__(self, worker: WorkerContext, message: Message, source: Address, listener: int) -> None:
         self.init_request(worker, message, source, listener)
 
     def init_request(self, worker: WorkerContext, message: Message, source: Address, listener: int) -> None:
-        """Initialise the object for a received request. It replaces `__init__`, which is slower in
-        compiled code.
-        """
+        """Initialise the object for a received request. It replaces `__init__`, which is slower in compiled code."""
         self.init_runner(worker)
         self.message = message
         self.datagram = message.data  # as received, whereas `message` may be replaced
@@ -502,9 +498,7 @@ class ServerRequest(PolicyRunner):
         return ReplyRewriter(forwarding, worker.server_identity, self._run_on_reply_handler)
 
     def _run_on_reply_handler(self, reply: Reply) -> bool:
-        """Call the policy's `on_reply` handler for a response; return False if it raised an
-        exception.
-        """
+        """Call the policy's `on_reply` handler for a response; return False if it raised an exception."""
         handler = self.worker.policy_reply_handler
         if handler is None:  # removed by a reload
             return True
@@ -516,9 +510,7 @@ class ServerRequest(PolicyRunner):
         return True
 
     def cancel(self, reason: bytes, now: float) -> None:
-        """Handle a CANCEL for this INVITE (RFC 3261 §9.2, §16.10); `reason` has Reason lines to
-        pass on.
-        """
+        """Handle a CANCEL for this INVITE (RFC 3261 §9.2, §16.10); `reason` has Reason lines to pass on."""
         if self.stored_invite_replay is not None:
             self.stored_invite_replay.defer_cancel_until_branches_restored(reason)
             return
@@ -627,9 +619,7 @@ class ServerRequest(PolicyRunner):
             outcome.end(fork.final_status)
 
     def on_call_taken_over_by_peer(self) -> None:
-        """Stop running the policy for this request, because another node has taken over the
-        call.
-        """
+        """Stop running the policy for this request, because another node has taken over the call."""
         self.dropped = self.is_handed_to_other_worker = True
         self.coroutine = self.awaited_operation = self.fork = self.stored_invite_replay = None
         outcome = self.outcome
@@ -670,8 +660,7 @@ class ServerRequest(PolicyRunner):
         return True
 
     def reply_address(self) -> Address:
-        """Return the address for responses, always on the source host (RFC 3261 §18.2.2, RFC 3581
-        §4).
+        """Return the address for responses, always on the source host (RFC 3261 §18.2.2, RFC 3581 §4).
 
         Some old phones send from one port and listen on another, so the port in Via is used if the
         host in Via is the source host. Otherwise the source port is used, because a phone behind
@@ -774,9 +763,7 @@ def _did_other_node_forward_cancel(fork: Fork) -> bool:
 
 
 def _missing_options_reply_headers(headers: bytes) -> bytes:
-    """Return the Allow, Accept and Supported lines that `headers` lacks, for a 200 to OPTIONS. See
-    RFC 3261 §11.2.
-    """
+    """Return the Allow, Accept and Supported lines that `headers` lacks, for a 200 to OPTIONS. See RFC 3261 §11.2."""
     if not headers:
         return CAPABILITY_HEADERS
     present = {line.partition(b":")[0].strip().lower() for line in headers.split(b"\r\n")}

@@ -1,5 +1,4 @@
-"""Selects the responses of a forked request and forwards them to the request's sender (RFC 3261
-§16.7).
+"""Selects the responses of a forked request and forwards them to the request's sender (RFC 3261 §16.7).
 
 `Fork` adds the downstream half, which starts, times out and cancels the branches.
 """
@@ -89,8 +88,7 @@ class ResponseContext(BranchEventHandler):
         self.worker.counters.add(STATEFUL_RESPONSES_RELAYED, 1)
 
     def _send_best_failure_response(self, best_branch: Branch, now: float) -> None:
-        """Forward the failure response of `best_branch` to the caller (RFC 3261 §16.7 steps 6 to
-        9).
+        """Forward the failure response of `best_branch` to the caller (RFC 3261 §16.7 steps 6 to 9).
 
         A response is generated locally instead if the branch has none, or has one that must not be
         forwarded, such as 503.
@@ -124,9 +122,7 @@ class ResponseContext(BranchEventHandler):
         self.worker.counters.add(STATEFUL_RESPONSES_RELAYED, 1)
 
     def discard_failure_responses(self) -> None:
-        """Free the branches' failure responses, which would otherwise stay in memory until timer
-        C.
-        """
+        """Free the branches' failure responses, which would otherwise stay in memory until timer C."""
         for branch in self.branches:
             branch.response = None
             branch.forwarded_response = branch.failure_response = EMPTY_BYTES

@@ -25,9 +25,7 @@ StrOrBytes = str | bytes  # policies may pass names and values as either
 if not cython.compiled:
 
     def _advance(coroutine: Coroutine[Any, Any, Any], sentinel: Any) -> Any:
-        """Run a coroutine to its next await; return the awaited object, or `sentinel` if it
-        returns.
-        """
+        """Run a coroutine to its next await; return the awaited object, or `sentinel` if it returns."""
         # next() with a default and not send(): a StopIteration would cost more than the policy
         return next(coroutine.__await__(), sentinel)
 
@@ -191,9 +189,7 @@ class PolicyRunner(ForkResultHandler):
         RECORDED_MISSING_AWAITS.clear()
 
     def make_missing_await_error(self) -> MissingAwaitError:
-        """Return a `MissingAwaitError` that names the API calls which the policy has not
-        awaited.
-        """
+        """Return a `MissingAwaitError` that names the API calls which the policy has not awaited."""
         names = ["authorize"] if self.has_unawaited_authorize else RECORDED_MISSING_AWAITS
         return MissingAwaitError("missing await for " + ", ".join([f"{name}()" for name in names]))
 

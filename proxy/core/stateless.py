@@ -56,8 +56,7 @@ if not cython.compiled:
 def _is_delayed_by_feature(
     worker: WorkerContext, message: Message, resume: Callable[[Message], None], receiver: Address | None
 ) -> bool:
-    """Return True if a feature delays the forwarding of an ACK or response, e.g. to rewrite its
-    SDP.
+    """Return True if a feature delays the forwarding of an ACK or response, e.g. to rewrite its SDP.
 
     The feature then calls `resume` with the message when it is ready.
     """
@@ -269,8 +268,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
 
 
 def handle_unmatched_ack(request: ProxyRequest, route: Callable[[ProxyRequest], None]) -> None:
-    """Handle an ACK that matches no transaction, usually by forwarding it statelessly (RFC 3261
-    §16.11).
+    """Handle an ACK that matches no transaction, usually by forwarding it statelessly (RFC 3261 §16.11).
 
     Either the ACK is for a 2xx, or its transaction was lost in a worker crash. The ACK for this
     server's own stateless rejection is absorbed.
@@ -298,9 +296,7 @@ def _route_rewritten_ack(request: ProxyRequest, route: Callable[[ProxyRequest], 
 
 
 def forward_ack_without_policy(may_rewrite_from_header: bool, ack: ProxyRequest) -> None:
-    """Forward an ACK without the policy. See `_send_to_default_targets` for
-    `may_rewrite_from_header`.
-    """
+    """Forward an ACK without the policy. See `_send_to_default_targets` for `may_rewrite_from_header`."""
     if _send_to_default_targets(ack, may_rewrite_from_header):
         notify_dialog_tracker_of_ack(ack)
 

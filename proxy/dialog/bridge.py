@@ -42,9 +42,7 @@ class CallPartyReference(NamedTuple):
 
 @dataclass(slots=True)
 class SerializableDialogData:
-    """Base class of the dataclasses that are serialized as name/value pairs inside a dialog
-    record.
-    """
+    """Base class of the dataclasses that are serialized as name/value pairs inside a dialog record."""
 
     # Field name -> name in the stored record, where they differ. Stored names never change,
     # because other versions read them during an upgrade and in a cluster.
@@ -248,16 +246,13 @@ class TransferState(SerializableDialogData):
         )
 
     def transferor_endpoint(self, dialog_key: bytes) -> CallPartyReference:
-        """Return a reference to the transferor's end of the call `dialog_key`, in which it sent the
-        REFER.
-        """
+        """Return a reference to the transferor's end of the call `dialog_key`, in which it sent the REFER."""
         return CallPartyReference(dialog_key, b"", self.callee_tag, bool(self.transferor_is_caller))
 
 
 @dataclass(slots=True)
 class ParkingState(SerializableDialogData):
-    """The parking state stored in the dialog record of a parked call, or of the call that retrieves
-    one.
+    """The parking state stored in the dialog record of a parked call, or of the call that retrieves one.
 
     The callee of such a call is this server itself or a music on hold source.
     """
@@ -301,16 +296,12 @@ STEP_TRANSFER_FAILED: Final = b"failed"
 
 
 def has_bridge_state(encoded_dialog: bytes) -> bool:
-    """Return True if an encoded dialog record has state for a bridged, transferred or parked
-    call.
-    """
+    """Return True if an encoded dialog record has state for a bridged, transferred or parked call."""
     return get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE != 0
 
 
 def read_optional_field(encoded_dialog: bytes, name: bytes) -> bytes:
-    """Return the optional named field `name` of an encoded dialog record, or empty bytes if it is
-    not set.
-    """
+    """Return the optional named field `name` of an encoded dialog record, or empty bytes if it is not set."""
     return read_optional_field_value(encoded_dialog, name)
 
 
@@ -342,8 +333,7 @@ def is_leg_answered_locally(record: DialogRecord, leg: Leg) -> bool:
 
 
 def has_caller_left_call(record: DialogRecord) -> bool | None:
-    """Return True if the caller has left the call, False if the callee has, and None if neither
-    has.
+    """Return True if the caller has left the call, False if the callee has, and None if neither has.
 
     A party leaves by hanging up or by being transferred away.
     """
@@ -358,9 +348,7 @@ def is_party_still_in_call(record: DialogRecord, is_caller: bool) -> bool:
 
 
 def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -> None:
-    """Store the state of a call transfer in the decoded dialog record `record`. Pass None to remove
-    the state.
-    """
+    """Store the state of a call transfer in the decoded dialog record `record`. Pass None to remove the state."""
     record.transfer_state = b"" if transfer is None else transfer.encode()
     recompute_bridge_flag(record)
 
@@ -372,8 +360,7 @@ def mark_party_as_having_left(
     bridged_dialog_id: bytes = b"",
     transfer_call_key: bytes = b"",
 ) -> None:
-    """Store in a dialog record that one party has left the call, and optionally bridge the call to
-    another call.
+    """Store in a dialog record that one party has left the call, and optionally bridge the call to another call.
 
     Args:
         record: The call's dialog record.

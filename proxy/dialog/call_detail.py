@@ -176,9 +176,7 @@ def _add_outcome_fields_to_cdr(encoded_dialog: bytes) -> int:
 
 
 def _add_profiles_and_variables_to_cdr(encoded_dialog: bytes, variables: tuple[bytes, ...]) -> int:
-    """Append the call's dialog profiles to the CDR, and the dialog variables named in
-    `variables`.
-    """
+    """Append the call's dialog profiles to the CDR, and the dialog variables named in `variables`."""
     line = _cdr_buffer
     line.add(b',"profiles":[')
     separator = b"["

@@ -23,11 +23,9 @@ class CallDetailRecord(TypedDict):
     billed_to: str
     """[The payer](#who-is-billed): `user@domain` or an IP address."""
     account: str
-    """The user that `authorize()` authenticated, as `user@domain`, even if the caller ID is
-    withheld."""
+    """The user that `authorize()` authenticated, as `user@domain`, even if the caller ID is withheld."""
     forwarded_by: str
-    """The user whose phone forwarded the call with a 3xx (`follow_redirect()`), or who
-    transferred it."""
+    """The user whose phone forwarded the call with a 3xx (`follow_redirect()`), or who transferred it."""
     transferred_by: str
     """For a call that the server placed in a [transfer](transfers.md): the transferor, or the
     name of [the command](transfers.md#transfer-by-command). It is `recall` for the recall after
@@ -51,8 +49,7 @@ class CallDetailRecord(TypedDict):
     """Seconds from `answer` to `end`, [whatever happened to the clock](#clock-steps); 0 if the
     call was not answered."""
     code: int
-    """200 if the call was answered, else the status code of the failure response that the caller
-    got."""
+    """200 if the call was answered, else the status code of the failure response that the caller got."""
     reason: str
     """[Why the call ended](dialogs.md#how-calls-end), such as `Downstream BYE`."""
     hung_up: str
@@ -62,8 +59,7 @@ class CallDetailRecord(TypedDict):
     phrase: str
     """The reason phrase of the rejection; empty if the call was answered."""
     gateways: str
-    """The names of the gateways that were tried, separated by spaces. The last one accepted or
-    rejected the call."""
+    """The names of the gateways that were tried, separated by spaces. The last one accepted or rejected the call."""
     number: str
     """The called number as it was sent on; empty if the callee is a registered phone."""
     profiles: list[Any]

@@ -42,9 +42,7 @@ def decode_clock_step(value: bytes) -> int:
 
 
 def read_system_clock_jump_ms(encoded_dialog: bytes, field_name: bytes) -> int:
-    """Return the system clock adjustment in ms that a dialog record stores in the field
-    `field_name`.
-    """
+    """Return the system clock adjustment in ms that a dialog record stores in the field `field_name`."""
     return decode_clock_step(read_optional_field_value(encoded_dialog, field_name))
 
 
@@ -95,9 +93,7 @@ class SteadyClock:
         return step if base and abs(step) >= MIN_CLOCK_STEP_MS else 0
 
     def advance_to_match_peer_node(self, difference_ms: int) -> None:
-        """Move this clock forward by `difference_ms` ms, to align it with that of another cluster
-        node.
-        """
+        """Move this clock forward by `difference_ms` ms, to align it with that of another cluster node."""
         if base := self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE):
             self._write_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE, max(1, base + difference_ms))
 

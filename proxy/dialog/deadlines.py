@@ -95,8 +95,7 @@ def _must_end_after_cancel_2xx_race(record: DialogRecord) -> bool:
 
 
 def _ack_deadline(record: DialogRecord) -> int:
-    """Return the Unix time by which an answered call must receive its ACK, or 0 if no ACK is
-    outstanding.
+    """Return the Unix time by which an answered call must receive its ACK, or 0 if no ACK is outstanding.
 
     The ACK is required by RFC 3261 §13.2.2.4, and a callee stops waiting for it after 64*T1 (RFC
     3261 §13.3.1.4).

@@ -23,16 +23,12 @@ from proxy.shm.opensips_hash import opensips_hash
 
 
 def _declare_int_field(offset: int, size: int, default: int = 0) -> Any:
-    """Declare a dataclass field that is stored as a `size`-byte integer at `offset` in the
-    header.
-    """
+    """Declare a dataclass field that is stored as a `size`-byte integer at `offset` in the header."""
     return field(default=default, metadata={"number": slice(offset, offset + size)})
 
 
 def _declare_string_field(index: int) -> Any:
-    """Declare a dataclass field of type bytes; `index` is its position among the encoded record's
-    strings.
-    """
+    """Declare a dataclass field of type bytes; `index` is its position among the encoded record's strings."""
     return field(default=b"", metadata={"text": index})
 
 

@@ -102,9 +102,7 @@ class MessageAwaitingDialog(NamedTuple):
 
     @property
     def dialog_table_key(self) -> bytes:
-        """The key under which this ACK, BYE or response is kept in the dialog table until it can be
-        applied.
-        """
+        """The key under which this ACK, BYE or response is kept in the dialog table until it can be applied."""
         name = b"%d %d %b %b" % (self.dialog_event, self.from_caller, self.dialog_id, self.callee_tag)
         name = b" ".join((name, *(self.callee_addresses or ())))
         return dialog_key(self.call_id, self.caller_tag) + _MESSAGE_KEY_SEPARATOR + name
@@ -323,8 +321,7 @@ def _copy_updated_for_peer_2xx(
 def _copy_with_callee_address(
     payload: bytes, answer: MessageAwaitingDialog, address: CalleeRoutingInfo
 ) -> bytes | None:
-    """Return a copy of the dialog record `payload` that has the callee's address, Contact and route
-    set.
+    """Return a copy of the dialog record `payload` that has the callee's address, Contact and route set.
 
     These values are in `address`, and come from the callee's 2xx, which `answer` describes. Return
     None if the call has ended or the callee's leg already has an address. The leg is marked as
@@ -463,8 +460,7 @@ def _copy_with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> byt
 
 
 def _copy_with_end_time_of_bye(payload: bytes, leg_offset: int, unmatched: MessageAwaitingDialog) -> bytearray | None:
-    """Return a copy of a dialog record whose end time is moved back to the arrival time of the BYE
-    `unmatched`.
+    """Return a copy of a dialog record whose end time is moved back to the arrival time of the BYE `unmatched`.
 
     This corrects an end that was recorded before the BYE was applied. The result is None unless
     `unmatched` is a BYE older than the recorded end, and the leg at `leg_offset` was the last to

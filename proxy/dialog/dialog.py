@@ -133,9 +133,7 @@ class Dialog:
 
     @property
     def state(self) -> int:
-        """The dialog's state, such as early or confirmed, as the integer value of a
-        `DialogState`.
-        """
+        """The dialog's state, such as early or confirmed, as the integer value of a `DialogState`."""
         p = self.encoded_record
         return p[STATE_OFFSET]
 
@@ -150,15 +148,11 @@ class Dialog:
         return self.key.split(b"\0", 2)[0]
 
     def record(self) -> DialogRecord:
-        """Return the dialog record as a `DialogRecord`, decoded from the copy that was read
-        last.
-        """
+        """Return the dialog record as a `DialogRecord`, decoded from the copy that was read last."""
         return decode_dialog_record(self.key, self.encoded_record)
 
     def get_optional_field(self, name: bytes) -> bytes:
-        """Return the optional named field `name` of the dialog record, or empty bytes if it is
-        absent.
-        """
+        """Return the optional named field `name` of the dialog record, or empty bytes if it is absent."""
         return read_optional_field_value(self.encoded_record, name)
 
     def variable(self, name: bytes) -> bytes | None:
@@ -328,9 +322,7 @@ class Dialog:
                 return
 
     def on_failure(self, status: int) -> bool:
-        """End the dialog after a final response of 300 or more; return False if it had already
-        ended.
-        """
+        """End the dialog after a final response of 300 or more; return False if it had already ended."""
         reason = END_REASON_CANCELLED if self.cancelled else END_REASON_FAILED
         return self.end(EVENT_INVITE_FAILED, reason, status)
 
@@ -387,8 +379,7 @@ class Dialog:
         return False
 
     def modify_record(self, edit_function: Callable[[DialogRecord], bool]) -> bool:
-        """Apply an infrequent change by calling `edit_function` on the decoded record and
-        committing it.
+        """Apply an infrequent change by calling `edit_function` on the decoded record and committing it.
 
         If `edit_function` returns False, the record is left unchanged and False is returned.
         """
@@ -401,8 +392,7 @@ class Dialog:
         return False
 
     def update_optional_fields(self, fields: Callable[[bytes], dict[bytes, bytes]]) -> None:
-        """Change several optional fields of a dialog record without
-        decoding the whole record.
+        """Change several optional fields of a dialog record without decoding the whole record.
 
         This is cheaper than `modify_record`. The callback `fields` gets the current encoded
         record and returns the new values by name.
@@ -421,9 +411,7 @@ class Dialog:
                 return
 
     def queue_optional_field_for_next_write(self, name: bytes, value: bytes) -> None:
-        """Queue the optional named field `name`, to be stored with the next change of the dialog
-        record.
-        """
+        """Queue the optional named field `name`, to be stored with the next change of the dialog record."""
         if self.staged_optional_fields is None:
             self.staged_optional_fields = {}
         self.staged_optional_fields[name] = value

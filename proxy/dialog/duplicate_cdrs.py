@@ -25,9 +25,7 @@ def parse_cdr_line(line: bytes) -> CdrFields:
 
 
 def is_cdr(value: object) -> bool:
-    """Return True if a parsed JSON value is a CDR: a dict with a dialog ID and valid `end` and
-    `inferred` fields.
-    """
+    """Return True if a parsed JSON value is a CDR: a dict with a dialog ID and valid `end` and `inferred` fields."""
     if not isinstance(value, dict) or "did" not in value:
         return False
     end = value.get("end") or 0

@@ -72,9 +72,7 @@ def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
 
 
 def build_call_history_entry(record: DialogRecord) -> HistoryEvent:
-    """Return the entry for the call history that describes the call in the dialog record
-    `record`.
-    """
+    """Return the entry for the call history that describes the call in the dialog record `record`."""
     return HistoryEvent.decode(encode_call_event(record.key, encode_dialog_record(record), 0))
 
 

@@ -162,9 +162,7 @@ def _dialog_string_offset(record: bytes, string_index: int) -> int:
 
 
 def find_name_value_pair(record: bytes, offset: int, end: int, name: bytes) -> int:
-    """Return the offset of the pair `name` in the name-value list `record[offset:end]`, or else
-    `end`.
-    """
+    """Return the offset of the pair `name` in the name-value list `record[offset:end]`, or else `end`."""
     while offset < end:
         next_offset = _name_value_pair_end(record, offset, end)
         if slice_equals(record, offset + 1, offset + 1 + record[offset], name):

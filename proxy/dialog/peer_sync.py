@@ -1,5 +1,4 @@
-"""Persistent timestamps that say up to when this node has received the dialog records of its
-cluster peers.
+"""Persistent timestamps that say up to when this node has received the dialog records of its cluster peers.
 
 If a node has received every call created before some time, and now has no record of such a call,
 the call must have ended. This identifies the stale calls of a peer that was restored from a
@@ -42,8 +41,7 @@ class DialogReplicationTimestamps:
     def on_dialogs_synced_with_peers(
         self, wall_ms: int, replicated_until_ms: int, cluster_membership_hash: int
     ) -> None:
-        """Record that this node has received all calls that its peers created before
-        `replicated_until_ms`.
+        """Record that this node has received all calls that its peers created before `replicated_until_ms`.
 
         `cluster_membership_hash` is a hash of the set of peers for which that is true.
         """
@@ -73,8 +71,7 @@ class DialogReplicationTimestamps:
         return get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET) < synced_at + _OUTAGE_DETECTION_DELAY_MS
 
     def may_peer_consider_call_ringing(self, encoded_dialog: bytes, dialog_settings: DialogTrackingSettings) -> bool:
-        """Return True if a call has failed on this node, but a cluster peer may still record it as
-        ringing.
+        """Return True if a call has failed on this node, but a cluster peer may still record it as ringing.
 
         That is possible if the nodes lost contact after the call began and before its failure was
         replicated. The peer may then take the call over, receive the callee's failure response
@@ -98,9 +95,7 @@ class DialogReplicationTimestamps:
         )
 
     def is_long_replication_outage(self, wall_ms: int) -> bool:
-        """Return True if this node has been out of sync with its peers for longer than a failover
-        takes.
-        """
+        """Return True if this node has been out of sync with its peers for longer than a failover takes."""
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
         return synced_at + _OUTAGE_DETECTION_DELAY_MS < wall_ms
 

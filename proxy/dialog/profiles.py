@@ -62,8 +62,7 @@ class DialogProfiles:
         return name + b"\0" + value
 
     def add_dialog(self, key: bytes, dialog_id: bytes, dialog_hash: int, limit: int, now: int) -> bool:
-        """Add a dialog to a profile, unless the profile already has `limit` members (0 =
-        unlimited).
+        """Add a dialog to a profile, unless the profile already has `limit` members (0 = unlimited).
 
         Return False if the limit, or this node's share of a gateway's limit, is reached. `key`
         comes from `make_table_key`. `dialog_hash` is the hash of the dialog's key in the dialog
@@ -89,9 +88,7 @@ class DialogProfiles:
         return is_added
 
     def remove_dialog(self, profile_key: bytes, dialog_id: bytes, now: int) -> bool:
-        """Remove a dialog from the profile and value given by `profile_key`; return False if it was
-        not in it.
-        """
+        """Remove a dialog from the profile and value given by `profile_key`; return False if it was not in it."""
         if self.uses_gateway_quotas and profile_key.startswith(_GATEWAY_CALLS_KEY_PREFIX):
             self.table.remove_dialog_from_profile(_GATEWAY_QUOTA_KEY_PREFIX + profile_key, dialog_id, now)
         return self.table.remove_dialog_from_profile(profile_key, dialog_id, now)

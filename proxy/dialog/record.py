@@ -173,9 +173,7 @@ def _put_hex(data: bytearray, end: int, value: int) -> int:
 
 
 def read_dialog_string(encoded_dialog: bytes, string_index: int) -> bytes:
-    """Return one of a dialog record's own strings, such as the From URI, by its index in
-    layout.py.
-    """
+    """Return one of a dialog record's own strings, such as the From URI, by its index in layout.py."""
     p = encoded_dialog
     start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     for i in range(string_index):

@@ -224,7 +224,7 @@ def _are_valid_timestamps(encoded_dialog: bytes, offset: int, count: int) -> boo
 def _is_header_safe(encoded_dialog: bytes, start: int, end: int) -> bool:
     """Return True if a byte range is safe in a header: no control characters except tab."""
     p = encoded_dialog
-    for index in range(start, end):
+    for index in range(start, end):  # noqa: SIM110 - a cdef function has no closures
         if (p[index] < _SPACE and p[index] != _TAB) or p[index] == ASCII_DEL:
             return False
     return True

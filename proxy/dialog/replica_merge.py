@@ -151,9 +151,7 @@ _CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
 
 def make_dialog_tombstone(encoded_dialog: bytes) -> bytearray:
-    """Return the deletion marker (tombstone) for an ended dialog, as a mutable copy of its record's
-    header.
-    """
+    """Return the deletion marker (tombstone) for an ended dialog, as a mutable copy of its record's header."""
     draft = bytearray(encoded_dialog[:RECORD_HEADER_BYTES])
     p = draft
     p[LEG_COUNT_OFFSET] = 0

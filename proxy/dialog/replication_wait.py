@@ -27,9 +27,7 @@ class RecentlySeenMessages:
         self._first_seen_at_by_key_hash: dict[int, float] = {}
 
     def add(self, key: tuple[bytes, bytes], now: float) -> float | None:
-        """Remember a message, and return the time at which it was first seen; None if the map is
-        full.
-        """
+        """Remember a message, and return the time at which it was first seen; None if the map is full."""
         if not self.contains(key, now) and len(self._first_seen_at_by_key_hash) >= _MAX_WAITING_MESSAGES:
             return None
         return self._first_seen_at_by_key_hash.setdefault(hash(key), now)

@@ -74,8 +74,7 @@ def extract_route_set_to_callee(response: Message, dialog_id: bytes) -> bytes:
 
 
 def _is_own_record_route(response: Message, first_header_index: int, dialog_id: bytes) -> bool:
-    """Return True if a response's top Record-Route value is this server's entry for dialog
-    `dialog_id`.
+    """Return True if a response's top Record-Route value is this server's entry for dialog `dialog_id`.
 
     `first_header_index` is the index of the first Record-Route header line.
     """

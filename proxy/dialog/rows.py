@@ -167,8 +167,7 @@ def read_row_version(row: Mapping[str, Any]) -> int:
 
 
 def read_last_version_written_by_sipherd(row: Mapping[str, Any]) -> int:
-    """Return the version that sipherd last wrote to a `dialog` row, even if another program has
-    changed the row since.
+    """Return the version that sipherd last wrote to a `dialog` row, even if another program has changed the row since.
 
     The other program is usually OpenSIPS. It may reorder the variables, so the whole `vars` column
     is searched. The result is 0 if the version was removed.

@@ -7,8 +7,7 @@ from proxy.dialog.layout import FLAGS_BY_OPENSIPS_LETTER
 
 
 class DialogTrackingSettings:
-    """The settings for dialog tracking: those of the `[dialog]` section, this node's ID and the
-    call setup timeout.
+    """The settings for dialog tracking: those of the `[dialog]` section, this node's ID and the call setup timeout.
 
     `setup_timeout_s` is how long an INVITE may show no activity before its worker is assumed dead.
     It is longer than timer C plus the timeout after a CANCEL.

@@ -197,8 +197,7 @@ class DialogStore:
         return immutable_copy(mutable_record)
 
     def commit_record(self, key: bytes, cas_token: int, encoded_dialog: bytes) -> int:
-        """Write a dialog record, provided that it has not changed since it was read with
-        `cas_token`.
+        """Write a dialog record, provided that it has not changed since it was read with `cas_token`.
 
         Return the record's new CAS token, 0 if another process changed the record first, or
         `WRITE_FAILED_SENTINEL` on a shared memory error.
@@ -253,9 +252,7 @@ class DialogStore:
         return True
 
     def queue_commit_retry(self, apply_change: Callable[[], object]) -> None:
-        """Queue a function that changes a dialog, to be called again because its write has
-        failed.
-        """
+        """Queue a function that changes a dialog, to be called again because its write has failed."""
         self.commit_retry_queue.append(apply_change)
 
     def defer_change_until_dialog_arrives(self, apply_change: Callable[[], object]) -> None:
@@ -295,17 +292,13 @@ class DialogStore:
             return False
 
     def count_commit_error(self, error: ShmError) -> None:
-        """Increment the statistics counter for a dialog record write that has failed with
-        `error`.
-        """
+        """Increment the statistics counter for a dialog record write that has failed with `error`."""
         timeout = isinstance(error, LockTimeout)
         self.counters.add(LOCK_TIMEOUTS if timeout else DIALOG_UPDATES_LOST, 1)
 
 
 def dialog_record_version(encoded_dialog: bytes) -> int:
-    """Return the replication version of an encoded dialog record, which increases with every
-    change.
-    """
+    """Return the replication version of an encoded dialog record, which increases with every change."""
     return get_u64(encoded_dialog, REPLICATION_VERSION_OFFSET)
 
 

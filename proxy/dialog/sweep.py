@@ -84,9 +84,7 @@ class DialogSweep:
         dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
 
     def clean_up_ended_dialog(self, dialog: Dialog) -> None:
-        """Handle an ended call whose record has been kept long enough; by default, remove the
-        record.
-        """
+        """Handle an ended call whose record has been kept long enough; by default, remove the record."""
         self.dialog_tracker.store.remove_ended_dialog(dialog.key, dialog.cas_token, dialog.encoded_record)
 
     def send_byes_and_release_media(self, dialog: Dialog) -> None:
@@ -95,9 +93,7 @@ class DialogSweep:
         """
 
     def on_dialog_batch_processed(self) -> None:
-        """Hook for subclasses that runs after each batch of dialogs with expired timers has been
-        handled.
-        """
+        """Hook for subclasses that runs after each batch of dialogs with expired timers has been handled."""
 
     def on_sweep_done(self) -> None:
         """Run after all due dialogs have been handled; subclasses may override this."""
@@ -172,8 +168,7 @@ class DialogSweep:
 
     @property
     def is_waiting_for_peers(self) -> bool:
-        """True while a peer node may have newer data about calls, or that data is still being
-        applied.
+        """True while a peer node may have newer data about calls, or that data is still being applied.
 
         The wait ends early if the dialog table is nearly full.
         """
@@ -183,8 +178,7 @@ class DialogSweep:
         return not self.is_dialog_table_nearly_full
 
     def _must_delay_cdr_for_peer(self, encoded_dialog: bytes) -> bool:
-        """Return True if an ended call's CDR must wait, because a peer may know more about the
-        call.
+        """Return True if an ended call's CDR must wait, because a peer may know more about the call.
 
         The CDR waits in three cases:
 

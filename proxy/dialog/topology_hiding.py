@@ -69,9 +69,7 @@ class TopologyHidingState:
         self.has_session_timers = self.is_b2bua and self.has_dialog_record
 
     def to_fields(self) -> list[bytes]:
-        """Return the topology hiding state as a list of byte strings, in the order of the
-        constructor's arguments.
-        """
+        """Return the topology hiding state as a list of byte strings, in the order of the constructor's arguments."""
         return [self.flags, self.call_id_prefix, self.server_routes, self.routes_to_caller, self.routes_to_callee]
 
     def dialog_id(self) -> bytes:
@@ -159,8 +157,7 @@ def topology_hiding_state_after_transfer(hiding_state: TopologyHidingState) -> T
 
 
 def are_own_record_routes_stored(encoded_dialog: bytes, tag: bytes, hiding_state: TopologyHidingState) -> bool:
-    """Return True if the dialog record already has `hiding_state.server_routes` for the callee with
-    the To tag `tag`.
+    """Return True if the dialog record already has `hiding_state.server_routes` for the callee with the To tag `tag`.
 
     These routes are this server's own Record-Route entries, which topology hiding removes from
     messages.
@@ -171,8 +168,7 @@ def are_own_record_routes_stored(encoded_dialog: bytes, tag: bytes, hiding_state
 def encode_topology_hiding_state(
     callee_tag: bytes, hiding_state: TopologyHidingState, call_id: bytes, encoded_dialog: bytes
 ) -> dict[bytes, bytes]:
-    """Return the named fields to add to the dialog record to store a callee's topology hiding
-    state.
+    """Return the named fields to add to the dialog record to store a callee's topology hiding state.
 
     `callee_tag` is the callee's To tag. `call_id` is the masked Call-ID that the callee sees, or
     empty if there is none to store. The result is empty if the record already has the state for

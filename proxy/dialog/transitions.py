@@ -279,9 +279,7 @@ def _find_reusable_leg(record: bytes) -> int:
 
 
 def _mark_answered(mutable_record: bytearray, store: DialogStore, status: int, is_cancelled: bool) -> None:
-    """Mark the dialog record as answered after the first 2xx, and start the timer for the maximum
-    call duration.
-    """
+    """Mark the dialog record as answered after the first 2xx, and start the timer for the maximum call duration."""
     p = mutable_record
     mutable_record[STATE_OFFSET] = STATE_AWAITING_ACK
     timeout_at = store.wall + get_u32(p, LIFETIME_S_OFFSET)
@@ -324,8 +322,7 @@ def schedule_next_dialog_timer(mutable_record: bytearray, store: DialogStore) ->
 def apply_ack_to_dialog(
     record: bytes, store: DialogStore, leg_offset: int, has_missed_2xx: bool, is_cancelled: bool
 ) -> bytearray | None:
-    """Return a copy of the encoded dialog record, updated for the ACK of a 2xx.
-    Return None if nothing changes.
+    """Return a copy of the encoded dialog record, updated for the ACK of a 2xx. Return None if nothing changes.
 
     `has_missed_2xx` is True if the leg counts as answered only because of this ACK.
     """

@@ -43,9 +43,7 @@ def contact_of_request_recipient(dialog: Dialog) -> bytes:
 
 
 def remote_target_and_route_set(dialog: Dialog) -> tuple[bytes, list[bytes]]:
-    """Return the remote target and route set of the party to which an in-dialog request is
-    going.
-    """
+    """Return the remote target and route set of the party to which an in-dialog request is going."""
     if dialog.from_caller:
         routes = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_ROUTES_INDEX)
     else:

@@ -82,9 +82,7 @@ class GatewayEntry(NamedTuple):
 
     @property
     def outbound_registration_settings(self) -> tuple[Any, ...]:
-        """The values of the settings for registering at this gateway; any change needs a new
-        REGISTER.
-        """
+        """The values of the settings for registering at this gateway; any change needs a new REGISTER."""
         return tuple(getattr(self, registration_field) for registration_field in REGISTRATION_FIELDS)
 
     @property

@@ -87,9 +87,7 @@ class RouteTable:
 
     @property
     def encoded_metadata(self) -> bytes:
-        """The opaque bytes that the creator of the routing table file has stored beside the prefix
-        rules.
-        """
+        """The opaque bytes that the creator of the routing table file has stored beside the prefix rules."""
         return self.arena.copy(self._metadata_offset, self._metadata_size_bytes)
 
     def matching_prefixes(self, group: int, number: bytes) -> list[tuple[bytes, bytes]]:
@@ -119,14 +117,11 @@ class RouteTable:
         return None
 
     def is_time_window_active(self, index: int) -> bool:
-        """Return True if the time window of a routing rule applies now; `index` is the window's
-        index.
-        """
+        """Return True if the time window of a routing rule applies now; `index` is the window's index."""
         return self.arena.u32(_TIME_WINDOW_FLAGS_OFFSET + 4 * index) != 0
 
     def set_time_window_active(self, index: int, is_active: bool) -> None:
-        """Record whether the time window of a routing rule applies now; `index` is the window's
-        index.
+        """Record whether the time window of a routing rule applies now; `index` is the window's index.
 
         Only one process, `timekeeper`, calls this. The others only read the result.
         """

@@ -98,9 +98,7 @@ class DynamicRouter:
         return self.find_rule(number.lstrip("+"), group) if digits.startswith(b"+") else None
 
     def select_gateways(self, number: str, group: int, random_float: RandomFloatFunction) -> Routes:
-        """Return the gateways for a dialled number in failover order, skipping undefined gateway
-        names.
-        """
+        """Return the gateways for a dialled number in failover order, skipping undefined gateway names."""
         match = self.find_rule(number, group)
         if match is None:
             return Routes([])

@@ -147,8 +147,7 @@ class GatewaySelector:
         return candidates[len(candidates) - 1]
 
     def _pick_by_hash_or_capacity(self, candidates: list[Gateway]) -> Gateway:
-        """Choose one gateway from `candidates`, by hashing the request's key or else by free
-        capacity.
+        """Choose one gateway from `candidates`, by hashing the request's key or else by free capacity.
 
         Ties in capacity are broken at random. In a large set only two random gateways are compared,
         which is faster and still balances a hundred gateways about evenly.

@@ -131,9 +131,7 @@ class GatewaysBySourceAddress:
 
 
 def _source_keys(gateway: Gateway, address: Address) -> tuple[ListenerAndPort, ...]:
-    """Return the (listener, port) keys, with wildcards, under which a gateway's address is
-    indexed.
-    """
+    """Return the (listener, port) keys, with wildcards, under which a gateway's address is indexed."""
     socket, port = gateway.socket, address.port
     return (
         (socket, port),

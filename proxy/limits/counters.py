@@ -321,9 +321,7 @@ DIALOGS_NOT_CREATED_TABLE_FULL: Final = declare_counter("sipherd:dialogs_untrack
 DIALOG_UPDATES_LOST: Final = declare_counter("sipherd:dialog_commits_refused")
 """Dialog updates lost because the dialog table was full. Raise `[dialog] capacity`."""
 DIALOG_PROFILE_TABLE_FULL_ERRORS: Final = declare_counter("sipherd:profiles_full")
-"""Times the profile table was full, which should never happen. If above 0, report a bug and include
-the log.
-"""
+"""Times the profile table was full, which should never happen. If above 0, report a bug and include the log."""
 CALLS_OVER_DIALOG_PROFILE_LIMIT: Final = declare_counter("sipherd:profile_refusals")
 """Calls rejected by a profile limit."""
 STALE_DIALOG_PROFILE_ENTRIES_REMOVED: Final = declare_counter("sipherd:profile_members_swept")
@@ -391,9 +389,7 @@ CLUSTER_FRAMES_FROM_BEFORE_RESTART: Final = declare_counter("sipherd:cluster_sta
 CLUSTER_UNKNOWN_FRAMES: Final = declare_counter("sipherd:cluster_unknown_frames")
 """Frames of an unknown type."""
 LIMIT_COUNTS_FROM_PEERS_DROPPED: Final = declare_counter("sipherd:cluster_counts_refused")
-"""Counters from other nodes that did not fit. Raise `[dialog] capacity`; the maximum is 65,536 of
-each kind.
-"""
+"""Counters from other nodes that did not fit. Raise `[dialog] capacity`; the maximum is 65,536 of each kind."""
 CLUSTER_FRAMES_WITH_SPOOFED_NODE_ID: Final = declare_counter("sipherd:cluster_impostors")
 """Frames sent under another node's ID. Check the keys."""
 CLUSTER_CONNECTIONS_REFUSED: Final = declare_counter("sipherd:cluster_connections_refused")
@@ -452,9 +448,7 @@ LOCATION_TABLE_PEAK_BYTES: Final = declare_counter("shmem:max_used_size")
 NOTIFY_REQUESTS_SENT: Final = declare_counter("sipherd:notifies")
 """BLF and presence NOTIFY requests sent."""
 SUBSCRIPTIONS_REFUSED: Final = declare_counter("sipherd:subscriptions_refused")
-"""Subscriptions rejected by a capacity limit; the log event `subscription rejected` has the
-reason.
-"""
+"""Subscriptions rejected by a capacity limit; the log event `subscription rejected` has the reason."""
 
 SDPS_FAILED_ON_ALL_MEDIA_RELAYS: Final = declare_counter("sipherd:media_failures")
 """SDP bodies that no media relay accepted; the call was rejected or has no audio."""

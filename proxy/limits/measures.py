@@ -1,5 +1,4 @@
-"""The layout of the shared memory metrics: message counts per SIP method and status code, and
-latency histograms.
+"""The layout of the shared memory metrics: message counts per SIP method and status code, and latency histograms.
 
 Messages are counted by method and status code in both directions. The histograms record how long a
 message was queued before it was read, and how long it took until the resulting messages were sent.

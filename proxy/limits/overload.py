@@ -214,9 +214,7 @@ class LoadShedder:
         self._update_thresholds()
 
     def _update_drop_fraction(self, elapsed_s: float) -> None:
-        """Compute the fraction of rejected requests that get no 503, to respect the maximum 503
-        rate.
-        """
+        """Compute the fraction of rejected requests that get no 503, to respect the maximum 503 rate."""
         reject_budget = self.max_503s_per_s * elapsed_s
         drop_fraction = (
             1.0 - reject_budget / self.shed_request_count if self.shed_request_count > reject_budget else 0.0
@@ -280,7 +278,5 @@ class LoadShedder:
         return self.shed_thresholds_by_kind[request_kind]
 
     def add_kernel_drops_to_shed_count(self, drop_count: int) -> None:
-        """Add the requests that the kernel's socket filter dropped to the count of shed
-        requests.
-        """
+        """Add the requests that the kernel's socket filter dropped to the count of shed requests."""
         self.shed_request_count += drop_count

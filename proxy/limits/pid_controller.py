@@ -1,6 +1,4 @@
-"""The PID controller of FEEDBACK rate limits, which sets the drop rate to reach a target CPU
-load.
-"""
+"""The PID controller of FEEDBACK rate limits, which sets the drop rate to reach a target CPU load."""
 
 from __future__ import annotations
 

@@ -62,8 +62,7 @@ class LocationErrorCounts:
 @cython.freelist(64)
 @cython.cclass
 class Binding:
-    """One registered contact of an address of record (AoR), with its expiry, Call-ID, CSeq, Path
-    and source address.
+    """One registered contact of an address of record (AoR), with its expiry, Call-ID, CSeq, Path and source address.
 
     All bindings of an AoR are stored together in one location record (rule R8 in ARCHITECTURE.md).
     """

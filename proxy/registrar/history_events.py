@@ -1,6 +1,4 @@
-"""Events for the history that operators can query: a contact registers, changes its address,
-unregisters or expires.
-"""
+"""Events for the history that operators can query: a contact registers, changes its address, unregisters or expires."""
 
 from __future__ import annotations
 
@@ -14,9 +12,7 @@ _EVENT_KIND_BY_BINDING_CHANGE = (0, EventKind.REGISTERED, EventKind.MOVED, Event
 
 
 class RegistrationEventLogger:
-    """A logger that records in the event history when a contact registers, changes its address or
-    unregisters.
-    """
+    """A logger that records in the event history when a contact registers, changes its address or unregisters."""
 
     def __init__(self, history_writer: Any) -> None:
         self.history_writer = history_writer

@@ -25,8 +25,7 @@ _BIT_BY_METHOD_NAME: Final = {name.encode(): bit for name, bit in METHOD_BITS.it
 
 
 def methods_mask(allow: bytes) -> int:
-    """Convert the value of an Allow header to a bit mask of SIP methods. An empty value gives
-    `ALL_METHODS_MASK`.
+    """Convert the value of an Allow header to a bit mask of SIP methods. An empty value gives `ALL_METHODS_MASK`.
 
     Method names are case-sensitive (RFC 3261 §7.1).
     """

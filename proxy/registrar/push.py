@@ -94,9 +94,7 @@ class PushRecipient(NamedTuple):
 
     @property
     def token_hash(self) -> bytes:
-        """A hash of the push token. It identifies the phone, but cannot be used to send it push
-        notifications.
-        """
+        """A hash of the push token. It identifies the phone, but cannot be used to send it push notifications."""
         return blake2b(self.token, digest_size=8).hexdigest().encode()
 
     def push_parameters(self, event: str) -> dict[str, str]:

@@ -22,7 +22,7 @@ hash.
 If both nodes have a binding, the copy with the higher version wins. Ties go to the higher origin
 node ID, then to a tombstone over a live binding, and finally to the copy that is bytewise greater.
 Bindings with a lower version (then origin) than a `*` tombstone are left out. Merging is
-commutative, associative and idempotent: see `tests/unit/registrar/test_replica.py` and
+commutative, associative and idempotent: see `tests/unit/registrar/test_replica_merge.py` and
 `tests/unit/cluster/test_merge.py`.
 """
 
@@ -72,9 +72,7 @@ _U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a
 
 
 def binding_merge_key(payload: bytes, offset: int) -> bytes:
-    """Return the key that identifies a binding: its instance and reg-id (RFC 5626 §6), or its
-    URI.
-    """
+    """Return the key that identifies a binding: its instance and reg-id (RFC 5626 §6), or its URI."""
     reg_id = get_u32(payload, offset + REG_ID_OFFSET)
     if reg_id == 0:
         return read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
@@ -212,9 +210,7 @@ def _build_merged_record(newest_bindings: dict[bytes, tuple[bytes, int]]) -> byt
 
 
 def _count_bindings_that_fit(newest_bindings: dict[bytes, tuple[bytes, int]], binding_keys: list[bytes]) -> int:
-    """Return how many of the bindings, in the given order, fit into one location record (at least
-    1).
-    """
+    """Return how many of the bindings, in the given order, fit into one location record (at least 1)."""
     size = HEADER_BYTES
     for number, name in enumerate(binding_keys):
         payload, offset = newest_bindings[name]
@@ -271,8 +267,7 @@ class BindingsCodec(RecordCodec):
     """Codec that validates and merges location records for replication."""
 
     def is_valid_body(self, encoded_record: bytes) -> bool:
-        """Return True if `encoded_record`, as received from a peer, is a well-formed location
-        record.
+        """Return True if `encoded_record`, as received from a peer, is a well-formed location record.
 
         In a full record, each binding needs a version, an origin node, and a contact or reg-id. The
         short form that `encode_delta` builds for a registration refresh is accepted too.

@@ -92,8 +92,7 @@ def compute_row_changes(
     by_call_id: bool,
     default_domain: bytes = b"",
 ) -> RowChanges | None:
-    """Return the database writes that bring an AoR's `location` rows up to date, or None if none
-    are needed.
+    """Return the database writes that bring an AoR's `location` rows up to date, or None if none are needed.
 
     Every change raises a binding's version, so a row with the same version is up to date. A row
     with a higher version comes from a wrong clock. It is deleted first, because no write would

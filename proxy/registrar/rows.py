@@ -176,9 +176,7 @@ def parse_binding_version(kv_store_column: Any) -> int:
 
 
 def parse_kv_store(kv_store: Any) -> dict[str, str]:
-    """Parse the JSON in the `kv_store` column of a `location` row, and return its entries that have
-    string values.
-    """
+    """Parse the JSON in the `kv_store` column of a `location` row, and return its entries that have string values."""
     if not isinstance(kv_store, str):
         return {}
     try:

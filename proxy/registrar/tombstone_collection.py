@@ -58,8 +58,7 @@ class TombstoneCollector:
         return self._scan_cursor != 0
 
     def delete_excess_in_next_batch(self, fully_replicated_version: int, records_to_scan: int) -> int:
-        """Scan about `records_to_scan` location records, and delete excess tombstones (removal
-        markers).
+        """Scan about `records_to_scan` location records, and delete excess tombstones (removal markers).
 
         Return the number of records deleted. `fully_replicated_version` is the version below which
         every node has all changes.

@@ -1,6 +1,4 @@
-"""Cluster-wide bans of IP addresses, which are replicated as entries of a shared key-value table
-(script table).
-"""
+"""Cluster-wide bans of IP addresses, which are replicated as entries of a shared key-value table (script table)."""
 
 from __future__ import annotations
 

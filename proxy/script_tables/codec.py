@@ -9,14 +9,10 @@ from proxy.versions.record_codec import RecordCodec
 
 
 class KeyValueRecordCodec(RecordCodec):
-    """The codec that validates and merges the records of policies' key-value tables (script tables)
-    for replication.
-    """
+    """The codec that validates and merges the records of policies' key-value tables (script tables) for replication."""
 
     def is_valid_body(self, encoded_record: bytes) -> bool:
-        """Return True if `encoded_record` is a valid encoded record of a script table (a policy's
-        key-value table).
-        """
+        """Return True if `encoded_record` is a valid encoded record of a script table (a policy's key-value table)."""
         try:
             decode_script_table_record(encoded_record)
         except CorruptRecord:
@@ -53,8 +49,7 @@ class KeyValueRecordCodec(RecordCodec):
     def copy_without_expired_entries(
         self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
-        """Return the encoded script table record unchanged, or None if it expired at least
-        `grace_s` seconds ago.
+        """Return the encoded script table record unchanged, or None if it expired at least `grace_s` seconds ago.
 
         A removed or replaced permanent value leaves a deletion marker, kept until every node has
         it.

@@ -94,9 +94,7 @@ class NodeShareOfTableValue:
 
     @property
     def last_writer_wins_key(self) -> tuple[int, int, bool, TableValue]:
-        """The sort key that selects the newer of two replicas of this value in a merge; the higher
-        one wins.
-        """
+        """The sort key that selects the newer of two replicas of this value in a merge; the higher one wins."""
         return self.change_count, self.expires_at_ms, self.is_number, self.value
 
 
@@ -129,9 +127,7 @@ class ScriptTableRecord:
 
     @property
     def newest_version(self) -> int:
-        """The replication version of the newest value in this record, or that of its deletion if it
-        has no value.
-        """
+        """The replication version of the newest value in this record, or that of its deletion if it has no value."""
         return (self.node_values[-1].version_at_creation if self.node_values else self.deleted_up_to_version)[0]
 
     @property

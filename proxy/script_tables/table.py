@@ -65,9 +65,7 @@ class ScriptTable:
         self._context = writer
 
     def with_write_hook(self, before_write: Callable[[], object]) -> ScriptTable:
-        """Return a view of this table that calls the function `before_write` ahead of each
-        write.
-        """
+        """Return a view of this table that calls the function `before_write` ahead of each write."""
         view = ScriptTable.__new__(ScriptTable)
         view.records = self.records
         view._key_prefix = self._key_prefix
@@ -156,8 +154,7 @@ class ScriptTable:
         return self._key_prefix + name
 
     def _update_record(self, key: StrOrBytes, update: RecordUpdateFunction) -> ScriptTableRecord:
-        """Atomically replace the record of `key` with the result of the callback `update`, and
-        return the new record.
+        """Atomically replace the record of `key` with the result of the callback `update`, and return the new record.
 
         If the table's lock times out, the update is dropped and an error counter is incremented.
         """

@@ -71,15 +71,11 @@ class HashChains:
         return hash64(key, self.hash_seed) & _MASK32
 
     def stripe_lock_offset(self, hash32: int) -> int:
-        """Return the shared memory offset of the lock that protects the hash bucket for
-        `hash32`.
-        """
+        """Return the shared memory offset of the lock that protects the hash bucket for `hash32`."""
         return self.lock_stripes_offset + (hash32 & self.lock_stripe_mask) * _CACHE_LINE_BYTES
 
     def bucket_head_offset(self, hash32: int) -> int:
-        """Return the shared memory offset of the head of the hash chain for the key hash
-        `hash32`.
-        """
+        """Return the shared memory offset of the head of the hash chain for the key hash `hash32`."""
         return self.buckets_offset + (hash32 & self.bucket_mask) * 4
 
     def next_used_bucket(self, start: int, end: int) -> int:
@@ -109,9 +105,7 @@ class HashChains:
         return 0
 
     def _find_slot(self, key: bytes, hash32: int) -> int:
-        """Return the slot offset of a key, 0 if absent, or `_CORRUPT_CHAIN_SENTINEL` if the chain
-        is corrupt.
-        """
+        """Return the slot offset of a key, 0 if absent, or `_CORRUPT_CHAIN_SENTINEL` if the chain is corrupt."""
         link_offset = self.bucket_head_offset(hash32)
         key_length = len(key)
         steps = 0

@@ -285,16 +285,12 @@ class ChangeLogRingBuffer:
         return False
 
     def cancel_reader_wakeup(self, reader: int) -> int:
-        """Cancel the request of the reader with the index `reader` to be woken by the next table
-        write.
-        """
+        """Cancel the request of the reader with the index `reader` to be woken by the next table write."""
         self.arena.put_u32(self._reader_state_offset(reader), 0)
         return 0
 
     def is_reader_sleeping(self, reader: int) -> bool:
-        """Return True if a process that reads the change log has asked to be woken by the next
-        write.
-        """
+        """Return True if a process that reads the change log has asked to be woken by the next write."""
         self.arena.fence()
         return self.arena.u32(self._reader_state_offset(reader)) != 0
 

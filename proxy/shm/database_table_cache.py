@@ -39,9 +39,7 @@ class SharedDatabaseTableCache:
 
     @staticmethod
     def create(path: str | None, list_count: int, max_list_bytes: int) -> SharedDatabaseTableCache:
-        """Create the shared memory file for `list_count` database table copies of up to
-        `max_list_bytes` each.
-        """
+        """Create the shared memory file for `list_count` database table copies of up to `max_list_bytes` each."""
         max_list_bytes = (max_list_bytes + 63) & ~63
         size = _ROW_LISTS_OFFSET + list_count * (
             layout.CACHE_LINE_BYTES + 2 * (_LENGTH_AND_CHECKSUM_BYTES + max_list_bytes)
@@ -61,9 +59,7 @@ class SharedDatabaseTableCache:
 
     @staticmethod
     def from_shared_memory(arena: Arena) -> SharedDatabaseTableCache:
-        """Attach to the database table copies in an existing shared memory mapping, without
-        modifying them.
-        """
+        """Attach to the database table copies in an existing shared memory mapping, without modifying them."""
         geometry = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets
         row_lists = SharedDatabaseTableCache(arena, geometry[0], geometry[1])
         layout.raise_if_file_header_invalid(arena, row_lists._list_offset(row_lists.list_count) != arena.size)
@@ -147,9 +143,7 @@ class SharedDatabaseTableCache:
 
 
 def pack_rows(rows: DatabaseRows) -> bytes:
-    """Serialize database rows for storage in shared memory. The result starts with the number of
-    rows.
-    """
+    """Serialize database rows for storage in shared memory. The result starts with the number of rows."""
     return len(rows).to_bytes(4, "little") + pack_row_chunk(rows)
 
 

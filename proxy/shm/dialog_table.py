@@ -40,9 +40,7 @@ class DialogTable(FileBackedHashTable):
         return self.arena.u32(_DIALOG_ID_EPOCH_OFFSET)
 
     def reserve_dialog_id_block(self) -> int:
-        """Reserve `DIALOG_IDS_PER_BLOCK` dialog IDs and return the first. A crash wastes at most
-        one block.
-        """
+        """Reserve `DIALOG_IDS_PER_BLOCK` dialog IDs and return the first. A crash wastes at most one block."""
         while True:
             block = self.arena.u32(_DIALOG_ID_BLOCK_COUNTER_OFFSET)
             if self.arena.compare_swap_u32(_DIALOG_ID_BLOCK_COUNTER_OFFSET, block, block + 1):
@@ -58,8 +56,7 @@ class DialogTable(FileBackedHashTable):
         return self.arena.u32(_OPENSIPS_HASH_SIZE_OFFSET)
 
     def set_opensips_hash_size(self, size: int) -> None:
-        """Set the size of OpenSIPS' dialog hash table, which is needed to generate dialog IDs that
-        OpenSIPS accepts.
+        """Set the size of OpenSIPS' dialog hash table, which is needed to generate dialog IDs that OpenSIPS accepts.
 
         With size 0, IDs keep the format of sipherd 0.1.0. Called at startup and by the clusterer.
         """

@@ -40,9 +40,7 @@ class CallIdsOfDrainingWorker:
 
     @staticmethod
     def create(path: str | None = None) -> CallIdsOfDrainingWorker:
-        """Create an empty set of Call-ID hashes in the file `path`, or in anonymous shared memory
-        if `path` is None.
-        """
+        """Create an empty set of Call-ID hashes in the file `path`, or in anonymous shared memory if `path` is None."""
         size = _HASH_TABLE_OFFSET + _HASH_TABLE_BYTES
         arena = layout.allocate_shared_file(path, size)
         layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (HASH_SLOT_COUNT,))

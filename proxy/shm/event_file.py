@@ -64,9 +64,7 @@ class EventRingFile:
         return self.ring_buffer.arena.size
 
     def events_in_index_bucket(self, bucket: int) -> Iterator[tuple[int, bytes]]:
-        """Yield (position, encoded event) for each event in one bucket of the file's search index,
-        newest first.
-        """
+        """Yield (position, encoded event) for each event in one bucket of the file's search index, newest first."""
         position = self.ring_buffer.newest_position_in_bucket(bucket)
         while self.ring_buffer.has_event(position):
             previous = self.ring_buffer.previous_event_in_hash_chain(position, bucket)
@@ -77,8 +75,7 @@ class EventRingFile:
             position = previous
 
     def delete_oldest_events(self, is_old: Callable[[bytes], bool], max_events: int) -> None:
-        """Erase the oldest events for which the function `is_old` returns True, at most
-        `max_events`.
+        """Erase the oldest events for which the function `is_old` returns True, at most `max_events`.
 
         Erasing stops at the first event that is not old.
         """
@@ -92,9 +89,7 @@ class EventRingFile:
             ring.arena.zero(ring.file_offset(position) + EVENT_HEADER_BYTES, size - EVENT_HEADER_BYTES)
 
     def copy_events_from(self, old_history: Self) -> None:
-        """Copy the events of `old_history`, which this file replaces. Subclasses must implement
-        this.
-        """
+        """Copy the events of `old_history`, which this file replaces. Subclasses must implement this."""
         raise NotImplementedError
 
     def close(self) -> None:

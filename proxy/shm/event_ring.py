@@ -77,9 +77,7 @@ class EventRing:
         return EventRing(arena)
 
     def repair_index_after_crash(self) -> None:
-        """Add the newest event to the search index again, in case its writer crashed before doing
-        so.
-        """
+        """Add the newest event to the search index again, in case its writer crashed before doing so."""
         newest = self.arena.u64(_NEWEST_EVENT_POSITION_OFFSET)
         if self.has_event(newest):
             self._add_to_index(newest)
@@ -187,16 +185,12 @@ class EventRing:
         return size if 0 < size < bytes_to_end else bytes_to_end
 
     def file_offset(self, position: int) -> int:
-        """Convert an event's position in the ring buffer, which only ever increases, to its byte
-        offset in the file.
-        """
+        """Convert an event's position in the ring buffer, which only ever increases, to its byte offset in the file."""
         return _RING_DATA_OFFSET + position % self.capacity_bytes
 
 
 def hash_search_term_to_bucket(search_term: bytes) -> int:
-    """Return the bucket of the event history's search index in which a user, number, host or
-    Call-ID is listed.
-    """
+    """Return the bucket of the event history's search index in which a user, number, host or Call-ID is listed."""
     return hash_byte_range_to_bucket(search_term, 0, len(search_term))
 
 

@@ -62,8 +62,7 @@ class FloodGuard:
         return verdict & _VERDICT_BIT_SOURCE_BANNED != 0
 
     def consume_emergency_call_check_budget(self) -> bool:
-        """Return True if one more datagram from a banned source may be checked for an emergency
-        call.
+        """Return True if one more datagram from a banned source may be checked for an emergency call.
 
         The number of such checks is limited, so that a flood costs little CPU time.
         """
@@ -87,7 +86,5 @@ class FloodGuard:
         return self.emergency_calls_this_second <= _MAX_EMERGENCY_CALLS_PER_S
 
     def count_drop(self) -> None:
-        """Increment the statistics counter of datagrams that were dropped because their source is
-        banned.
-        """
+        """Increment the statistics counter of datagrams that were dropped because their source is banned."""
         self.counters.add(self.dropped_datagrams_counter_id, 1)

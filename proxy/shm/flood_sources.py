@@ -85,9 +85,7 @@ class FloodSourceTable:
 
     @staticmethod
     def from_shared_memory(arena: Arena) -> FloodSourceTable:
-        """Open the flood table that already exists in the shared memory `arena`, without modifying
-        it.
-        """
+        """Open the flood table that already exists in the shared memory `arena`, without modifying it."""
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         bucket_count, interval_ms, limit = header.sizes_and_offsets[:3]
         layout.raise_if_file_header_invalid(

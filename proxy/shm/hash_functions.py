@@ -30,9 +30,7 @@ def fnv1a(data: bytes, seed: int) -> int:
 
 
 def fnv1a_slice(data: bytes, offset: int, end: int, seed: int) -> int:
-    """Return the 64-bit FNV-1a hash of `data[offset:end]`, with `seed` XORed into the offset
-    basis.
-    """
+    """Return the 64-bit FNV-1a hash of `data[offset:end]`, with `seed` XORed into the offset basis."""
     value = _FNV_OFFSET_BASIS ^ seed
     while offset < end:
         value = (value ^ data[offset]) * _FNV_PRIME & _MASK64

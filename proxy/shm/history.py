@@ -128,9 +128,7 @@ class HistoryEvent(NamedTuple):
 
     @property
     def category(self) -> EventCategory:
-        """The `EventCategory` under which operators can list this event, such as failures or lost
-        registrations.
-        """
+        """The `EventCategory` under which operators can list this event, such as failures or lost registrations."""
         if self.kind in _FAILURE_EVENT_KINDS or self.code not in _NON_FAILURE_STATUS_CODES:
             return EventCategory.FAILURES
         if self.rejected_by.startswith(_LIMIT_REJECTION_PREFIXES):
@@ -192,8 +190,7 @@ class HistoryEvent(NamedTuple):
         )
 
     def should_overwrite_earlier_call_attempt(self, earlier_event: HistoryEvent) -> bool:
-        """Return True if this event should overwrite `earlier_event`, a previous attempt at the
-        same call.
+        """Return True if this event should overwrite `earlier_event`, a previous attempt at the same call.
 
         Overwriting keeps the Call-ID of the latest attempt in the history. Return False if this
         event has no Call-ID or the same one. Also return False during a flood of rapid attempts, so

@@ -111,9 +111,7 @@ def concatenate_events(encoded_events: list[bytes]) -> bytes:
 
 
 def split_events(batch: bytes) -> list[bytes]:
-    """Split a batch of length-prefixed history events into single encoded events, ignoring a
-    truncated last one.
-    """
+    """Split a batch of length-prefixed history events into single encoded events, ignoring a truncated last one."""
     p = batch
     bodies = []
     offset = 2
@@ -128,8 +126,7 @@ def _truncated_text_length(text: bytes, field_index: int) -> int:
 
 
 def _text_offset(event: bytes, field_index: int) -> int:
-    """Return the offset of the text field with the index `field_index` in the encoded event
-    `event`.
+    """Return the offset of the text field with the index `field_index` in the encoded event `event`.
 
     For `_TEXT_FIELD_COUNT`, the index after the last field, the result is the event's size.
     """
@@ -194,9 +191,7 @@ def find_similar_recent_events(ring: EventRing, encoded_event: bytes, search_dep
 
 
 def _have_same_parties(body: bytes, other_body: bytes) -> bool:
-    """Return True if two encoded history events are of the same kind and involve the same two
-    parties.
-    """
+    """Return True if two encoded history events are of the same kind and involve the same two parties."""
     if len(other_body) < _TEXT_FIELDS_OFFSET or body[0] != other_body[0]:
         return False
     return _have_same_text(body, other_body, _USER_TEXT_INDEX) and _have_same_text(body, other_body, _CALLEE_TEXT_INDEX)

@@ -1,5 +1,4 @@
-"""A worker's inbox: a ring buffer in shared memory through which other workers pass it the
-datagrams of its calls.
+"""A worker's inbox: a ring buffer in shared memory through which other workers pass it the datagrams of its calls.
 
 Producers append under a robust lock, and the single consumer (the owner) reads without one. Storing
 the head commits a message, so a producer that dies leaves nothing to repair. The tail advances

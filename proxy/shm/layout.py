@@ -136,9 +136,7 @@ class TableCheckReport(NamedTuple):
         return not self.errors
 
     def record_and_slot_counts_by_label(self) -> dict[str, int]:
-        """Return the checked table's record and slot counts as a dict, keyed by the labels that the
-        operator sees.
-        """
+        """Return the checked table's record and slot counts as a dict, keyed by the labels that the operator sees."""
         counts = {"records": self.record_count}
         if self.kind == "location":
             removed, contacts = divmod(self.total_item_count, COUNT_INCREMENT_PER_UNREGISTERED_AOR)
@@ -249,8 +247,7 @@ def read_shared_file_header(arena: Arena, expected_file_kind: bytes, expected_re
 
 
 def raise_if_file_header_invalid(arena: Arena, is_header_invalid: bool) -> None:
-    """Raise ShmError, saying that the file's header is inconsistent, if `is_header_invalid` is
-    True.
+    """Raise ShmError, saying that the file's header is inconsistent, if `is_header_invalid` is True.
 
     This function compares nothing itself. The calling code checks the header against the file or
     against this program's layout, and passes the result.

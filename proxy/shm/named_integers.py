@@ -35,17 +35,13 @@ class NamedSharedIntegers:
 
     @staticmethod
     def from_shared_memory(arena: Arena) -> NamedSharedIntegers:
-        """Attach to the named integers in an existing shared memory mapping, without modifying
-        it.
-        """
+        """Attach to the named integers in an existing shared memory mapping, without modifying it."""
         capacity = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[0]
         layout.raise_if_file_header_invalid(arena, arena.size < _SLOTS_OFFSET + capacity * _SLOT_BYTES)
         return NamedSharedIntegers(arena, capacity)
 
     def integer_offsets(self) -> list[int]:
-        """Return the memory offsets of all integers in the table, including those without a name
-        yet.
-        """
+        """Return the memory offsets of all integers in the table, including those without a name yet."""
         return [offset + 8 for offset in self._slot_offsets]
 
     def find_integer_offset(self, name: bytes) -> int:

@@ -68,9 +68,7 @@ _NONCE_ACCEPTED_WITH_EVICTION = NONCE_ACCEPTED_WITH_EVICTION
 
 
 class NonceUsage(NamedTuple):
-    """The nonce counts (`nc`) that have been used with one digest nonce, in a form that can be sent
-    to another node.
-    """
+    """The nonce counts (`nc`) that have been used with one digest nonce, in a form that can be sent to another node."""
 
     serial: int
     issued_ms: int
@@ -133,8 +131,7 @@ class NonceTable:
     def check_and_record_nonce_count(
         self, nonce_serial: int, issued_at_ms: int, nonce_count: int, request_hash: int, now_s: int
     ) -> int:
-        """Record that a request has used a nonce with this nonce count, to detect
-        replays.
+        """Record that a request has used a nonce with this nonce count, to detect replays.
 
         Return `NONCE_ACCEPTED` on success, or `NONCE_ACCEPTED_WITH_EVICTION` if success required
         evicting another nonce. `NONCE_REPLAYED` means that this count was used before.

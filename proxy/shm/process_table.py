@@ -135,9 +135,7 @@ class ProcessTable:
 
     @staticmethod
     def from_shared_memory(arena: Arena) -> ProcessTable:
-        """Attach to the process table in an existing shared memory mapping, without modifying
-        it.
-        """
+        """Attach to the process table in an existing shared memory mapping, without modifying it."""
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         table = ProcessTable(arena, header.sizes_and_offsets[0], header.sizes_and_offsets[1])
         layout.raise_if_file_header_invalid(
@@ -182,9 +180,7 @@ class ProcessTable:
         return 0
 
     def read_row(self, row: int) -> ProcessRow:
-        """Return a copy of the data of the process in the row `row`, such as its PID, role and last
-        heartbeat.
-        """
+        """Return a copy of the data of the process in the row `row`, such as its PID, role and last heartbeat."""
         offset = self._row_offset(row)
         return ProcessRow(
             row_index=row,
@@ -229,9 +225,7 @@ class ProcessTable:
         )
 
     def counter_total(self, counter: int) -> int:
-        """Return the sum of one statistics counter over all processes, since the counter was last
-        reset.
-        """
+        """Return the sum of one statistics counter over all processes, since the counter was last reset."""
         if counter >= self.counter_count:
             return self._require_extra_counters_table(counter).counter_total(counter - self.counter_count)
         offset = self.counter_arrays_offset + 8 * counter

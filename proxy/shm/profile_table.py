@@ -100,9 +100,7 @@ class DialogProfileTable:
 
     @staticmethod
     def from_shared_memory(arena: Arena) -> DialogProfileTable:
-        """Attach to the dialog profile table in an existing shared memory mapping, without
-        modifying it.
-        """
+        """Attach to the dialog profile table in an existing shared memory mapping, without modifying it."""
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         groups, members = header.sizes_and_offsets[:2]
         layout.raise_if_file_header_invalid(
@@ -405,8 +403,7 @@ class DialogProfileTable:
         return 0
 
     def _record_pending_op(self, stripe_offset: int, op: int, entry_index: int, member: int, old_count: int) -> int:
-        """Record that a dialog is about to be added to or removed from a profile, for crash
-        recovery.
+        """Record that a dialog is about to be added to or removed from a profile, for crash recovery.
 
         If this process crashes midway, the next holder of the lock uses the record to correct the
         dialog count. The operation code is written last, because it marks the record as valid.
@@ -443,9 +440,7 @@ class DialogProfileTable:
         return offsets
 
     def _find_profile_entry(self, key: bytes, hash32: int) -> int:
-        """Return the index of the table entry for the profile name and value `key`, or -1 if
-        absent.
-        """
+        """Return the index of the table entry for the profile name and value `key`, or -1 if absent."""
         mask = self.profile_entry_capacity - 1
         start_index = hash32 & mask
         if self._entry_has_key(start_index, key, hash32):
@@ -509,8 +504,7 @@ class DialogProfileTable:
         return True
 
     def _claim_member_slot(self, entry_index: int, dialog_id: bytes) -> int:
-        """Reserve a slot for adding the dialog `dialog_id` to a profile value, and return its
-        index.
+        """Reserve a slot for adding the dialog `dialog_id` to a profile value, and return its index.
 
         Raise TableFull if no slot is free.
         """

@@ -155,9 +155,7 @@ def get_pid_controller_gains(rate_limiters: RateLimitTable) -> PidGains:
 
 
 def set_pid_controller_gains(rate_limiters: RateLimitTable, gains: PidGains) -> None:
-    """Set, for all processes, the gains of the PID controller that the FEEDBACK rate limit
-    algorithm uses.
-    """
+    """Set, for all processes, the gains of the PID controller that the FEEDBACK rate limit algorithm uses."""
     for index, gain in enumerate(gains):
         rate_limiters.arena.put_u64(
             rate_limit_layout.PID_CONTROLLER_GAINS_OFFSET + 8 * index,

@@ -94,15 +94,12 @@ class RateLimitIntervals(NamedTuple):
 
     @property
     def time_slots_per_window(self) -> int:
-        """The number of time slots in the sliding window of the slot-based taildrop (SBT) rate
-        limit algorithm.
-        """
+        """The number of time slots in the sliding window of the slot-based taildrop (SBT) rate limit algorithm."""
         return self.window_size_ms // self.time_slot_length_ms
 
     @property
     def window_slots_per_limiter(self) -> int:
-        """The number of request counters that each rate limiter (pipe) stores for its sliding
-        window.
+        """The number of request counters that each rate limiter (pipe) stores for its sliding window.
 
         The window is divided into short time slots, each with one counter. A few extra counters are
         kept, so that a process that stalled briefly still finds the counts for its whole window.

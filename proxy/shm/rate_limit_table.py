@@ -105,9 +105,7 @@ class RateLimitTable:
 
     @staticmethod
     def from_shared_memory(arena: Arena) -> RateLimitTable:
-        """Attach to the rate limit table in an existing shared memory mapping, without modifying
-        it.
-        """
+        """Attach to the rate limit table in an existing shared memory mapping, without modifying it."""
         header = layout.read_shared_file_header(
             arena, rate_limit_layout.FILE_TYPE_TAG, rate_limit_layout.FILE_LAYOUT_DESCRIPTION
         )
@@ -324,9 +322,7 @@ class RateLimitTable:
     # -- lookup, creation and removal ---------------------------------------------------------
 
     def find_limiter_offset(self, name: bytes) -> int:
-        """Return the offset of a rate limit pipe's entry, or 0 if it does not exist. Takes no
-        lock.
-        """
+        """Return the offset of a rate limit pipe's entry, or 0 if it does not exist. Takes no lock."""
         if len(name) > _MAX_PIPE_NAME_BYTES:
             name = self._shorten_pipe_name(name)
         tag = self._find_in_hash_index(name)
@@ -358,9 +354,7 @@ class RateLimitTable:
         return name[: _MAX_PIPE_NAME_BYTES - 17] + b"~%016x" % hash64(name, 0)
 
     def find_or_create_limiter(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
-        """Return the offset of a rate limit pipe's entry, creating it if needed; 0 if that
-        fails.
-        """
+        """Return the offset of a rate limit pipe's entry, creating it if needed; 0 if that fails."""
         if len(name) > _MAX_PIPE_NAME_BYTES:
             name = self._shorten_pipe_name(name)
         if not self._lock():
@@ -501,9 +495,7 @@ class RateLimitTable:
         return offsets
 
     def active_limiter_offsets(self, now_ms: int) -> list[int]:
-        """Return the shared memory offsets of the rate limiters (pipes) that may have admitted
-        requests recently.
-        """
+        """Return the shared memory offsets of the rate limiters (pipes) that may have admitted requests recently."""
         offsets = []
         for entry_index in range(self.capacity):
             offset = self._entry_offset(entry_index)

@@ -26,9 +26,7 @@ class CallIdToWorkerMap:
 
     @staticmethod
     def create(path: str | None, workers: int) -> CallIdToWorkerMap:
-        """Create a table that divides the Call-ID hashes evenly among the workers 0 to `workers` -
-        1.
-        """
+        """Create a table that divides the Call-ID hashes evenly among the workers 0 to `workers` - 1."""
         size = _SHARDS_OFFSET + 2 * SHARD_COUNT
         arena = layout.allocate_shared_file(path, size)
         layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (SHARD_COUNT,))
@@ -38,9 +36,7 @@ class CallIdToWorkerMap:
 
     @staticmethod
     def from_shared_memory(arena: Arena) -> CallIdToWorkerMap:
-        """Attach to the Call-ID-to-worker table in an existing shared memory mapping, without
-        modifying it.
-        """
+        """Attach to the Call-ID-to-worker table in an existing shared memory mapping, without modifying it."""
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
             arena, header.sizes_and_offsets[0] != SHARD_COUNT or arena.size < _SHARDS_OFFSET + 2 * SHARD_COUNT

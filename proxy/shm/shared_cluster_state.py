@@ -97,9 +97,7 @@ class SharedClusterState:
     def from_shared_memory(
         arena: Arena, node: int, tags: Sequence[str] = (), clusters: Sequence[int] = (1,)
     ) -> SharedClusterState:
-        """Attach to the cluster state in an existing shared memory mapping, without modifying
-        it.
-        """
+        """Attach to the cluster state in an existing shared memory mapping, without modifying it."""
         header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
             arena, header.sizes_and_offsets[:2] != (_MAX_SHARING_TAGS, _MAX_CLUSTERS) or arena.size != _FILE_BYTES
@@ -232,8 +230,7 @@ class SharedClusterState:
         self.arena.put_u64(_PEER_SYNC_STATE_OFFSET, state)
 
     def clusterer_instance_id(self) -> int:
-        """Return the ID of the latest run of the clusterer process. It changes whenever that
-        process restarts.
+        """Return the ID of the latest run of the clusterer process. It changes whenever that process restarts.
 
         Return 0 if the clusterer has not been started since the supervisor started.
         """

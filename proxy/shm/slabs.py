@@ -119,9 +119,7 @@ class SlabAllocator:
         return size_class if entry == _encode_page_table_entry(size_class, free_list) else -1
 
     def slot_bytes_for_size_class(self, size_class: int) -> int:
-        """Return the size in bytes of the slots of a size class. The result equals
-        `SLOT_SIZES[size_class]`.
-        """
+        """Return the size in bytes of the slots of a size class. The result equals `SLOT_SIZES[size_class]`."""
         size = 5 + ((size_class - 1) & 3)
         return size << (5 + ((size_class - 1) >> 2))
 
@@ -142,9 +140,7 @@ class SlabAllocator:
         return size
 
     def read_slot_pointer(self, pointer_offset: int) -> int:
-        """Read the link to a slot that is stored at `pointer_offset`; return the slot's offset, or
-        0 if none.
-        """
+        """Read the link to a slot that is stored at `pointer_offset`; return the slot's offset, or 0 if none."""
         offset = self.arena.u32(pointer_offset)
         return offset << 5
 

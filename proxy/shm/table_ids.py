@@ -1,6 +1,4 @@
-"""Numeric IDs of the shared tables, and of the processes that read their change log. An ID is never
-reused.
-"""
+"""Numeric IDs of the shared tables, and of the processes that read their change log. An ID is never reused."""
 
 from typing import Final
 

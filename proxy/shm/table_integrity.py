@@ -80,8 +80,7 @@ def write_clean_shutdown_marker(table: SharedHashTable, random_id: int, now: int
 
 
 def read_clean_shutdown_marker(table: SharedHashTable) -> tuple[int, int]:
-    """Return the random token and the time that were written to a shared table at the server's last
-    clean shutdown.
+    """Return the random token and the time that were written to a shared table at the server's last clean shutdown.
 
     Both are 0 if the table has been used since, or was lost.
     """

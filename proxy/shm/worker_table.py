@@ -153,9 +153,7 @@ class WorkerTable:
         self.arena.put_u32(_slot_offset(worker_slot) + _WORKER_COMMAND_OFFSET, command)
 
     def set_stopping(self) -> None:
-        """Flag that the whole server is shutting down. Workers may then exit without waiting for
-        retransmissions.
-        """
+        """Flag that the whole server is shutting down. Workers may then exit without waiting for retransmissions."""
         self.arena.put_u32(_IS_STOPPING_OFFSET, 1)
 
     def set_listeners_of_draining_worker(self, worker_slot: int, listeners: int) -> None:
@@ -198,9 +196,7 @@ class WorkerTable:
     # -- read by any process -----------------------------------------------------------------------
 
     def get_supervisor_command(self, worker_slot: int) -> WorkerCommand:
-        """Return what the supervisor currently tells a worker to do, such as serve, drain or
-        exit.
-        """
+        """Return what the supervisor currently tells a worker to do, such as serve, drain or exit."""
         return WorkerCommand(self.arena.u32(_slot_offset(worker_slot) + _WORKER_COMMAND_OFFSET))
 
     @property
@@ -209,9 +205,7 @@ class WorkerTable:
         return self.arena.u32(_IS_STOPPING_OFFSET) != 0
 
     def lifecycle_phase(self, worker_slot: int) -> WorkerPhase:
-        """Return the lifecycle phase, such as serving or draining, that a worker has last
-        reported.
-        """
+        """Return the lifecycle phase, such as serving or draining, that a worker has last reported."""
         return WorkerPhase(self.arena.u32(_slot_offset(worker_slot) + _WORKER_PHASE_OFFSET))
 
     def last_acknowledged_command_number(self, worker_slot: int) -> int:
@@ -226,9 +220,7 @@ class WorkerTable:
         return self.arena.u32(_slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET)
 
     def listener_mask_of_draining_worker(self, worker_slot: int) -> int:
-        """Return the bit mask of the listening sockets that a draining worker must continue to
-        read.
-        """
+        """Return the bit mask of the listening sockets that a draining worker must continue to read."""
         return self.arena.u64(_slot_offset(worker_slot) + _RETAINED_LISTENER_MASK_OFFSET)
 
     def generation(self, worker_slot: int) -> int:

@@ -143,9 +143,7 @@ def address_from_sockaddr(raw: bytes) -> Address:
 
 
 def uncached_address_from_sockaddr(raw: bytes) -> Address:
-    """Convert a raw sockaddr to an `Address`, bypassing the address cache. An IPv6 zone ID is
-    dropped.
-    """
+    """Convert a raw sockaddr to an `Address`, bypassing the address cache. An IPv6 zone ID is dropped."""
     return _build_address(raw[:24] + bytes(4) if len(raw) == 28 else raw)
 
 
@@ -161,9 +159,7 @@ def sockaddr_with_transport(address: Address, transport: int, flow: int = 0) -> 
 
 
 def parse_hostport_with_uri_params(uri_target: bytes) -> Address | None:
-    """Parse "host:port;transport=NAME[;flow=ID]" into an address; return None for any other
-    text.
-    """
+    """Parse "host:port;transport=NAME[;flow=ID]" into an address; return None for any other text."""
     hostport, _, params = uri_target.partition(b";transport=")
     transport, _, flow = params.partition(b";flow=")
     if transport not in TRANSPORT_NAMES:

@@ -106,10 +106,7 @@ class DigestClient:
         nonce_count = self._nonce_counts[nonce] = self._nonce_counts.get(nonce, 0) + 1
         count = b"%08x" % nonce_count
         stored = _HA1_PASSWORD_PATTERN.fullmatch(self.password)
-        if stored is None:
-            ha1 = compute_ha1(kind, self.username, realm, self.password)
-        else:
-            ha1 = stored[1].lower()
+        ha1 = compute_ha1(kind, self.username, realm, self.password) if stored is None else stored[1].lower()
         if algorithm in _SESS_ALGORITHMS:
             ha1 = _hex_digest(kind, b":".join((ha1, nonce, cnonce)))
         target = method + b":" + uri

@@ -247,9 +247,7 @@ def rewrite_name_addr(addr: NameAddr, display: bytes | None, uri: bytes | None) 
 @cython.no_gc
 @cython.cclass
 class ContactValue(NameAddr):
-    """A parsed Contact value: `*`, or an address with its registrar parameters (RFC 3261
-    §20.10).
-    """
+    """A parsed Contact value: `*`, or an address with its registrar parameters (RFC 3261 §20.10)."""
 
     __slots__ = ("expires", "instance", "is_wildcard", "q", "reg_id")
 
@@ -388,9 +386,7 @@ def _parse_quoted_number(data: bytes, start: int, end: int, limit: int) -> int:
 
 
 def _parse_q_value(text: bytes) -> int:
-    """Parse a qvalue (RFC 3261 §25.1) into thousandths, tolerating `.5` and `"0.5"`; -1 if
-    invalid.
-    """
+    """Parse a qvalue (RFC 3261 §25.1) into thousandths, tolerating `.5` and `"0.5"`; -1 if invalid."""
     integer, _, fraction = text.strip(b'"').partition(b".")
     if not (integer + fraction).isdigit() or len(text) > 16:
         return -1

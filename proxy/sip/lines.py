@@ -103,9 +103,7 @@ def normalize_message(data: bytes, start: int) -> bytes:
 
 
 def skip_sip_version(data: bytes, pos: int, end: int) -> int:
-    """Return the index after `SIP/2.0` in any case (RFC 3261 §7.1); reject other versions with
-    505.
-    """
+    """Return the index after `SIP/2.0` in any case (RFC 3261 §7.1); reject other versions with 505."""
     if pos + 8 <= end and (word_at(data, pos) == _SIP_VERSION_AND_SPACE or word_at(data, pos) == _SIP_VERSION_AND_CR):
         return pos + 7
     if (
@@ -144,8 +142,7 @@ def request_uri_end(data: bytes, start: int, end: int) -> int:
 
 
 def skip_status_line(data: bytes, start: int, end: int) -> int:
-    """Validate a status line (RFC 3261 §7.2) and return the index after it; -1 if it ends in a bare
-    LF.
+    """Validate a status line (RFC 3261 §7.2) and return the index after it; -1 if it ends in a bare LF.
 
     The space after the status code may be missing.
     """

@@ -396,9 +396,7 @@ def build_ack(request_sent: Message, response: Message, max_forwards: int = 70) 
 
 
 def build_cancel(request_sent: Message, max_forwards: int = 70, reason: bytes = b"") -> bytes:
-    """Build the CANCEL for a sent request (RFC 3261 §9.1); `reason` holds Reason lines (RFC
-    3326).
-    """
+    """Build the CANCEL for a sent request (RFC 3261 §9.1); `reason` holds Reason lines (RFC 3326)."""
     return _build_hop_by_hop_request(request_sent, b"CANCEL", _raw_header_lines(request_sent, TO), max_forwards, reason)
 
 

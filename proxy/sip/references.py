@@ -1,5 +1,4 @@
-"""Headers that name an earlier request by its CSeq, and must be updated if the proxy has renumbered
-that request.
+"""Headers that name an earlier request by its CSeq, and must be updated if the proxy has renumbered that request.
 
 - `RAck: 7 2 INVITE`: a PRACK refers to an INVITE from the same sender (RFC 3262 §7.2).
 - `Event: refer;id=3`: a SUBSCRIBE refers to a REFER from the same sender, and a NOTIFY to a REFER

@@ -53,8 +53,7 @@ def classify_datagram(data: bytes) -> int:
 
 
 def can_any_worker_handle_request(data: bytes) -> bool:
-    """Return True if a datagram looks like a request that any worker may handle, whatever its
-    Call-ID.
+    """Return True if a datagram looks like a request that any worker may handle, whatever its Call-ID.
 
     These are REGISTER, and OPTIONS without a user part (keepalives).
     """

@@ -377,9 +377,7 @@ def _scan_address_params(data: bytes, pos: int, end: int, offsets: list[int]) ->
 
 
 def _second_tag_equals_first(data: bytes, offsets: list[int]) -> bool:
-    """Return True if a second `tag` parameter equals the first; some UAs, such as SIPp, repeat
-    it.
-    """
+    """Return True if a second `tag` parameter equals the first; some UAs, such as SIPp, repeat it."""
     length = offsets[7] - offsets[6]
     if offsets[23] - offsets[22] != length:
         return False
@@ -457,9 +455,7 @@ def scan_from_and_to(
     to_end: int,
     to_offsets: list[int],
 ) -> int:
-    """Scan the From and To values into `from_offsets` and `to_offsets`, as `scan_name_addr`
-    does.
-    """
+    """Scan the From and To values into `from_offsets` and `to_offsets`, as `scan_name_addr` does."""
     try:
         _scan_from_or_to(data, from_start, from_end, from_offsets)
         _scan_from_or_to(data, to_start, to_end, to_offsets)

@@ -91,8 +91,7 @@ def _hash_text(text: str) -> int:
 
 
 def initial_record_version(node: int) -> int:
-    """Return the version assigned to provisioned records that existed before replication was
-    enabled.
+    """Return the version assigned to provisioned records that existed before replication was enabled.
 
     Any later change wins over it. Between two initial versions, the lowest node id wins.
     """
@@ -124,9 +123,7 @@ class ProvisioningChecksumIndex:
     def set_record_version_and_checksums(
         self, table: str, record_id: int, state: ProvisionedRecordVersionAndChecksums
     ) -> None:
-        """Store a provisioned record's version and checksums, and update the checksum of its
-        bucket.
-        """
+        """Store a provisioned record's version and checksums, and update the checksum of its bucket."""
         previous = self.record_states_by_table[table].get(record_id)
         if previous is not None:
             self._xor_into_bucket_checksum(record_id, previous.origin_node_checksum)
@@ -144,9 +141,7 @@ class ProvisioningChecksumIndex:
 
     @property
     def overall_checksum(self) -> int:
-        """A hash over the checksums of all provisioned records, equal on nodes that hold the same
-        data.
-        """
+        """A hash over the checksums of all provisioned records, equal on nodes that hold the same data."""
         return int.from_bytes(blake2b(self.bucket_checksums.tobytes(), digest_size=8).digest(), "little")
 
     def should_accept_peer_record(self, table: str, record_id: int, peer_version: int, peer_checksum: int) -> bool:

@@ -143,9 +143,7 @@ def _encode_rows(header: bytes, rows: list[FieldValues]) -> bytes:
 
 
 def encoded_fields_size(fields: FieldValues) -> int:
-    """Return the encoded size in bytes of a list of query fields, including their length
-    prefixes.
-    """
+    """Return the encoded size in bytes of a list of query fields, including their length prefixes."""
     size = 0
     for field in fields:
         size += 4 if field is None else 4 + len(field)

@@ -64,9 +64,7 @@ class SipStreamFramer:
         return message
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Add received bytes, and return the SIP messages and CRLF keepalive pings that are now
-        complete.
-        """
+        """Add received bytes, and return the SIP messages and CRLF keepalive pings that are now complete."""
         buffered = self.partial_message
         if buffered is not None:
             buffered += data
@@ -111,9 +109,7 @@ class SipStreamFramer:
         return messages
 
     def _message_size_at(self, data: bytes, start: int, end: int) -> int:
-        """Return the size of the message at index `start`, or 0 if it is not known yet or
-        invalid.
-        """
+        """Return the size of the message at index `start`, or 0 if it is not known yet or invalid."""
         p = data
         if p[start] < 2:  # STUN; a SIP message never starts like this (RFC 5389 §6)
             return _STUN_HEADER_BYTES + p[start + 2] * 256 + p[start + 3] if end - start >= 4 else 0
@@ -140,9 +136,7 @@ class SipStreamFramer:
         return 0
 
     def _buffer_partial(self, data: bytes, start: int, end: int, size: int) -> None:
-        """Buffer `data[start:end]` as the beginning of a message of `size` bytes; a `size` of 0
-        means unknown.
-        """
+        """Buffer `data[start:end]` as the beginning of a message of `size` bytes; a `size` of 0 means unknown."""
         self.partial_message = bytearray(slice_bytes(data, start, end))
         self.expected_size = size
         self.header_end_search_offset = max(end - start - 3, 0)

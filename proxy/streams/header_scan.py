@@ -138,9 +138,7 @@ class HeaderScanner:
             i = find_byte(p, i, end, 10) + 1
 
     def reset(self, data: bytes, start: int, end: int) -> int:
-        """Clear the result of the previous header scan, and classify the method if the message is a
-        request.
-        """
+        """Clear the result of the previous header scan, and classify the method if the message is a request."""
         self.branch_start = self.branch_end = 0
         self.call_id_hash = 0
         self.ack_or_cancel_marker = (
@@ -149,9 +147,7 @@ class HeaderScanner:
         return 0
 
     def _read_cseq_method(self, data: bytes, position: int, end: int) -> bool:
-        """If the line at `position` is the CSeq, set `ack_or_cancel_marker` from its method and
-        return True.
-        """
+        """If the line at `position` is the CSeq, set `ack_or_cancel_marker` from its method and return True."""
         if position + 8 <= end and word_at(data, position) & _SIX_BYTE_MASK == _CSEQ_HEADER_PREFIX:
             position += 6
         else:

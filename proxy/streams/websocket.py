@@ -92,9 +92,7 @@ class WebSocketFrameReader:
         return frames
 
     def _parse_frame(self, data: bytes, start: int, end: int, results: list[tuple[int, bytes]]) -> int:
-        """Parse the frame at index `start` and return its size, or 0 if it is incomplete or
-        invalid.
-        """
+        """Parse the frame at index `start` and return its size, or 0 if it is incomplete or invalid."""
         p = data
         available = end - start
         self.min_bytes_for_next_parse = 2
@@ -159,9 +157,7 @@ class WebSocketFrameReader:
             self.fragments = []
 
     def _fail(self, close_code: int) -> int:
-        """Stop parsing after a protocol error, record the WebSocket close code to send, and return
-        0.
-        """
+        """Stop parsing after a protocol error, record the WebSocket close code to send, and return 0."""
         self.close_code = close_code
         return 0
 

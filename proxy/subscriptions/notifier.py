@@ -49,9 +49,7 @@ MAX_CALL_LIVENESS_CHECKS_PER_TICK: Final = 200
 
 
 class StateLastSentToWatcher(NamedTuple):
-    """The BLF or presence state that was last sent to a watcher in a NOTIFY, and when it was
-    sent.
-    """
+    """The BLF or presence state that was last sent to a watcher in a NOTIFY, and when it was sent."""
 
     sent_at: float
     subscribe_cseq: int  # CSeq of the SUBSCRIBE that it refers to
@@ -156,18 +154,14 @@ class Notifier:
             self._connected_phones_by_aor[aor] = ([*phones.values()], self._connected_phones_by_aor[aor][1])
 
     def on_call_change(self, parties: Iterable[bytes], now: float) -> None:
-        """Schedule a BLF update for each watched user among the `parties` of calls that have
-        changed.
-        """
+        """Schedule a BLF update for each watched user among the `parties` of calls that have changed."""
         for party in parties:
             aor = self._aor_by_registered_contact_id.get(party, party)
             if aor in self._watched_users:
                 self._schedule_check(aor, now)
 
     def watchers_at_subscription_limit(self) -> list[bytes]:
-        """Return the watchers that already subscribe to the maximum number of users
-        (`MAX_WATCHED_USERS`).
-        """
+        """Return the watchers that already subscribe to the maximum number of users (`MAX_WATCHED_USERS`)."""
         return [
             watcher
             for watcher, count in self._subscription_count_by_watcher.items()

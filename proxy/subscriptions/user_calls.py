@@ -89,9 +89,7 @@ def _first_route_address(routes: bytes) -> bytes:
 
 
 class UserRoleInCall(NamedTuple):
-    """A user's role in a call: the callee of `callee_leg`, or the caller if `callee_leg` is
-    None.
-    """
+    """A user's role in a call: the callee of `callee_leg`, or the caller if `callee_leg` is None."""
 
     dialog_record: DialogRecord
     callee_leg: Leg | None
@@ -190,8 +188,7 @@ class UserCallIndex:
     def _roles_in_call(
         self, call: DialogRecord, aor: bytes, phones_by_id: dict[bytes, Target]
     ) -> Iterator[UserRoleInCall]:
-        """Yield each role that the user `aor` has in a call: as the caller, or as a ringing or
-        connected callee.
+        """Yield each role that the user `aor` has in a call: as the caller, or as a ringing or connected callee.
 
         `phones_by_id` holds the user's registered contacts, which identify the user even if From
         and To name another user.

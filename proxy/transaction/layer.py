@@ -103,9 +103,7 @@ class TransactionUser(TimerOwner):
         """Handle a response that a client transaction passes to its transaction user."""
 
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
-        """Handle a transaction that has timed out without a final response or an ACK (timer B, F or
-        H of RFC 3261).
-        """
+        """Handle a transaction that has timed out without a final response or an ACK (timer B, F or H of RFC 3261)."""
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
         """Handle a failure to send one of the transaction's messages."""
@@ -161,9 +159,7 @@ class Transaction(TransactionEntry):
         self.address = address
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle an expired timer of the transaction's state machine, or of its transaction
-        user.
-        """
+        """Handle an expired timer of the transaction's state machine, or of its transaction user."""
         if timer >= _STIMULUS_COUNT:
             if self.transaction_user is not None:
                 self.transaction_user.on_timer(timer - _STIMULUS_COUNT, now)
@@ -239,9 +235,7 @@ class TransactionLayer:
         return self.capacity_slots_used >= self.capacity
 
     def is_nearly_full(self) -> bool:
-        """Return True if there is no room for both a server transaction and one client
-        transaction.
-        """
+        """Return True if there is no room for both a server transaction and one client transaction."""
         return self.capacity_slots_used + 1 >= self.capacity
 
     def count_message_size_against_capacity(self, transaction: Transaction, size_bytes: int) -> None:
@@ -257,9 +251,7 @@ class TransactionLayer:
             transaction.capacity_slots_used = slots
 
     def prefetch_transaction_bucket(self, message: Message) -> None:
-        """Load the hash bucket of a message's transaction into the CPU cache, ahead of the
-        lookup.
-        """
+        """Load the hash bucket of a message's transaction into the CPU cache, ahead of the lookup."""
         if not message.is_request:
             self.client_transactions.prefetch(message.branch)
         elif self.server_transactions.transaction_count and has_magic_cookie(message.branch):
@@ -287,9 +279,7 @@ class TransactionLayer:
         return STRAY_ACK if server.state == _STATE_ACCEPTED else ABSORBED_BY_TRANSACTION
 
     def _receive_response(self, response: Message, now: float) -> int:
-        """Pass a response to its client transaction (RFC 3261 §17.1.3) and return a
-        `TransactionMatchResult` value.
-        """
+        """Pass a response to its client transaction (RFC 3261 §17.1.3) and return a `TransactionMatchResult` value."""
         client = self.find_client_transaction(response.branch, response.cseq_method)
         if client is None:
             return STRAY_RESPONSE
@@ -506,9 +496,7 @@ class TransactionLayer:
         return _STAT_FIRST_REQUEST_RETRANSMISSIONS + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
 
     def _send_ack(self, client: Transaction, response: Message | None) -> None:
-        """Send the ACK for a non-2xx final response, and store it for retransmission in place of
-        the INVITE.
-        """
+        """Send the ACK for a non-2xx final response, and store it for retransmission in place of the INVITE."""
         if response is not None and not client.datagram.startswith(b"ACK "):
             try:
                 client.datagram = build_ack(parse(client.datagram), response)
@@ -519,8 +507,7 @@ class TransactionLayer:
         self.has_queued_failure_ack = True
 
     def pop_deferrable_non_2xx_acks(self) -> list[QueuedOutgoingDatagram]:
-        """Remove from `outbox` the ACKs for failure responses that can be sent after everything
-        else, and return them.
+        """Remove from `outbox` the ACKs for failure responses that can be sent after everything else, and return them.
 
         An ACK stays if a later INVITE of its call goes to the same host, for example with
         credentials, because the host may reject it while the first INVITE is unacknowledged. An ACK

@@ -57,9 +57,7 @@ class TransactionTable:
         self.is_keyed_by_own_via_branch = is_keyed_by_own_via_branch
 
     def hash_key(self, key: bytes) -> int:
-        """Return the hash of a transaction key. A Via branch generated here is random, so it needs
-        no hashing.
-        """
+        """Return the hash of a transaction key. A Via branch generated here is random, so it needs no hashing."""
         if self.is_keyed_by_own_via_branch and len(key) == OWN_VIA_BRANCH_LENGTH:
             return hash_random_bytes(key, _MAGIC_COOKIE_LENGTH)
         return hash(key)

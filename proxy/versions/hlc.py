@@ -28,9 +28,7 @@ class HybridClock:
         self.last_version = 0
 
     def next_version(self, now_ms: int, previous_version: int = 0) -> int:
-        """Return a new version that is higher than `previous_version` and than any issued or
-        received so far.
-        """
+        """Return a new version that is higher than `previous_version` and than any issued or received so far."""
         wall_version = (now_ms & _MILLISECONDS_MASK) << _LOGICAL_COUNTER_BITS
         last = self.last_version if self.last_version > previous_version else previous_version
         if wall_version > last:

@@ -19,9 +19,7 @@ class RecordCodec:
         return len(key) > 0
 
     def is_valid_body(self, encoded_record: bytes) -> bool:
-        """Return True if `encoded_record` is a valid record. Called first for every record from a
-        peer.
-        """
+        """Return True if `encoded_record` is a valid record. Called first for every record from a peer."""
         raise NotImplementedError
 
     def highest_replication_version(self, encoded_record: bytes) -> int:

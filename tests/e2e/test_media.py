@@ -439,9 +439,7 @@ def test_relays_are_loaded_from_database(tmp_path):
                 assert [node["url"] for node in listed["Nodes"]] == [f"udp:{other.address}"]
 
                 def uses_other_relay() -> bool:
-                    """Return True once the workers have seen the change; each checks once per
-                    second.
-                    """
+                    """Return True once the workers have seen the change; each checks once per second."""
                     hang_up(alice, alice, bob, establish_call(alice, bob))
                     return bool(other.active_call_ids())
 

@@ -71,9 +71,8 @@ def test_unreachable_peer_reports_not_synced(pair):
         wait_for_health(first, HealthStatus.NOT_SYNCED, "node 2 is unreachable")
     wait_for_health(first, HealthStatus.SERVING, "serving")
     other.stop()
-    assert (
-        check_health(first.runtime_dir).status is HealthStatus.SERVING
-    )  # the peer shut down cleanly and no data is missing
+    # the peer shut down cleanly and no data is missing
+    assert check_health(first.runtime_dir).status is HealthStatus.SERVING
 
 
 def test_http_health_endpoint_returns_200_or_503(make_server):

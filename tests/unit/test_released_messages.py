@@ -51,13 +51,14 @@ NUMBERS = {
     EventKind: "CALL=1 REGISTERED=2 MOVED=3 UNREGISTERED=4 EXPIRED=5 REFUSED=6 BANNED=7 "
     "GATEWAY_DOWN=8 GATEWAY_UP=9 NODE_LOST=10 NODE_BACK=11",
 }
+# CRC-32 of each shared file's layout
 LAYOUTS = (
     "changes=301437414 shared_cluster_state=3038542255 draining_calls=3934850383 "
     "event_ring=2729749060 flows=1963606770 gateway_table=3869822911 inbox=1260729882 "
     "nonce_table=2671016540 shared_byte_string=1178491617 rate_limit_layout=1951450741 "
     "process_table=2802602226 profile_table=313646875 database_table_cache=915271715 "
     "shards=3424246711 flood_sources=3461180365 worker_table=336766974"
-)  # CRC-32 of each shared file's layout
+)
 KINDS = "changes cluster kept events flows gateways inbox nonces page pipes slots profiles rows shards sources places"
 STATISTICS = Path(__file__).parents[1] / "released" / "statistics.txt"
 RELEASED_MESSAGES = {

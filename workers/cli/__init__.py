@@ -49,8 +49,7 @@ def main() -> None:
 
 
 def _roll_back_upgrade(reason: str) -> None:
-    """Go back to the previous sipherd version after this version has failed to start in a live
-    upgrade.
+    """Go back to the previous sipherd version after this version has failed to start in a live upgrade.
 
     Do nothing if this process was not started by a live upgrade, or only for its dry run.
     """

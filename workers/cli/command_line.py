@@ -522,8 +522,7 @@ def db_diff(file: Path | None, config: Path) -> None:
 
 
 def _list_provisioned_rows(config: Config) -> list[str]:
-    """Return the output of `sipherd db rows`: the records of the provisioned tables, each with a
-    checksum.
+    """Return the output of `sipherd db rows`: the records of the provisioned tables, each with a checksum.
 
     The tables are those in `[cluster] provisioned` or, if that setting is empty, those that a
     cluster replicates by default.
@@ -550,8 +549,7 @@ def _first_sql_url(config: Config) -> str:
 
 
 def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -> int:
-    """Call `operation` with the URL of each database in `[storage] urls`, and print the messages
-    that it returns.
+    """Call `operation` with the URL of each database in `[storage] urls`, and print the messages that it returns.
 
     `config` is the path of the configuration file. Return the total number of messages.
     """

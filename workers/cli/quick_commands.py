@@ -294,9 +294,7 @@ def format_result_lines(value: Any, indent: str = "") -> Iterator[str]:
 
 
 def _format_field_lines(fields: dict[str, Any], indent: str) -> Iterator[str]:
-    """Yield the lines for a dict: single-line values as two columns, then each nested value below
-    its name.
-    """
+    """Yield the lines for a dict: single-line values as two columns, then each nested value below its name."""
     single_line_fields = [(name, value) for name, value in fields.items() if _is_single_line(value)]
     width = max((len(_format_table_cell(name)) for name, _ in single_line_fields), default=0)
     for name, value in single_line_fields:

@@ -21,9 +21,7 @@ _DIALOG_STATES: Final[dict[int, str]] = {
 
 
 def humanize_command_result(value: Any) -> Any:
-    """Return a copy of a command's JSON result with Unix times, method masks and dialog states as
-    readable text.
-    """
+    """Return a copy of a command's JSON result with Unix times, method masks and dialog states as readable text."""
     if isinstance(value, list):
         return [humanize_command_result(item) for item in value]
     if not isinstance(value, dict):

@@ -55,9 +55,7 @@ def start_server(config: Config) -> int:
 
 
 def run_supervisor(config: Config, specs: list[ChildProcessSpec]) -> int:
-    """Run the supervisor and return its exit status. `specs` describes the child processes that it
-    must start.
-    """
+    """Run the supervisor and return its exit status. `specs` describes the child processes that it must start."""
     set_process_title("supervisor", config.path)
     signals.block_signals()
     systemd_notifier = SystemdNotifier.from_environment(os.environ)

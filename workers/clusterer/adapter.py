@@ -28,9 +28,7 @@ class TableReplicationAdapter:
         return self.table.scan(cursor, limit)
 
     def encode_record_for_peers(self, key: bytes, stored_record: bytes) -> bytes | None:
-        """Return the form of a stored record that is sent to peers, or None if it is not
-        replicated.
-        """
+        """Return the form of a stored record that is sent to peers, or None if it is not replicated."""
         return stored_record
 
     def write_merged_record(

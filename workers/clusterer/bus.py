@@ -271,9 +271,7 @@ class ClusterBus:
     # -- frames ------------------------------------------------------------------------------------
 
     def send(self, node: int, channel: int, frame: bytes) -> bool:
-        """Queue a frame for a peer; return False if it was dropped (no connection or full
-        queue).
-        """
+        """Queue a frame for a peer; return False if it was dropped (no connection or full queue)."""
         node_and_channel = node, channel
         socket = self._dealer_sockets.get(node_and_channel)
         try:

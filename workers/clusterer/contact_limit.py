@@ -24,9 +24,7 @@ class MaxContactsEnforcer:
         self._location_editor = LocationEditor(process_context.tables.location, rules, HybridClock())
 
     def enforce(self, aor: bytes, local_record: bytes, peer_record: bytes) -> None:
-        """Remove an AoR's bindings in excess of `max_contacts` after its local record was merged
-        with a peer's.
-        """
+        """Remove an AoR's bindings in excess of `max_contacts` after its local record was merged with a peer's."""
         limit = self._process_context.config.registrar.max_contacts
         # a delta record (-1) only refreshes the bindings that are already here
         if binding_count(peer_record) < 0 or binding_count(local_record) + binding_count(peer_record) <= limit:

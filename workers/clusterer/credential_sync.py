@@ -46,9 +46,8 @@ class CredentialCacheInvalidator:
     def __init__(self, topology: ClusterTopology) -> None:
         self._cluster_topology = topology
         self._pending_invalidations: dict[bytes, _PendingInvalidation] = {}
-        self._recently_applied_invalidations: deque[bytes] = deque(
-            maxlen=_RETRANSMIT_BATCH_SIZE
-        )  # to recognise retransmissions
+        # to recognise retransmissions
+        self._recently_applied_invalidations: deque[bytes] = deque(maxlen=_RETRANSMIT_BATCH_SIZE)
         topology.cluster_created_callbacks.append(self._register_handlers)
 
     def _register_handlers(self, cluster: Cluster) -> None:
@@ -81,9 +80,7 @@ class CredentialCacheInvalidator:
                 sent += self._transmit(FrameKind.DROP_CREDENTIALS, body, pending.peers)
 
     def _transmit(self, kind: FrameKind, body: bytes, peers: set[int]) -> int:
-        """Send a cluster frame to each reachable node in `peers`, and return how many were
-        reachable.
-        """
+        """Send a cluster frame to each reachable node in `peers`, and return how many were reachable."""
         routes = [
             item
             for item in links_to_reachable_peers(self._cluster_topology.clusters.values())

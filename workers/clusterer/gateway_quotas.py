@@ -130,9 +130,7 @@ class GatewayChannelCounters:
         return override - 1 if override else self._call_limit_by_gateway.get(name) or UNLIMITED_QUOTA
 
     def _rejections_since_last_read(self, name: bytes) -> int:
-        """Return the number of calls rejected because a gateway was full, since the previous
-        check.
-        """
+        """Return the number of calls rejected because a gateway was full, since the previous check."""
         row = self._gateway_table.find_row(name)
         rejections = self._gateway_table.read_counter(row, OVER_CALL_LIMIT_COUNTER) if row >= 0 else 0
         previous, self._last_rejection_count_by_gateway[name] = (

@@ -26,9 +26,7 @@ FAILOVER_RETRY_DELAY_MS: Final = 600_000  # delay after a handover that no peer 
 
 
 def _local_problem_severity(process_context: ChildProcessContext) -> HealthProblemSeverity:
-    """Return the severity of this node's worst fault, which is compared with the peers' to decide
-    on a failover.
-    """
+    """Return the severity of this node's worst fault, which is compared with the peers' to decide on a failover."""
     tables, config = process_context.tables, process_context.config
     storage = orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
     if tables.worker_table.is_stopping:

@@ -16,9 +16,7 @@ def derive_public_key(secret: str) -> str:
 
 
 def generate_key_pair(file: Path) -> str:
-    """Generate a CURVE key pair, write the secret key to a new 0600 file and return the public
-    key.
-    """
+    """Generate a CURVE key pair, write the secret key to a new 0600 file and return the public key."""
     public_key, secret_key = zmq.curve_keypair()
     try:
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

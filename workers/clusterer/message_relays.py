@@ -129,9 +129,7 @@ class HistoryEventForwarder:
         self.send_queued_events(len(bodies))
 
     def send_queued_events(self, limit: int = _HISTORY_EVENTS_PER_BATCH) -> None:
-        """Send up to `limit` of the oldest queued history events to the peers, if any is
-        reachable.
-        """
+        """Send up to `limit` of the oldest queued history events to the peers, if any is reachable."""
         links = links_to_reachable_peers(self._topology.clusters.values())
         self.has_backlog = len(links) > 0 and len(self._queued_events) > limit
         for _ in range(min(limit, len(self._queued_events)) if links else 0):

@@ -166,9 +166,7 @@ class ClustererProcess:
             self.bus.poller.register(self.sharing_tag_manager.ip_address_monitor_fd)
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
-        """Prepare to reload the cluster's node list and keys. Return the function that applies the
-        new settings.
-        """
+        """Prepare to reload the cluster's node list and keys. Return the function that applies the new settings."""
         cluster = process_context.config.cluster
         nodes = None if cluster.from_database else configured_nodes(process_context.config)
 
@@ -345,9 +343,7 @@ class ClustererProcess:
         self.next_tick_at = due_at
 
     def send_frames(self) -> None:
-        """Send the replication and heartbeat messages (frames) that each cluster has queued to the
-        peer nodes.
-        """
+        """Send the replication and heartbeat messages (frames) that each cluster has queued to the peer nodes."""
         for cluster in self.clusters_by_id.values():
             for node, channel, frame in cluster.drain_outbox():
                 self.bus.send(node, channel, frame)

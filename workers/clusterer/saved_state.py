@@ -110,9 +110,7 @@ def load_clusterer_state_file(process_context: ChildProcessContext, wall_time: i
 
 
 def read_replicated_table_hash_seeds(process_context: ChildProcessContext) -> list[int]:
-    """Return the hash seed of each replicated table. A changed seed shows that a table was
-    recreated.
-    """
+    """Return the hash seed of each replicated table. A changed seed shows that a table was recreated."""
     config, shared = process_context.config, process_context.tables
     tables = [
         getattr(shared, file.shared_tables_field_name)

@@ -66,9 +66,7 @@ class ReplicatedTableStore:
 
     @property
     def has_read_all_changes(self) -> bool:
-        """True if all entries of the change ring, the shared log of table writes, have been
-        read.
-        """
+        """True if all entries of the change ring, the shared log of table writes, have been read."""
         return self._change_reader.position == self._change_reader.ring.head_position
 
     def encode_unread_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
@@ -107,9 +105,7 @@ class ReplicatedTableStore:
     def _encode_records(
         self, adapter: TableReplicationAdapter | None, keys: list[bytes], encoder: ChangeEncoder
     ) -> int:
-        """Read the records with these keys and add them to the encoder of outgoing replication
-        frames.
-        """
+        """Read the records with these keys and add them to the encoder of outgoing replication frames."""
         if adapter is None:
             return 0
         adapter.table.prefetch(keys)

@@ -65,9 +65,7 @@ class _RegistrarReplicationAdapter(BindingsReplicationAdapter):
         self._contact_limit = MaxContactsEnforcer(process_context)
 
     def on_records_merged(self, key: bytes, local_record: bytes, peer_record: bytes) -> None:
-        """Remove an AoR's bindings in excess of `max_contacts` after a peer's bindings were merged
-        in.
-        """
+        """Remove an AoR's bindings in excess of `max_contacts` after a peer's bindings were merged in."""
         self._contact_limit.enforce(key, local_record, peer_record)
 
 
@@ -123,8 +121,7 @@ class ScriptTableReplicationAdapter(TableReplicationAdapter):
         return rows, (table_index + 1) % len(self._tables) * _SCAN_CURSOR_VALUES_PER_TABLE
 
     def encode_record_for_peers(self, key: bytes, stored_record: bytes) -> bytes | None:
-        """Return a record of a policy's key-value table for sending to peers; None if it is
-        invalid.
+        """Return a record of a policy's key-value table for sending to peers; None if it is invalid.
 
         An invalid record would make a peer reject the whole frame.
         """

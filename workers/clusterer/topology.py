@@ -104,8 +104,7 @@ class ClusterTopology:
         return next(matches, None)
 
     def replicated_counter_types(self, cluster_id: int) -> list[int]:
-        """Return the kinds of counts that the nodes of the cluster with the ID `cluster_id`
-        exchange.
+        """Return the kinds of counts that the nodes of the cluster with the ID `cluster_id` exchange.
 
         The kinds are dialog profile counts and rate-limit counts. Each is returned as the number
         that identifies it in cluster messages.

@@ -1,6 +1,4 @@
-"""Runs slow control commands in forked child processes, so that they do not delay other
-commands.
-"""
+"""Runs slow control commands in forked child processes, so that they do not delay other commands."""
 
 from __future__ import annotations
 

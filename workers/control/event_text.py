@@ -79,9 +79,7 @@ class HistoryEventFormatter:
     """
 
     def format_text(self, text: bytes) -> str:
-        """Decode text from a SIP message, such as a reason phrase or User-Agent, for use in a
-        sentence.
-        """
+        """Decode text from a SIP message, such as a reason phrase or User-Agent, for use in a sentence."""
         return bytes_to_json_safe_str(text)
 
     def format_search_term(self, name: bytes) -> str:

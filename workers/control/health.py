@@ -95,8 +95,7 @@ class HealthCheckInputs(NamedTuple):
 
 
 def collect_health_check_inputs(tables: SharedTables) -> HealthCheckInputs:
-    """Collect the inputs of the health check from the shared-memory tables that this process
-    already has open.
+    """Collect the inputs of the health check from the shared-memory tables that this process already has open.
 
     This is for health checks that run inside one of the server's processes.
     """
@@ -140,9 +139,7 @@ def evaluate_current_health(health_inputs: HealthCheckInputs) -> HealthCheckResu
 
 
 def check_health(directory: Path) -> HealthCheckResult:
-    """Check the health of the server that uses this runtime directory, retrying briefly on
-    failure.
-    """
+    """Check the health of the server that uses this runtime directory, retrying briefly on failure."""
     deadline = time.monotonic() + _CHECK_TIMEOUT_S
     try:
         if not is_runtime_dir_in_use(directory):
@@ -254,8 +251,7 @@ def _not_serving_reason(sources: HealthCheckInputs, now_ms: int) -> str:
 
 
 def database_not_loaded_reason(sources: HealthCheckInputs) -> str:
-    """Return a message if the node is still loading its data from the database after a start,
-    otherwise "".
+    """Return a message if the node is still loading its data from the database after a start, otherwise "".
 
     The result is also "" if the node has no storage process or all its databases are down, because
     the node then does not wait for the data.
@@ -268,8 +264,7 @@ def database_not_loaded_reason(sources: HealthCheckInputs) -> str:
 
 
 def _workers_frozen_for_ms(sources: HealthCheckInputs, now_ms: int) -> int:
-    """Return the milliseconds since the last heartbeat of any SIP worker if all workers hang,
-    otherwise 0.
+    """Return the milliseconds since the last heartbeat of any SIP worker if all workers hang, otherwise 0.
 
     The workers count as hanging once that time exceeds a threshold. The threshold is higher while
     the supervisor still sends heartbeats, because all workers may just be running a slow policy at

@@ -105,9 +105,7 @@ class HttpWrongPassword(HttpRejection):
 
 
 def own_host_names(config: Config) -> tuple[str, ...]:
-    """Return the names that belong to this server: the machine's host name and the SIP domains in
-    `[node] domains`.
-    """
+    """Return the names that belong to this server: the machine's host name and the SIP domains in `[node] domains`."""
     return socket.gethostname().lower(), *config.node.domains
 
 
@@ -233,8 +231,7 @@ def request_path(request: h11.Request) -> bytes:
 
 
 async def _read_request(stream: BufferedSocketStream, http: h11.Connection) -> h11.Request:
-    """Read the request line and headers of an HTTP request, and parse them with the h11 connection
-    `http`.
+    """Read the request line and headers of an HTTP request, and parse them with the h11 connection `http`.
 
     An empty Host header is added if there is none, because h11 would reject the request otherwise.
     """

@@ -163,8 +163,7 @@ def render_charts(samples: Sequence[MetricSample], now: int) -> str:
 
 
 def render_svg_path(points: list[tuple[int, int]], maximum: int) -> str:
-    """Return the SVG path data for the line of a 24-hour chart. The line is interrupted where
-    samples are missing.
+    """Return the SVG path data for the line of a 24-hour chart. The line is interrupted where samples are missing.
 
     Args:
         points: The samples, as (seconds from the left edge of the chart, value).
@@ -199,8 +198,7 @@ def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
 
 
 def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], start_us: int) -> str:
-    """Render one SIP message as an HTML table row of a ladder diagram, with an arrow from sender to
-    receiver.
+    """Render one SIP message as an HTML table row of a ladder diagram, with an arrow from sender to receiver.
 
     Args:
         column_addresses: The address that each column of the diagram stands for.

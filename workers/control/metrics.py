@@ -166,8 +166,7 @@ class _GatewayMetricsCollector:
         return family
 
     def _call_limit_metric(self, rows: dict[str, int]) -> Metric:
-        """Return the gauge of concurrent call limits, with a sample for each gateway that has a
-        limit.
+        """Return the gauge of concurrent call limits, with a sample for each gateway that has a limit.
 
         A limit set with `lb_resize` overrides the configured one. `rows` maps gateway names to
         their rows in the shared gateway state table.
@@ -283,8 +282,7 @@ def _read_histogram(process_table: ProcessTable, first_counter: int) -> tuple[li
 
 
 def collect_kernel_drops(listeners: Iterable[Endpoint]) -> Metric:
-    """Return the Prometheus counter of UDP datagrams that the kernel dropped, per listening
-    address.
+    """Return the Prometheus counter of UDP datagrams that the kernel dropped, per listening address.
 
     The numbers come from /proc/net. They include both receive buffer overflows and datagrams that
     the kernel discarded deliberately at a worker's request.

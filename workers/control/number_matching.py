@@ -27,9 +27,7 @@ def normalize_phone_number(text: str) -> str:
 
 
 def matches_phone_number(user_at_domain: bytes, phone_number: str) -> bool:
-    """Return True if the user part of `user_at_domain` matches
-    `phone_number`.
-    """
+    """Return True if the user part of `user_at_domain` matches `phone_number`."""
     user = normalize_search_term(user_at_domain)
     if not user.isdigit():
         return False

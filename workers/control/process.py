@@ -87,8 +87,7 @@ async def _serve(process_context: ChildProcessContext) -> None:
 def _serve_http(
     process_context: ChildProcessContext, endpoint: JsonRpcServer
 ) -> list[tuple[HttpEndpoint, asyncio.Task[None]]]:
-    """Start the configured HTTP listeners for metrics and management commands, and return each with
-    its asyncio task.
+    """Start the configured HTTP listeners for metrics and management commands, and return each with its asyncio task.
 
     `endpoint` is the JSON-RPC server that executes the commands received over HTTP.
     """
@@ -122,9 +121,7 @@ def _serve_http(
 
 
 def _listen(directory: Path) -> socket.socket:
-    """Create the control socket. It is bound via a /proc path, because Unix socket paths are
-    limited in length.
-    """
+    """Create the control socket. It is bound via a /proc path, because Unix socket paths are limited in length."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     directory_fd = -1
     try:

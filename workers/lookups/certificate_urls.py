@@ -36,9 +36,7 @@ class FetchError(Exception):
 
 
 class CertificateUrl(NamedTuple):
-    """The parsed URL of a STIR/SHAKEN certificate, which has passed the checks of
-    `parse_certificate_url`.
-    """
+    """The parsed URL of a STIR/SHAKEN certificate, which has passed the checks of `parse_certificate_url`."""
 
     scheme: str
     host: str  # an IPv6 address has no brackets

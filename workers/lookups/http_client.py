@@ -62,9 +62,7 @@ class PendingHttpRequest:
         self.connection: HttpConnection | None = None
 
     def abort(self) -> None:
-        """Abort this HTTP request by cancelling its connection attempt or closing its
-        connection.
-        """
+        """Abort this HTTP request by cancelling its connection attempt or closing its connection."""
         if self.connect_task is not None:
             self.connect_task.cancel()
         if self.connection is not None:

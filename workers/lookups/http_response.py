@@ -58,9 +58,7 @@ class HttpResponseParser:
 
     @property
     def body_ends_at_connection_close(self) -> bool:
-        """True if the body being read has no declared length, and so ends when the server closes
-        the connection.
-        """
+        """True if the body being read has no declared length, and so ends when the server closes the connection."""
         return self._parser_state == _STATE_READING_BODY_UNTIL_CLOSE
 
     def _parse_next_part(self) -> bool:

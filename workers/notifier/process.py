@@ -163,8 +163,7 @@ class NotifierProcess:
         return phone.fallback_outbound_flow is not None and self._is_phone_reachable(phone.fallback_outbound_flow)
 
     def _check_if_notifies_must_be_resent(self, now: float) -> None:
-        """Check whether BLF subscribers must be notified again although no dialog or subscription
-        has changed.
+        """Check whether BLF subscribers must be notified again although no dialog or subscription has changed.
 
         The causes are a change of the domains or BLF settings, the exit of a process, and a sharing
         tag failover. NOTIFYs may have been lost or become outdated in each case.

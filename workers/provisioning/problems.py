@@ -41,9 +41,7 @@ class ApiProblem(Exception):
 
 
 def make_invalid_value_error(field_path: FieldPath, reason: str) -> ApiProblem:
-    """Return a 422 error for a request value that is invalid regardless of the database's
-    contents.
-    """
+    """Return a 422 error for a request value that is invalid regardless of the database's contents."""
     return ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=[(field_path, reason)])
 
 

@@ -77,9 +77,7 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
 
     @abstractmethod
     def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
-        """Return the ids of the API records that a database row belongs to. Raise ValueError if the
-        row is invalid.
-        """
+        """Return the ids of the API records that a database row belongs to. Raise ValueError if the row is invalid."""
 
     @abstractmethod
     def rows_to_record(self, rows: list[Row]) -> RecordJson:
@@ -158,8 +156,7 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
             self.connection.execute(delete(self._table).where(is_listed))
 
     def _adapt_row_to_table_columns(self, row: Row, path: FieldPath) -> Row:
-        """Return `row` without the columns that the table lacks because it has another schema
-        version.
+        """Return `row` without the columns that the table lacks because it has another schema version.
 
         Raise a 409 `ApiProblem` if that would discard a non-default value. `path` is the record's
         position in the request body, for the error message.
@@ -192,9 +189,7 @@ class DomainStore(SqlTableRepository[Domain]):
         return normalize_domain(record_id.encode()).decode()
 
     def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
-        """Return the API id of the record that a `domain` row belongs to, which is the domain
-        name.
-        """
+        """Return the API id of the record that a `domain` row belongs to, which is the domain name."""
         return [self.normalize_record_id(read_text_column(row, "domain"), self.config)]
 
     def rows_to_record(self, rows: list[Row]) -> RecordJson:
@@ -206,9 +201,7 @@ class DomainStore(SqlTableRepository[Domain]):
         }
 
     def record_to_rows(self, entry: ApiWriteOperation[Domain]) -> list[Row]:
-        """Convert a domain from the API to its `domain` table row, returned as a one-element
-        list.
-        """
+        """Convert a domain from the API to its `domain` table row, returned as a one-element list."""
         body = entry.body
         subdomains = int(body.accept_subdomain)
         return [{"domain": entry.id, "attrs": body.attrs, "accept_subdomain": subdomains}]
@@ -223,9 +216,7 @@ class AddressStore(SqlTableRepository[AddressGroup]):
 
     @staticmethod
     def normalize_record_id(record_id: str, config: Config) -> str:
-        """Return the id of an address group after checking that this group number fits its database
-        column.
-        """
+        """Return the id of an address group after checking that this group number fits its database column."""
         if int(record_id) > _MAX_ADDRESS_GROUP_ID:
             raise ValueError(f"the highest group number is {_MAX_ADDRESS_GROUP_ID}")
         return record_id
@@ -274,9 +265,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
     column_missing_in_kamailio = "state"
 
     def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
-        """Return the API id of the record that a `dr_gateways` row belongs to, which is the
-        gateway name.
-        """
+        """Return the API id of the record that a `dr_gateways` row belongs to, which is the gateway name."""
         return [read_text_column(row, "gwid")]
 
     def rows_to_record(self, rows: list[Row]) -> RecordJson:
@@ -293,9 +282,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
         }
 
     def record_to_rows(self, entry: ApiWriteOperation[Gateway]) -> list[Row]:
-        """Convert a gateway from the API to its `dr_gateways` row, returned as a one-element
-        list.
-        """
+        """Convert a gateway from the API to its `dr_gateways` row, returned as a one-element list."""
         body = entry.body
         if len(body.address) > _MAX_URI_CHARS:
             raise make_invalid_value_error(
@@ -342,9 +329,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
 
 
 class RouteStore(SqlTableRepository[Route]):
-    """Reads and writes routes in the database table `dr_rules`, where one row can belong to
-    several routing groups.
-    """
+    """Reads and writes routes in the database table `dr_rules`, where one row can belong to several routing groups."""
 
     table_name = "dr_rules"
     column_missing_in_kamailio = "sort_alg"
@@ -359,8 +344,7 @@ class RouteStore(SqlTableRepository[Route]):
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
     def pop_cached_rows_by_record_id(self, record_id: str) -> list[Row]:
-        """Detach a route from its `dr_rules` rows, and return the rows that the caller must
-        overwrite or delete.
+        """Detach a route from its `dr_rules` rows, and return the rows that the caller must overwrite or delete.
 
         A row that other routing groups also use is not returned. It stays in the database, and this
         route's group is removed from its `groupid` column.

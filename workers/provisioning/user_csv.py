@@ -87,9 +87,7 @@ class UserImport:
             self._progress.clear()
 
     def warnings(self) -> list[str]:
-        """Return warnings about CSV rows that can be imported but may contain an error, such as an
-        empty domain.
-        """
+        """Return warnings about CSV rows that can be imported but may contain an error, such as an empty domain."""
         warnings = [*self._csv_sheet.warnings]
         if not self._users:
             warnings.append("the file has a header but no users")
@@ -207,8 +205,7 @@ class UserImport:
             raise SipherdError(reason) from None
 
     def _parse_credentials(self, record: CsvRow, name: str, domain: str) -> SubscriberUpdate:
-        """Return the `SubscriberUpdate` for the user `name`@`domain`, with the credentials from the
-        CSV row `record`.
+        """Return the `SubscriberUpdate` for the user `name`@`domain`, with the credentials from the CSV row `record`.
 
         The password column is used if it is filled, and otherwise the hash columns such as `ha1`.
         Raise SipherdError if the credentials are missing or invalid.

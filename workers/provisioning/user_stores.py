@@ -92,9 +92,7 @@ class UserStore(ProvisioningRecordStore[User]):
         return _read_page(self, ALL_SUBSCRIBERS_QUERY, key, self._render, after, limit)
 
     def put(self, entries: Sequence[ApiWriteOperation[User]]) -> int:
-        """Create the given users, or change the credentials of existing ones. Return how many were
-        created.
-        """
+        """Create the given users, or change the credentials of existing ones. Return how many were created."""
         users = [self._build_user_write(entry) for entry in entries]
         try:
             outcomes = subscribers.write_users(self.connection, users, self.config.auth.calculate_ha1)
@@ -156,9 +154,7 @@ class AliasStore(ProvisioningRecordStore[Alias]):
     normalize_record_id = staticmethod(_canonical_user)
 
     def get(self, record_id: str) -> RecordJson | None:
-        """Return the API record of the alias with the id `record_id`, or None if it does not
-        exist.
-        """
+        """Return the API record of the alias with the id `record_id`, or None if it does not exist."""
         name, _ = _split_user_id(record_id)
         rows = [row for row in self._matching_rows(record_id) if row["alias_username"] == name]
         return self._render(rows[0]) if rows else None
@@ -169,9 +165,7 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         return _read_page(self, select(schema.dbaliases_table), key, self._render, after, limit)
 
     def put(self, entries: Sequence[ApiWriteOperation[Alias]]) -> int:
-        """Create the given aliases, or point existing ones to other users. Return how many were
-        created.
-        """
+        """Create the given aliases, or point existing ones to other users. Return how many were created."""
         return sum(self._put_one(entry) for entry in entries)
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:

@@ -37,9 +37,7 @@ class AnycastDatagram(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> AnycastDatagram:
-        """Parse a datagram passed on by another node; raise `BadClusterFrame` if it is
-        malformed.
-        """
+        """Parse a datagram passed on by another node; raise `BadClusterFrame` if it is malformed."""
         if len(body) < 2 or body[1] not in _SOCKADDR_BYTES or len(body) <= 2 + body[1]:
             raise BadClusterFrame(f"invalid forwarded SIP message of {len(body)} bytes")
         end = 2 + body[1]

@@ -106,9 +106,7 @@ class SourceBanManager:
 
 
 def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager | None:
-    """Create the object through which this process bans source addresses. Return None if flood
-    protection is off.
-    """
+    """Create the object through which this process bans source addresses. Return None if flood protection is off."""
     settings, sources = process_context.config.flood, process_context.tables.flood_sources
     if sources is None:
         return None

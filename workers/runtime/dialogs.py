@@ -1,6 +1,4 @@
-"""Builds a process's dialog tracker, subscription store and their settings from the
-configuration.
-"""
+"""Builds a process's dialog tracker, subscription store and their settings from the configuration."""
 
 from __future__ import annotations
 

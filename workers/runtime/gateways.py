@@ -57,9 +57,7 @@ GatewaySetsByName = dict[str, GatewaySetDefinition]
 
 
 def gateway_snapshot_path(directory: Path, generation: int) -> Path:
-    """Return the path of a numbered snapshot file, which holds the gateways and routes loaded from
-    the database.
-    """
+    """Return the path of a numbered snapshot file, which holds the gateways and routes loaded from the database."""
     return directory / f"gateways-{generation}.book"
 
 
@@ -214,9 +212,7 @@ def _aor_domain_uri(aor: str) -> str:
 
 
 def unique_gateway_entries(gateway_sets: GatewaySetsByName) -> Iterator[GatewayEntry]:
-    """Yield every gateway in `gateway_sets`. A gateway that belongs to several sets is yielded only
-    once.
-    """
+    """Yield every gateway in `gateway_sets`. A gateway that belongs to several sets is yielded only once."""
     seen = set()
     for group in gateway_sets.values():
         for entry in group.members:
@@ -306,9 +302,7 @@ def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
 
 
 def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
-    """Decode a JSON list of dynamic routing rules (`dr_rules`), as stored for one routing
-    group and number prefix.
-    """
+    """Decode a JSON list of dynamic routing rules (`dr_rules`), as stored for one routing group and number prefix."""
     return [DynamicRoutingRule(*fields) for fields in orjson.loads(value)]
 
 

@@ -120,9 +120,7 @@ def get_worker_inbox(process_context: ChildProcessContext, worker_index: int) ->
 
 
 def get_call_ids_of_draining_worker(process_context: ChildProcessContext, worker_index: int) -> CallIdsOfDrainingWorker:
-    """Return the shared-memory set of calls that a draining worker still owns. The file is mapped
-    on first use.
-    """
+    """Return the shared-memory set of calls that a draining worker still owns. The file is mapped on first use."""
     calls = process_context.tables.calls_of_draining_workers[worker_index]
     if calls is None:
         path = process_context.config.node.runtime_dir / draining_calls_file_name(worker_index)

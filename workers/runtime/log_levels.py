@@ -40,9 +40,7 @@ class SharedLogLevels:
             self.levels[index] = level + _ADDED_TO_MAKE_LEVEL_UNSIGNED
 
     def get_level(self, process_table_row: int) -> int:
-        """Return the numeric log level (OpenSIPS numbering) of the process in this process table
-        row.
-        """
+        """Return the numeric log level (OpenSIPS numbering) of the process in this process table row."""
         return self.levels[process_table_row] - _ADDED_TO_MAKE_LEVEL_UNSIGNED
 
 

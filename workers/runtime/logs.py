@@ -70,9 +70,7 @@ class LogRateLimiter:
 
 @dataclass(frozen=True, slots=True)
 class LoggerSettings:
-    """A logger's settings: its process name, its row in the shared table of log levels, and whether
-    it writes JSON.
-    """
+    """A logger's settings: its process name, its row in the shared table of log levels, and whether it writes JSON."""
 
     process_name: str
     row_in_log_level_table: int

@@ -25,9 +25,7 @@ def enqueue_message_and_wake_reader(inbox: InterProcessQueue, eventfd: int, mess
 
 @dataclass(frozen=True, slots=True)
 class IpcMailbox:
-    """A message queue between processes: a ring buffer in shared memory, and an eventfd that wakes
-    its one reader.
-    """
+    """A message queue between processes: a ring buffer in shared memory, and an eventfd that wakes its one reader."""
 
     inbox: InterProcessQueue
     eventfd: int
@@ -51,9 +49,7 @@ class IpcMailbox:
 
     @property
     def fds(self) -> tuple[int, int]:
-        """The file descriptors of the shared memory and the eventfd, to pass on in a live
-        upgrade.
-        """
+        """The file descriptors of the shared memory and the eventfd, to pass on in a live upgrade."""
         return self.inbox.arena.descriptor, self.eventfd
 
     def put(self, data: bytes) -> bool:

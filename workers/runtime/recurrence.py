@@ -72,9 +72,7 @@ class RoutingScheduleEvaluator:
         self._time_condition_predicates: list[TimePredicate] = []
 
     def update_active_time_conditions(self, rule_provider: RoutingRuleProvider, wall_time: int) -> None:
-        """Recompute which time conditions (`timerec`) of the routing rules apply now. Call this
-        once a second.
-        """
+        """Recompute which time conditions (`timerec`) of the routing rules apply now. Call this once a second."""
         if rule_provider.route_snapshot is None:
             return
         if rule_provider.route_snapshot is not self._last_seen_route_table:

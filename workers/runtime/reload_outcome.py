@@ -1,6 +1,4 @@
-"""The result of the last configuration reload, stored in shared memory for `sipherd reload` to
-read.
-"""
+"""The result of the last configuration reload, stored in shared memory for `sipherd reload` to read."""
 
 from __future__ import annotations
 
@@ -29,7 +27,5 @@ class ReloadOutcome(NamedTuple):
         return cls(**json.loads(shared_buffer.read() or b"{}"))
 
     def write(self, shared_buffer: SharedByteString) -> None:
-        """Write this reload outcome as JSON to the shared memory `shared_buffer`, for `sipherd
-        reload` to read.
-        """
+        """Write this reload outcome as JSON to the shared memory `shared_buffer`, for `sipherd reload` to read."""
         shared_buffer.write(json.dumps(self._asdict()).encode())

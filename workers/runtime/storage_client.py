@@ -137,8 +137,7 @@ class StorageClient:
         worker.internal_message_handlers[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
     def query(self, kind: int, fields: FieldValues, result_future: AsyncOperation, timeout_s: float = 0.0) -> None:
-        """Send a database query to the storage process. `result_future` receives a `StorageResult`,
-        or `TIMED_OUT`.
+        """Send a database query to the storage process. `result_future` receives a `StorageResult`, or `TIMED_OUT`.
 
         `timeout_s` is the time limit; 0 means the configured timeout. The result is
         `STORAGE_UNAVAILABLE_RESULT` if storage is not in use.

@@ -32,9 +32,7 @@ _REMOVED_USER_NEGATIVE_CACHE_S: Final = 90
 
 
 class CacheInvalidationRequest(NamedTuple):
-    """A request that other nodes drop a user's cached credentials. An empty `user` means all
-    users.
-    """
+    """A request that other nodes drop a user's cached credentials. An empty `user` means all users."""
 
     user: str
     realm: str

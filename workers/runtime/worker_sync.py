@@ -44,8 +44,7 @@ def refresh_caches_in_all_workers(process_context: ChildProcessContext, message:
 
 
 def acknowledge_cache_refresh(process_context: ChildProcessContext, requester_address: bytes) -> None:
-    """Confirm to the requesting process that this worker now uses the latest database tables or
-    gateways.
+    """Confirm to the requesting process that this worker now uses the latest database tables or gateways.
 
     The confirmation is sent to the Unix socket at `requester_address`, without blocking.
     """

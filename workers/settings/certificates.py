@@ -178,8 +178,7 @@ class CertificateKeyPair:
                 raise CertificateError(f"{self.certificate_path} {_describe_ssl_error(error)}.") from None
 
     def with_sorted_chain(self, issuer_of_leaf: Any) -> CertificateKeyPair:
-        """Return a copy whose chain is ordered so that each certificate precedes its issuer, as old
-        phones require.
+        """Return a copy whose chain is ordered so that each certificate precedes its issuer, as old phones require.
 
         `issuer_of_leaf` is the issuer name in the first certificate of the chain. Certificates that
         are not part of the path come last.

@@ -216,9 +216,7 @@ class ClusterSettings(ClusterMembershipSettings):
     """
 
     key_file: Annotated[FilePath | None, Field(examples=["cluster.key"])] = None
-    """File with this node's secret key, created by `sipherd keygen`. Only its owner and group may
-    have access.
-    """
+    """File with this node's secret key, created by `sipherd keygen`. Only its owner and group may have access."""
 
     peer_keys: Annotated[
         dict[ValidatedNodeId, PublicKey],
@@ -250,14 +248,10 @@ class ClusterSettings(ClusterMembershipSettings):
     """
 
     beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = DEFAULT_CLUSTER_TIMERS.heartbeat_interval_ms
-    """Heartbeat interval (OpenSIPS' `ping_interval`). It grows by up to 50 % while nothing
-    changes.
-    """
+    """Heartbeat interval (OpenSIPS' `ping_interval`). It grows by up to 50 % while nothing changes."""
 
     silence_ms: Annotated[Milliseconds, Field(ge=100, le=120_000)] = DEFAULT_CLUSTER_TIMERS.peer_failure_timeout_ms
-    """Time without a heartbeat after which a peer is considered down. At least three times
-    `beat_ms`.
-    """
+    """Time without a heartbeat after which a peer is considered down. At least three times `beat_ms`."""
 
     seed_fallback_interval: Annotated[WholeSeconds, Field(ge=0, le=3_600)] = (
         DEFAULT_CLUSTER_TIMERS.seed_node_snapshot_wait_ms // 1_000

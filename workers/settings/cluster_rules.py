@@ -55,8 +55,7 @@ def gateway_quota_cluster_id(config: Config) -> int:
 
 
 def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
-    """Return the longest time, in seconds, that a replicated registration or dialog stays valid
-    without an update.
+    """Return the longest time, in seconds, that a replicated registration or dialog stays valid without an update.
 
     For that long, a peer that missed a record's deletion could replicate the record again. Dialogs
     count only if they are in `contents`, the kinds of data that the cluster replicates.

@@ -98,17 +98,13 @@ class GatewaySettings(SettingsSection):
     """SIP URI of the gateway. A host name is resolved for each call, including SRV records."""
 
     enabled: StrictBool = True
-    """Route calls to this gateway. `ds_set_state`, `lb_status` and `dr_gw_status` override this at
-    run time.
-    """
+    """Route calls to this gateway. `ds_set_state`, `lb_status` and `dr_gw_status` override this at run time."""
 
     weight: Annotated[WholeNumber, Field(ge=0, le=_MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 1
     """Relative share of calls: a gateway with twice the weight gets twice as many."""
 
     priority: Annotated[WholeNumber, Field(ge=0, le=_MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 1
-    """Gateways with the lowest value are tried first; the others are used when those fail or are at
-    capacity.
-    """
+    """Gateways with the lowest value are tried first; the others are used when those fail or are at capacity."""
 
     calls: Annotated[WholeNumber, Field(ge=0, le=_MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 0
     """Maximum number of concurrent calls. 0: unlimited."""
@@ -148,9 +144,7 @@ class GatewaySettings(SettingsSection):
     """
 
     password: Annotated[Secret, Field(repr=False)] = ""
-    """Password for `username`: plain text, `0x` followed by the HA1, `"env:NAME"` or
-    `"file:NAME"`.
-    """
+    """Password for `username`: plain text, `0x` followed by the HA1, `"env:NAME"` or `"file:NAME"`."""
 
     register_seconds: Annotated[WholeSeconds, Field(ge=0, le=86_400)] = 0
     """Register with the gateway and request this expiry. 0: do not register."""
@@ -159,9 +153,7 @@ class GatewaySettings(SettingsSection):
     """Address of record (AoR) to register. Empty: `username` at the gateway's host."""
 
     registrar: SipUri = ""
-    """URI of the registrar; the REGISTER is sent through `uri`. Empty: the domain of `aor`, or
-    `uri`.
-    """
+    """URI of the registrar; the REGISTER is sent through `uri`. Empty: the domain of `aor`, or `uri`."""
 
     contact: SipUri = ""
     """Contact URI to register. Empty: the user part of `aor` at the local address."""
@@ -198,9 +190,7 @@ class GatewaySetSettings(SettingsSection):
     """
 
     probe: Annotated[WholeSeconds, Field(ge=0, le=86_400)] = 30
-    """Interval between OPTIONS pings to an idle gateway. 0: no pings; only calls show whether it is
-    up.
-    """
+    """Interval between OPTIONS pings to an idle gateway. 0: no pings; only calls show whether it is up."""
 
     silence: Annotated[Seconds, Field(ge=0.1, le=32)] = 4.0
     """Response timeout: fail over to the next gateway if no response arrives within this time."""
@@ -214,9 +204,7 @@ class GatewaySetSettings(SettingsSection):
     """Do not treat 183 as ringing, so that failover is still possible after it."""
 
     keep_uri: StrictBool = False
-    """Keep the Request-URI unchanged, as registrars need. Otherwise its host is replaced with the
-    gateway's.
-    """
+    """Keep the Request-URI unchanged, as registrars need. Otherwise its host is replaced with the gateway's."""
 
     table: Literal["", "dispatcher", "load_balancer", "dr_gateways", "registrant"] = ""
     """Load the gateways from this database table."""

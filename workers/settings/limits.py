@@ -110,9 +110,7 @@ class FloodSettings(SettingsSection):
     """Networks that are never banned: trunks, gateways, load balancers, other nodes."""
 
     capacity: Annotated[WholeNumber, Field(ge=64, le=16_777_216)] = 65_536
-    """Maximum number of tracked sources, 32 bytes each. When the table is full, the least active
-    are evicted.
-    """
+    """Maximum number of tracked sources, 32 bytes each. When the table is full, the least active are evicted."""
 
     @property
     def can_ban(self) -> bool:
@@ -129,9 +127,7 @@ class OverloadSettings(SettingsSection):
     """
 
     stale_ms: Annotated[Milliseconds, Field(ge=50, le=32_000), RELOADABLE] = 500
-    """New requests that were queued for longer are dropped, because the sender has already
-    retransmitted them.
-    """
+    """New requests that were queued for longer are dropped, because the sender has already retransmitted them."""
 
     answers_per_second: Annotated[WholeNumber, Field(ge=0, le=1_000_000), RELOADABLE] = 10_000
     """Maximum number of overload 503 responses per second and worker. Further requests are dropped
@@ -139,6 +135,4 @@ class OverloadSettings(SettingsSection):
     """
 
     retry_after: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 10
-    """Minimum Retry-After value in these responses; the actual value is random, up to twice as
-    much.
-    """
+    """Minimum Retry-After value in these responses; the actual value is random, up to twice as much."""

@@ -57,9 +57,7 @@ class MediaSettings(SettingsSection):
     """
 
     music: Annotated[StrictStr, Field(examples=["/var/lib/rtpengine/waiting.wav"]), RELOADABLE] = ""
-    """Music on hold for parked calls: a file on each rtpengine host, in any format that ffmpeg
-    reads.
-    """
+    """Music on hold for parked calls: a file on each rtpengine host, in any format that ffmpeg reads."""
 
     table: Annotated[Literal["", "rtpengine"], RELOADABLE] = ""
     """Load additional rtpengine instances from this database table."""

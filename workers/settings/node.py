@@ -85,14 +85,10 @@ class ListenSettings(SettingsSection):
     """TLS addresses; the default port is 5061. Needs `[tls] certificate`."""
 
     ws: Annotated[tuple[WsAddress, ...], Field(max_length=64)] = ()
-    """WebSocket addresses, for use behind a reverse proxy that terminates TLS; the default port is
-    80.
-    """
+    """WebSocket addresses, for use behind a reverse proxy that terminates TLS; the default port is 80."""
 
     wss: Annotated[tuple[WssAddress, ...], Field(max_length=64)] = ()
-    """Secure WebSocket addresses, for browsers; the default port is 443. Needs `[tls]
-    certificate`.
-    """
+    """Secure WebSocket addresses, for browsers; the default port is 443. Needs `[tls] certificate`."""
 
     receive_buffer: Annotated[SizeInBytes, Field(ge=65_536, le=1 << 30)] = 4 << 20
     """Receive buffer of each worker's socket; 4 MiB hold about 5,000 messages. A warning is logged
@@ -133,32 +129,22 @@ class WorkerSettings(SettingsSection):
     """Size of each worker's inbox, the ring buffer for messages from other workers."""
 
     slow_seconds: Annotated[Seconds, Field(ge=0.5, le=3_600), RELOADABLE] = 2.0
-    """A worker that is blocked for this long, usually in the policy, writes a stack trace to
-    stderr.
-    """
+    """A worker that is blocked for this long, usually in the policy, writes a stack trace to stderr."""
 
     hang_seconds: Annotated[Seconds, Field(ge=0.5, le=3_600), RELOADABLE] = 10.0
-    """A process that sends no heartbeat for this long writes a stack trace and is killed and
-    restarted.
-    """
+    """A process that sends no heartbeat for this long writes a stack trace and is killed and restarted."""
 
     memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = 4_096
-    """Memory limit per worker. A policy that exceeds it gets a MemoryError, and the request gets
-    500.
-    """
+    """Memory limit per worker. A policy that exceeds it gets a MemoryError, and the request gets 500."""
 
     drain_seconds: Annotated[Seconds, Field(ge=0, le=3_600), RELOADABLE] = 20.0
-    """How long workers may finish pending transactions after SIGTERM. Ringing calls get at most
-    three seconds.
-    """
+    """How long workers may finish pending transactions after SIGTERM. Ringing calls get at most three seconds."""
 
     grace_seconds: Annotated[Seconds, Field(ge=0, le=3_600)] = 5.0
     """How long a process may take to exit after draining."""
 
     pure: StrictBool = False
-    """Run as plain Python if the compiled modules are missing. For development only: it is ten
-    times slower.
-    """
+    """Run as plain Python if the compiled modules are missing. For development only: it is ten times slower."""
 
 
 class LogSettings(SettingsSection):
@@ -196,21 +182,16 @@ class MetricSettings(SettingsSection):
         SettingUnitAnnotation("address"),
         Field(examples=["127.0.0.1:9090"]),
     ] = None
-    """Listening address for `GET /metrics` and `GET /health`. There is no authentication, so
-    restrict access to it.
-    """
+    """Listening address for `GET /metrics` and `GET /health`. There is no authentication, so restrict access to it."""
 
     counters: Annotated[
         tuple[CounterName, ...], Field(max_length=bounds.MAX_POLICY_METRICS, examples=[["from_abroad"]]), RELOADABLE
     ] = ()
-    """Custom counters for the policy: `count("from_abroad")` increments the statistic
-    `policy:from_abroad`.
-    """
+    """Custom counters for the policy: `count("from_abroad")` increments the statistic `policy:from_abroad`."""
 
 
 def guessable_secret_warnings(node: NodeSettings) -> Iterator[str]:
-    """Yield a warning if `[node] secret` is easy to guess, which would let an attacker forge Route
-    headers.
+    """Yield a warning if `[node] secret` is easy to guess, which would let an attacker forge Route headers.
 
     This applies to a published example secret, and to a value that starts with `env:` or `file:`,
     because this setting uses such a value literally.

@@ -28,9 +28,7 @@ class LocationSettings(SettingsSection):
 
 
 class RegistrarSettings(SettingsSection):
-    """Registrar. The expiry settings must satisfy `min_expires` ≤ `default_expires` ≤
-    `max_expires`.
-    """
+    """Registrar. The expiry settings must satisfy `min_expires` ≤ `default_expires` ≤ `max_expires`."""
 
     default_expires: Annotated[WholeSeconds, Field(ge=1, le=MAX_EXPIRES_SECONDS), RELOADABLE] = 3_600
     """Expiry granted if the REGISTER requests none."""
@@ -47,9 +45,7 @@ class RegistrarSettings(SettingsSection):
     """
 
     max_contacts: Annotated[WholeNumber, Field(ge=1, le=32), RELOADABLE] = 10
-    """Maximum number of contacts per AoR. When a phone changes its address, its old contact is
-    replaced first.
-    """
+    """Maximum number of contacts per AoR. When a phone changes its address, its old contact is replaced first."""
 
     expires_jitter: Annotated[Fraction, Field(ge=0, le=0.5), RELOADABLE] = 0.1
     """Maximum fraction by which the granted expiry is shortened at random, to spread out
@@ -124,9 +120,7 @@ class AuthSettings(SettingsSection):
     """Digest authentication; see docs/authentication.md."""
 
     enabled: StrictBool = False
-    """With the default policy, require authentication for REGISTER and for requests from local
-    domains.
-    """
+    """With the default policy, require authentication for REGISTER and for requests from local domains."""
 
     realm: Annotated[StrictStr, Field(max_length=256), AfterValidator(_validate_realm), RELOADABLE] = ""
     """Realm for all users. Empty: the user's domain."""
@@ -147,9 +141,7 @@ class AuthSettings(SettingsSection):
     """
 
     check_uri: Annotated[StrictBool, RELOADABLE] = True
-    """Require the digest `uri` to match the Request-URI. Disable this behind a proxy that rewrites
-    the Request-URI.
-    """
+    """Require the digest `uri` to match the Request-URI. Disable this behind a proxy that rewrites the Request-URI."""
 
     nonce_lifetime: Annotated[WholeSeconds, Field(ge=5, le=86_400), RELOADABLE] = 300
     """How long a nonce is valid."""
@@ -172,14 +164,10 @@ class AuthSettings(SettingsSection):
     """Use the plain-text `password` column instead of `ha1` (OpenSIPS' `calculate_ha1`)."""
 
     cache: Annotated[WholeNumber, Field(ge=64, le=100_000_000)] = 100_000
-    """Capacity of the cache of database lookups, 400 bytes per entry. Allow at least one per
-    user.
-    """
+    """Capacity of the cache of database lookups, 400 bytes per entry. Allow at least one per user."""
 
     cache_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 600
-    """How long cached credentials are used. `auth_drop` removes them at once, for example after a
-    password change.
-    """
+    """How long cached credentials are used. `auth_drop` removes them at once, for example after a password change."""
 
     negative_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 30
     """How long the result "no such user" is cached."""

@@ -78,9 +78,7 @@ class PushSettings(SettingsSection):
         Annotated[FilePath, AfterValidator(_validate_key_file)] | None,
         Field(examples=["/etc/sipherd/service-account.json"]),
     ] = None
-    """JSON file of a Google service account. With it, notifications for `fcm` go directly to
-    Google.
-    """
+    """JSON file of a Google service account. With it, notifications for `fcm` go directly to Google."""
 
     services: Annotated[
         tuple[Annotated[StrictStr, AfterValidator(_validate_provider)], ...],
@@ -93,9 +91,7 @@ class PushSettings(SettingsSection):
     """How long a call waits for the app to re-register after a push notification."""
 
     max_expires: Annotated[WholeSeconds, Field(ge=3_600, le=31_536_000), RELOADABLE] = 604_800
-    """Maximum expiry of registrations with push parameters; replaces `[registrar] max_expires` for
-    them.
-    """
+    """Maximum expiry of registrations with push parameters; replaces `[registrar] max_expires` for them."""
 
     calls: Annotated[WholeNumber, Field(ge=16, le=1_000_000)] = 10_000
     """Maximum number of apps that calls can wait for at the same time, 2 kB each. Above the limit,

@@ -42,8 +42,7 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
 
 
 def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
-    """Return an error message for each setting that `config` changes although it cannot be changed
-    without a restart.
+    """Return an error message for each setting that `config` changes although it cannot be changed without a restart.
 
     `old` holds the running server's values, as returned by `restart_only_settings`. In a live
     upgrade, they come from another sipherd version.

@@ -81,9 +81,7 @@ class ResolverSettings(SettingsSection):
     """
 
     timeout_seconds: Annotated[Seconds, Field(ge=0.1, le=10)] = 1.0
-    """Timeout for one name server before the next is tried. A whole lookup times out after five
-    times this value.
-    """
+    """Timeout for one name server before the next is tried. A whole lookup times out after five times this value."""
 
     failover_seconds: Annotated[Seconds, Field(ge=0.5, le=32)] = 4.0
     """Response timeout for a next hop before its next DNS address is tried, unless the policy sets

@@ -295,9 +295,7 @@ class ScriptAnalysis:
         return function if has_changed else None
 
     def _is_bound_method_call(self, called: ast.expr, function: FunctionNode) -> bool:
-        """Return True if calling the expression `called` passes `self` or `cls` implicitly to
-        `function`.
-        """
+        """Return True if calling the expression `called` passes `self` or `cls` implicitly to `function`."""
         decorators = set(map(ast.unparse, function.decorator_list))
         is_method = isinstance(self._parents[function], ast.ClassDef) and "staticmethod" not in decorators
         if not is_method or not isinstance(called, ast.Attribute):
@@ -333,8 +331,7 @@ def _is_periodic_job_decorator(decorator: ast.expr) -> bool:
 
 
 def _parameter_types_by_handler_name(function: FunctionNode, is_top_level: bool) -> dict[str, type]:
-    """Return the policy API class of each parameter of `function` for which it is known, by
-    parameter name.
+    """Return the policy API class of each parameter of `function` for which it is known, by parameter name.
 
     For a module-level function (`is_top_level`) with a handler's name, such as `on_request`, the
     classes follow from the parameters' positions. The first parameter of an `@every` task is the

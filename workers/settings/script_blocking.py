@@ -40,8 +40,7 @@ _LINT_HINT_BY_BLOCKING_FUNCTION: Final = {  # advice by (package, function name)
 
 
 def blocking_call_warnings(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[tuple[ast.expr, str]]:
-    """Yield (AST node, warning) if `call` is in a handler and would block the worker or await an
-    asyncio function.
+    """Yield (AST node, warning) if `call` is in a handler and would block the worker or await an asyncio function.
 
     The warning suggests what to write instead, such as `await request.sleep(...)` for
     `time.sleep(...)`.

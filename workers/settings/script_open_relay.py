@@ -110,9 +110,7 @@ class _RelayPathTracer:
         return self._return_values_by_function[function]
 
     def _trace_block(self, block: list[ast.stmt], variables: _ValuesByVariableName) -> bool:
-        """Simulate a block of policy statements. Return True if execution can reach the end of the
-        block.
-        """
+        """Simulate a block of policy statements. Return True if execution can reach the end of the block."""
         return all(self._trace_statement(statement, variables) for statement in block)
 
     def _trace_statement(self, statement: ast.stmt, variables: _ValuesByVariableName) -> bool:

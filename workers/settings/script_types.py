@@ -171,8 +171,7 @@ def _resolve_annotation(node: ast.expr | None, owner: type, names: Mapping[str, 
 
 
 def _find_class_by_name(name: str, owner: type, names: Mapping[str, str]) -> type | None:
-    """Return the class that `name` refers to in the source file of the class `owner`, or None if it
-    is unknown.
+    """Return the class that `name` refers to in the source file of the class `owner`, or None if it is unknown.
 
     `names` maps each name that the file imports to its module.
     """

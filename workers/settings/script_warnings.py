@@ -95,8 +95,7 @@ def _check_match_statement(analysis: ScriptAnalysis, node: ast.Match) -> Iterato
 
 
 def _values_known_without_running(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
-    """Return the values of the expression `node`, as far as they are known without running the
-    script.
+    """Return the values of the expression `node`, as far as they are known without running the script.
 
     A collection that cannot change gives a list of its elements. Any other expression gives a
     one-element list. An unknown value is None.
@@ -128,8 +127,7 @@ def _is_collection_never_modified(analysis: ScriptAnalysis, node: ast.expr) -> b
 
 
 def _are_all_of_opposite_string_type(values: list[object], kind: type) -> bool:
-    """Return True if none of the values can equal a string of the type `kind` because str and bytes
-    are mixed.
+    """Return True if none of the values can equal a string of the type `kind` because str and bytes are mixed.
 
     That is the case if `kind` is str and all values are bytes, or if `kind` is bytes and all values
     are str. An empty list gives False.
@@ -207,8 +205,6 @@ def _describe_type(node: ast.expr, kind: type) -> str:
 
 
 def _format_as_str_or_bytes_literal(string_type: type, literal: object) -> str:
-    """Format a string value as a Python literal of type `string_type`, for a suggested fix in a
-    lint warning.
-    """
+    """Format a string value as a Python literal of type `string_type`, for a suggested fix in a lint warning."""
     text = literal.decode(errors="replace") if isinstance(literal, bytes) else str(literal)
     return text if string_type is int else repr(text.encode() if string_type is bytes else text)

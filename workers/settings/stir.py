@@ -43,8 +43,7 @@ class StirSettings(SettingsSection):
     """STIR/SHAKEN caller ID signing and verification; see docs/stir-shaken.md."""
 
     key: Annotated[FilePath | None, Field(examples=["/etc/sipherd/shaken.key"]), RELOADABLE] = None
-    """The P-256 private key with which `attest()` signs, in PEM or DER, without a password. Needs
-    the extra `stir`."""
+    """The P-256 private key with which `attest()` signs, in PEM or DER, without a password. Needs the extra `stir`."""
 
     certificate_url: Annotated[StrictStr, AfterValidator(_validate_certificate_url), RELOADABLE] = ""
     """The public URL of the certificate for `key`, such as "https://cr.example.com/1234.pem"."""
@@ -108,8 +107,7 @@ def find_stir_config_errors(settings: StirSettings) -> Iterator[tuple[tuple[str,
 
 
 def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[tuple[str, str]]:
-    """Yield (setting name, reason) for each file in `[stir]` that is unreadable, too large or
-    invalid.
+    """Yield (setting name, reason) for each file in `[stir]` that is unreadable, too large or invalid.
 
     `paths` holds the configured files by setting name.
     """

@@ -56,9 +56,7 @@ class StorageSettings(SettingsSection):
     """
 
     policy: DatabaseSelectionMode = "failover"
-    """How multiple databases are used; see
-    docs/storage.md#multiple-databases-and-database-failover.
-    """
+    """How multiple databases are used; see docs/storage.md#multiple-databases-and-database-failover."""
 
     interval_seconds: Annotated[Seconds, Field(ge=0.1, le=3_600)] = 10.0
     """Interval between writes in write-back mode."""
@@ -118,9 +116,7 @@ class DialogSettings(SettingsSection):
     """Dialog tracking; see docs/dialogs.md."""
 
     enabled: StrictBool = False
-    """Track dialogs. Required for concurrent call limits, CDRs, maximum call durations and gateway
-    capacities.
-    """
+    """Track dialogs. Required for concurrent call limits, CDRs, maximum call durations and gateway capacities."""
 
     automatic: Annotated[StrictBool, RELOADABLE] = True
     """Track every call that the policy record-routes. If false, only calls for which it calls
@@ -159,14 +155,10 @@ class DialogSettings(SettingsSection):
     """
 
     lamps_show_callers: Annotated[StrictBool, RELOADABLE] = False
-    """Include the remote party, and the dialog identifiers needed for call pickup, in BLF
-    notifications.
-    """
+    """Include the remote party, and the dialog identifiers needed for call pickup, in BLF notifications."""
 
     options_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 30
-    """Interval between in-dialog OPTIONS pings (dialog flag `P` for the caller, `p` for the
-    callee).
-    """
+    """Interval between in-dialog OPTIONS pings (dialog flag `P` for the caller, `p` for the callee)."""
 
     reinvite_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 300
     """Interval between re-INVITE pings (dialog flag `R` for the caller, `r` for the callee)."""
@@ -175,9 +167,7 @@ class DialogSettings(SettingsSection):
     """Delay before a call is ended whose 2xx crossed a CANCEL (dialog flag `E`)."""
 
     db_mode: DialogMode = DIALOG_MODE_NONE
-    """When established dialogs are written to the database; see
-    docs/storage.md#dialogs-in-the-database.
-    """
+    """When established dialogs are written to the database; see docs/storage.md#dialogs-in-the-database."""
 
     db_update_period: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = 60
     """Interval between writes when `db_mode` is `delayed`."""
@@ -186,14 +176,10 @@ class DialogSettings(SettingsSection):
     """The `hash_size` of an OpenSIPS server that shares the `dialog` table."""
 
     cdr_file: Annotated[FilePath | None, Field(examples=["/var/lib/sipherd/cdr.jsonl"])] = None
-    """CDR file, which gets one JSON line per ended call; see
-    docs/billing.md#cdr-fields.
-    """
+    """CDR file, which gets one JSON line per ended call; see docs/billing.md#cdr-fields."""
 
     cdr_tables: StrictBool = False
-    """Also write CDRs to the table `acc` or `missed_calls` of each database in
-    `[storage]`.
-    """
+    """Also write CDRs to the table `acc` or `missed_calls` of each database in `[storage]`."""
 
     cdr_variables: Annotated[
         tuple[StrictStr, ...], SettingUnitAnnotation("name"), Field(max_length=32, examples=[["account"]])
@@ -201,9 +187,7 @@ class DialogSettings(SettingsSection):
     """Dialog variables to include in CDRs."""
 
     profiles: Annotated[tuple[ProfileName, ...], Field(max_length=32, examples=[["caller", "trunk"]])] = ()
-    """Dialog profiles that count calls per value, such as per caller (OpenSIPS'
-    `profiles_with_value`).
-    """
+    """Dialog profiles that count calls per value, such as per caller (OpenSIPS' `profiles_with_value`)."""
 
     profiles_no_value: Annotated[tuple[ProfileName, ...], Field(max_length=32, examples=[["outbound"]])] = ()
     """Dialog profiles without a value."""

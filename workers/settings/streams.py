@@ -80,9 +80,7 @@ class StreamSettings(SettingsSection):
     connections: Annotated[WholeNumber, Field(ge=1, le=MAX_CONNECTIONS)] = Field(
         default_factory=_default_max_connections, examples=[100_000]
     )
-    """Maximum number of connections per process. If omitted, the open file limit minus 1,000, at
-    most 100,000.
-    """
+    """Maximum number of connections per process. If omitted, the open file limit minus 1,000, at most 100,000."""
 
     per_source: Annotated[WholeNumber, Field(ge=1, le=MAX_CONNECTIONS)] = 256
     """Maximum number of connections from one IPv4 address or IPv6 /64."""
@@ -144,23 +142,17 @@ class TlsSettings(SettingsSection):
     """TLS certificates and options; see docs/transports.md."""
 
     certificate: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/fullchain.pem"])] = None
-    """Default certificate chain in PEM format, used if the client sends no server name (SNI) or an
-    unknown one.
-    """
+    """Default certificate chain in PEM format, used if the client sends no server name (SNI) or an unknown one."""
 
     key: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/privkey.pem"])] = None
-    """Private key of `certificate`, without a passphrase. If omitted, it is read from the
-    certificate file.
-    """
+    """Private key of `certificate`, without a passphrase. If omitted, it is read from the certificate file."""
 
     more: Annotated[
         tuple[CertificatePair, ...],
         SettingUnitAnnotation("pair"),
         Field(max_length=256, examples=[[{"certificate": "rsa.pem", "key": "rsa.key"}]]),
     ] = ()
-    """Additional certificates with their keys: for other server names, or an RSA certificate for
-    old phones.
-    """
+    """Additional certificates with their keys: for other server names, or an RSA certificate for old phones."""
 
     minimum_version: Literal["1.0", "1.1", "1.2", "1.3"] = "1.2"
     """Minimum TLS version."""
@@ -176,9 +168,7 @@ class TlsSettings(SettingsSection):
     """
 
     server_ca: Annotated[ReadableFile | None, Field(examples=["carriers.pem"])] = None
-    """CA certificates for verifying servers on outgoing connections. If omitted, the system's trust
-    store is used.
-    """
+    """CA certificates for verifying servers on outgoing connections. If omitted, the system's trust store is used."""
 
     verify_servers: StrictBool = True
     """On outgoing connections, require a server certificate that is valid for the target domain."""

@@ -91,7 +91,5 @@ def _format_syntax_error(path: Path, reason: str, text: str) -> str:
 
 
 def _describe_character(character: str) -> str:
-    """Return a character's Unicode name and code point, since it may be invisible or a
-    lookalike.
-    """
+    """Return a character's Unicode name and code point, since it may be invisible or a lookalike."""
     return f"{unicodedata.name(character, 'the character').lower()} (U+{ord(character):04X})"

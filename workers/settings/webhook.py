@@ -88,9 +88,7 @@ class WebhookSettings(SettingsSection):
     secret: Annotated[
         Secret, AfterValidator(_validate_secret), Field(repr=False, examples=["env:SIPHERD_WEBHOOK"]), RELOADABLE
     ] = ""
-    """Signing key: `whsec_` followed by at least 16 bytes in base64. Empty: requests are not
-    signed.
-    """
+    """Signing key: `whsec_` followed by at least 16 bytes in base64. Empty: requests are not signed."""
 
     events: Annotated[tuple[EventName, ...], Field(min_length=1), RELOADABLE] = WEBHOOK_EVENT_NAMES
     """Event types to send."""
@@ -99,6 +97,4 @@ class WebhookSettings(SettingsSection):
     """Maximum number of events per request."""
 
     queue_bytes: Annotated[SizeInBytes, Field(ge=1 << 20, le=1 << 30)] = 1 << 26
-    """Size of the file that queues undelivered events. When it is full, the oldest events are
-    dropped.
-    """
+    """Size of the file that queues undelivered events. When it is full, the oldest events are dropped."""

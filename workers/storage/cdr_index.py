@@ -77,9 +77,7 @@ def _index_entry(call_hash: int, row: CdrRow) -> dict[str, Any]:
 
 
 def _delete_one_row(connection: Connection, table: Table, values: Mapping[str, Any]) -> None:
-    """Delete only one CDR row with these values, because a redialled call may have an identical
-    row.
-    """
+    """Delete only one CDR row with these values, because a redialled call may have an identical row."""
     if "callid" not in values or not all(name in table.c for name in values):
         return
     matches = [table.c[name] == literal(values[name], table.c[name].type) for name in values]

@@ -125,9 +125,7 @@ def _open_plain_or_gzip(path: Path) -> BufferedIOBase:
 
 
 def _start_position(file: BufferedIOBase) -> CdrFilePosition | None:
-    """Return the `CdrFilePosition` of a CDR file's first line, or None if that line is not a
-    CDR.
-    """
+    """Return the `CdrFilePosition` of a CDR file's first line, or None if that line is not a CDR."""
     first_cdr = parse_cdr_line(next(_read_lines(file, 0), b""))
     if not first_cdr:
         return None
@@ -135,8 +133,7 @@ def _start_position(file: BufferedIOBase) -> CdrFilePosition | None:
 
 
 def _read_lines(file: BufferedIOBase, position: int) -> Iterator[bytes]:
-    """Yield the lines of a CDR file from the byte offset `position`, as many as one transaction
-    takes.
+    """Yield the lines of a CDR file from the byte offset `position`, as many as one transaction takes.
 
     Reading stops early at an incomplete line or at damaged gzip data.
     """

@@ -65,9 +65,7 @@ class CircuitBreaker:
         self.retry_at = now + delay * (0.5 + self._random_jitter() / 2)
 
     def reset_backoff(self) -> None:
-        """Allow a failed database to be retried at once, as the `db_set` command's `ignore_retries`
-        option requests.
-        """
+        """Allow a failed database to be retried at once, as the `db_set` command's `ignore_retries` option requests."""
         self.retry_at = 0.0
 
 

@@ -422,9 +422,7 @@ def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:
 
 
 def _clear_sqlite_deadline(connection: Connection) -> None:
-    """Remove the previous SQLite query's time limit, which may have expired and would then abort
-    the next BEGIN.
-    """
+    """Remove the previous SQLite query's time limit, which may have expired and would then abort the next BEGIN."""
     driver: Any = connection.connection.driver_connection
     driver.set_progress_handler(None, 0)
 

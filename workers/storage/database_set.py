@@ -74,8 +74,7 @@ class DatabaseSet:
     # -- Queries ---------------------------------------------------------------------------------
 
     def fetch_rows(self, statement: Executable, **values: Any) -> Sequence[Any]:
-        """Run a query on the first database that responds; raise `DatabaseUnavailable` if none
-        does.
+        """Run a query on the first database that responds; raise `DatabaseUnavailable` if none does.
 
         Without any SQL database, the result is empty.
         """
@@ -186,8 +185,7 @@ class DatabaseSet:
                         mirrored_table.queue_all_records_in_lock_stripe(change.lock_stripe_index)
 
     def queue_all_records_for_writing(self) -> None:
-        """Recheck all in-memory records, and queue those that are outdated in a database for
-        writing.
+        """Recheck all in-memory records, and queue those that are outdated in a database for writing.
 
         This is needed when notifications of table changes were missed.
         """
@@ -254,8 +252,7 @@ class DatabaseSet:
         return rejected
 
     def tombstone_purge_cutoff_by_table(self, now: int) -> dict[str, int]:
-        """Return, for each in-memory table, the record version below which tombstones can be
-        purged.
+        """Return, for each in-memory table, the record version below which tombstones can be purged.
 
         A tombstone marks a deleted record in memory, and is needed until the deletion has been
         written. The deletion of a contact must reach every database, because even one that is not
@@ -281,16 +278,12 @@ class DatabaseSet:
 
     @property
     def is_memory_synced_with_databases(self) -> bool:
-        """True if the in-memory tables have been synchronized with every database that currently
-        receives writes.
-        """
+        """True if the in-memory tables have been synchronized with every database that currently receives writes."""
         return all(mirror.is_in_sync for store in self.active_databases for mirror in store.mirrors)
 
     @property
     def pending_write_count(self) -> int:
-        """The number of changed in-memory records that have not been written to the databases
-        yet.
-        """
+        """The number of changed in-memory records that have not been written to the databases yet."""
         return max([store.pending_write_count for store in self.mirrored_databases], default=0)
 
     def status_per_database(self) -> list[dict[str, Any]]:

@@ -141,8 +141,7 @@ class DialogSqlMirror(SqlMirror):
         return ascii_only_row(row)
 
     def reconcile_with_database(self) -> int:
-        """Synchronize the in-memory dialogs with the `dialog` table; return how many changed in
-        memory.
+        """Synchronize the in-memory dialogs with the `dialog` table; return how many changed in memory.
 
         The `dlg_restore_db` command sets `needs_full_table_rewrite`. In that case, the rows of all
         active dialogs are written again, and rows that cannot be parsed are deleted.

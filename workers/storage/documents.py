@@ -66,9 +66,7 @@ def has_newer_contact_change(aor_version: bytes, known_aor_version: bytes) -> bo
 
 
 def read_document_version(document: bytes) -> bytes:
-    """Return the version string of an AoR's JSON document, without parsing or validating the
-    document.
-    """
+    """Return the version string of an AoR's JSON document, without parsing or validating the document."""
     return document[len(DOCUMENT_JSON_PREFIX) : len(DOCUMENT_JSON_PREFIX) + DOCUMENT_VERSION_HEX_DIGITS]
 
 

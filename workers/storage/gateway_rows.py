@@ -36,11 +36,12 @@ GroupId = int
 ListenEndpointsByTransport = Mapping[str, Sequence[Endpoint]]  # by transport
 
 OPENSIPS_GATEWAY_STATE_INACTIVE: Final = 1  # an OpenSIPS `state` value
+# bits of Kamailio's `flags`
 _KAMAILIO_GATEWAY_INACTIVE_FLAG, _KAMAILIO_GATEWAY_DISABLED_FLAG, _KAMAILIO_GATEWAY_PROBING_FLAG = (
     1,
     4,
     8,
-)  # bits of Kamailio's `flags`
+)
 _DEFAULT_REGISTER_EXPIRY_S: Final = 3_600  # the OpenSIPS default
 _FREESWITCH_SCHEME: Final = "fs://"
 _PROBE_MODE_BY_COLUMN_VALUE: Final = {0: PROBE_NEVER, 1: PROBE_WHILE_DOWN, 2: PROBE_ALWAYS}
@@ -225,8 +226,7 @@ class GatewayRowParser:
     def _filter_known_gateways(
         self, table: str, row: Row, parsed_gwlist: tuple[WeightedDestinationNames, list[str]]
     ) -> WeightedDestinationNames:
-        """Return the gateways in a row's `gwlist` column that are defined, and record a warning for
-        the others.
+        """Return the gateways in a row's `gwlist` column that are defined, and record a warning for the others.
 
         Raise ValueError if all of them are unknown.
         """

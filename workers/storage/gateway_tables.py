@@ -238,9 +238,7 @@ class GatewayTableLoader:
 
 
 def _gateway_set_switches_db_table(new_set: GatewaySetSettings, old_set: GatewaySetSettings | None) -> bool:
-    """Return True if a gateway set's new settings name a database table that its old settings did
-    not.
-    """
+    """Return True if a gateway set's new settings name a database table that its old settings did not."""
     return bool(new_set.table) and (old_set is None or old_set.table != new_set.table)
 
 

@@ -112,8 +112,7 @@ class KamailioSchemaDetector:
                 yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
 
     def sql_to_restore_original_schema(self, version_by_table: Mapping[str, int]) -> Iterator[str]:
-        """Yield SQL statements that repair Kamailio's tables after an earlier sipherd release
-        altered them.
+        """Yield SQL statements that repair Kamailio's tables after an earlier sipherd release altered them.
 
         `sipherd db upgrade` of that release changed table versions and added columns. The
         statements restore Kamailio's versions, and drop those added columns that make Kamailio's

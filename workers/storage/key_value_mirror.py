@@ -320,9 +320,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.is_standby = False
 
     def start_rescan(self) -> None:
-        """Start rereading the whole key-value store in small steps, to bring it in sync with the
-        in-memory table.
-        """
+        """Start rereading the whole key-value store in small steps, to bring it in sync with the in-memory table."""
         self.change_feed_position = ""
         self.database_rescan_iterator = self._rescan_store_in_steps()
 
@@ -384,9 +382,7 @@ class KeyValueServerGroup(DatabaseFailoverGroup):
 
 
 def _last_write_time(store: MonitoredDatabase) -> int:
-    """Return the time of the last write to a key-value server, or 0 if it is down or is a
-    replica.
-    """
+    """Return the time of the last write to a key-value server, or 0 if it is down or is a replica."""
     assert isinstance(store, KeyValueLocationStore)
     try:
         return store.run_operation(store.last_write_time)

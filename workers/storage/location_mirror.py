@@ -120,9 +120,7 @@ class _ContactTombstoneTable:
             )
 
     def write(self, connection: Connection, removed_contacts: list[Tombstone]) -> None:
-        """Record removed contacts in the tombstone table, within the transaction that deletes their
-        `location` rows.
-        """
+        """Record removed contacts in the tombstone table, within the transaction that deletes their `location` rows."""
         if removed_contacts and self.is_table_accessible:
             try:
                 self._write(connection, removed_contacts)
@@ -363,8 +361,7 @@ class LocationSqlMirror(SqlMirror):
         self.hashes_of_rejected_writes.update(hash_aor_and_version(key, version) for version in versions)
 
     def find_replacements_of_deleted_rows(self, batch: WriteBatch) -> dict[int, LocationRow]:
-        """Return the new `location` row that replaces each row deleted by `batch`, by the deleted
-        row's ID.
+        """Return the new `location` row that replaces each row deleted by `batch`, by the deleted row's ID.
 
         A new row replaces a deleted one if both describe the same contact. Their IDs can differ,
         because OpenSIPS assigns IDs differently than sipherd.
@@ -549,8 +546,7 @@ class LocationSqlMirror(SqlMirror):
         return version
 
     def _load_aor(self, key: bytes, loaded_bindings: list[LoadedBinding]) -> bool:
-        """Merge one AoR's `location` rows into its in-memory record; return True if the record
-        changed.
+        """Merge one AoR's `location` rows into its in-memory record; return True if the record changed.
 
         If the in-memory table has no room for the rows, they are ignored entirely, so that they are
         not later deleted from the database as obsolete.

@@ -189,9 +189,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         return DatabaseUnavailable(str(error))
 
     def start_rescan(self) -> None:
-        """Start rereading the database table in small steps, so that pending writes are not
-        delayed.
-        """
+        """Start rereading the database table in small steps, so that pending writes are not delayed."""
         self.database_rescan_iterator = _rescan_database(self, wall_ms() << _RECORD_VERSION_COUNTER_BITS)
 
     # -- Writing to the database -----------------------------------------------------------------
@@ -258,9 +256,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         return batch
 
     def add_row_changes_to_batch(self, batch: WriteBatch, key: bytes, encoded_record: bytes | None) -> None:
-        """Add to `batch` the SQL upserts and deletes that bring the database up to date with one
-        in-memory record.
-        """
+        """Add to `batch` the SQL upserts and deletes that bring the database up to date with one in-memory record."""
         row_changes = self.compute_row_changes(key, encoded_record)
         if row_changes is not None:
             batch.rows_to_upsert += row_changes.rows_to_write

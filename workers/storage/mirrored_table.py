@@ -82,9 +82,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
     # -- Pending changes -------------------------------------------------------------------------
 
     def queue_changed_keys(self, keys: Iterable[bytes]) -> None:
-        """Queue the in-memory records with these keys to be written to the database by the next
-        `flush`.
-        """
+        """Queue the in-memory records with these keys to be written to the database by the next `flush`."""
         self.keys_to_write.update(dict.fromkeys(keys))
         if len(self.keys_to_write) > self.table.count + len(self.db_state_by_key) + MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE:
             self._prune_keys_to_write()
@@ -112,9 +110,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         )
 
     def queue_all_records_for_writing(self) -> None:
-        """Queue every in-memory record to be written to the database if its stored copy is
-        outdated.
-        """
+        """Queue every in-memory record to be written to the database if its stored copy is outdated."""
         self.counters.add(counter_ids.TABLE_COMPARISONS_WITH_DATABASE)
         for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
@@ -148,9 +144,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         self.discard_cached_database_state()
 
     def mark_changes_persisted_until(self, unix_time: int) -> None:
-        """Record that the database has received all changes made to the in-memory table up to
-        `unix_time`.
-        """
+        """Record that the database has received all changes made to the in-memory table up to `unix_time`."""
         self.last_fully_written_at = unix_time
 
     def continue_rescan(self) -> bool:

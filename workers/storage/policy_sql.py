@@ -69,8 +69,7 @@ class PolicySqlSession:
         keeps_column_types: bool,
         results: list[StatusAndRows],
     ) -> None:
-        """Run an SQL query for each set of values in `parameter_sets`; append the results to
-        `results`.
+        """Run an SQL query for each set of values in `parameter_sets`; append the results to `results`.
 
         One call may process only some of the sets, but it appends at least one result or raises an
         exception. Call it again with the same list to continue.

@@ -63,9 +63,7 @@ PolicySqlBatch = list[PolicySqlJob]  # executions of one statement with one time
 
 @dataclass(slots=True)
 class StatementBatchingState:
-    """Tracks whether executions of one SQL query may be batched, and whether a batch of them is
-    running.
-    """
+    """Tracks whether executions of one SQL query may be batched, and whether a batch of them is running."""
 
     batching_allowed_at: float
     # held while a batch runs

@@ -480,9 +480,7 @@ class StorageProcess:
         )
 
     def _describe_health_problems(self) -> dict[str, str]:
-        """Return the current database faults for the health check, as a mapping from fault name to
-        explanation.
-        """
+        """Return the current database faults for the health check, as a mapping from fault name to explanation."""
         impairments = {}
         if missing := ", ".join(self.required_table_checker.missing_tables):
             impairments["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"

@@ -190,9 +190,7 @@ class ReplicatedSqlTable:
         return ProvisionedRow(values[:width], values[width:])
 
     def fetch_records(self, connection: Connection, keys: Sequence[list[str]]) -> dict[int, list[ProvisionedRow]]:
-        """Read the database rows of the provisioned records with these keys, and return them
-        grouped by record ID.
-        """
+        """Read the database rows of the provisioned records with these keys, and return them grouped by record ID."""
         record_ids = {record_id_for_key(self.name, key) for key in keys}
         key_column = self._table.c[self.key_columns[0]]
         query = self._all_rows_query.where(key_column.in_(sorted({key[0] for key in keys})))

@@ -206,9 +206,8 @@ class ProvisioningSyncThread:
             if changes := self._row_replication_state.scan_for_changes(wall_ms()):
                 self._report_changes("local row changes detected", changes)
                 self._next_data_hash_broadcast_at = 0.0
-            if (
-                self._row_replication_state.provisioned_tables_by_name.keys() - readable
-            ):  # `sipherd db create` has added a table
+            # `sipherd db create` has added a table
+            if self._row_replication_state.provisioned_tables_by_name.keys() - readable:
                 self._sync_backoff_by_peer.clear()
                 self._has_caught_up_with_peer = False
             scan_duration_s = time.monotonic() - now

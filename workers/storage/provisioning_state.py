@@ -215,8 +215,7 @@ class ProvisioningSyncState:
         self._scanned_row_ranges_by_table[name] = pages
 
     def _is_deletion_deferred(self, name: str, deleted_count: int, remaining_count: int, now_ms: int) -> bool:
-        """Return True if the deletion of many records from the table `name` must not be replicated
-        yet.
+        """Return True if the deletion of many records from the table `name` must not be replicated yet.
 
         Such a deletion is held back for a while, because the operator may have emptied the table
         only to import it again. `deleted_count` is the number of deleted records and
@@ -235,8 +234,7 @@ class ProvisioningSyncState:
     def _update_record_replication_states(
         self, table: str, record_ids: Sequence[int], scan_result: TableScanResult, now_ms: int
     ) -> KeyColumnValuesPerRecord:
-        """Update the replication versions of records that a scan found changed in the local
-        database.
+        """Update the replication versions of records that a scan found changed in the local database.
 
         A record normally gets a new version. The exception is a record whose rows match the
         checksum in the database's replication state table. Both were then restored from the same

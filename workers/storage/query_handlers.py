@@ -256,8 +256,7 @@ class StorageQueryHandler:
                     self.handle_query(query)
 
     def _look_up_subscribers_of_domain(self, domain: bytes | None, queries: list[StorageQuery]) -> bool:
-        """Look up several subscribers of one domain with one SQL query, and send each worker its
-        result.
+        """Look up several subscribers of one domain with one SQL query, and send each worker its result.
 
         A `domain` of None matches any domain. Return False, without sending any result, if the SQL
         query fails.

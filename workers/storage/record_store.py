@@ -111,9 +111,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
     @abstractmethod
     def last_write_time(self) -> int:
-        """Return the time of the last registration write, by the key-value server's clock, or 0 if
-        there was none.
-        """
+        """Return the time of the last registration write, by the key-value server's clock, or 0 if there was none."""
 
     @abstractmethod
     def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:
@@ -129,8 +127,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
     # -- Shared by all backends ------------------------------------------------------------------
 
     def run_operation(self, operation: Callable[..., ResultT], *values: Any) -> ResultT:
-        """Call `operation(*values)`, where `operation` is a method of this store. Connect first if
-        needed.
+        """Call `operation(*values)`, where `operation` is a method of this store. Connect first if needed.
 
         Raise `DatabaseUnavailable` on failure.
 

@@ -46,8 +46,7 @@ class MirroredDatabase:
         return bool(database.breaker.consecutive_failure_count or (database.is_read_only and self.mirrors))
 
     def does_write_failure_disable_database(self, mirrored_table: MirroredTable[Any]) -> bool:
-        """Return True if a failure to write the table of `mirrored_table` must take this database
-        out of use.
+        """Return True if a failure to write the table of `mirrored_table` must take this database out of use.
 
         A failed write of dialogs does so only if the whole database is down or read-only. A failed
         write of any table whose mirror sets `is_required_for_database_health` always does.
@@ -78,9 +77,7 @@ class DatabaseFailoverGroup:
 
     @property
     def is_down(self) -> bool:
-        """True if no database of this failover group can be used, because each is down or
-        read-only.
-        """
+        """True if no database of this failover group can be used, because each is down or read-only."""
         return all(store.is_unusable for store in self.mirrored_databases)
 
     def databases_by_preference(self) -> list[MirroredDatabase]:
@@ -104,9 +101,7 @@ class DatabaseFailoverGroup:
             self._load_from_read_only_database()
 
     def _load_from_read_only_database(self) -> None:
-        """Load the in-memory tables from a read-only database if no writable one is available at
-        startup.
-        """
+        """Load the in-memory tables from a read-only database if no writable one is available at startup."""
         for store in self.mirrored_databases:
             if not store.database.is_read_only or not store.database.is_available():
                 continue

@@ -58,9 +58,7 @@ class SubscriberUpdate(NamedTuple):
 
 
 class SubscriberWriteResult(enum.Enum):
-    """Whether writing a user to the `subscriber` table added a row, changed it or left it
-    unchanged.
-    """
+    """Whether writing a user to the `subscriber` table added a row, changed it or left it unchanged."""
 
     ADDED = "added"
     CHANGED = "changed"
@@ -124,9 +122,7 @@ def add_user(url: str, name: str, domain: str, realm: str, password: str, store_
 
 
 def remove_user(url: str, name: str, domain: str) -> bool:
-    """Delete a user with its `dbaliases` and `uri` rows. Return False if the user does not
-    exist.
-    """
+    """Delete a user with its `dbaliases` and `uri` rows. Return False if the user does not exist."""
 
     def operation(connection: Connection) -> list[str]:
         return [] if delete_user(connection, name, domain) is None else [name]
@@ -297,8 +293,7 @@ class _SubscriberBatchWriter:
             raise InvalidSubscriberError(index, "password", "the column password drops trailing spaces")
 
     def _reject_conflicting_username(self, index: int, user: SubscriberUpdate) -> None:
-        """Raise InvalidSubscriberError if the database treats a new username as equal to an
-        existing name.
+        """Raise InvalidSubscriberError if the database treats a new username as equal to an existing name.
 
         This happens with case-insensitive columns, for example. `index` is the user's position in
         the list being written, and is reported in the exception.

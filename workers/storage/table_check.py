@@ -26,9 +26,7 @@ _OPTIONAL_TABLE_BY_QUERY_KIND: Final[dict[int, Table]] = {
 
 
 class RequiredSqlTableChecker:
-    """Periodically checks which of the database tables that this node needs are missing or
-    unreadable.
-    """
+    """Periodically checks which of the database tables that this node needs are missing or unreadable."""
 
     def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
         self._process_context, self._databases = process_context, databases

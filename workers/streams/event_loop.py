@@ -350,8 +350,7 @@ class ConnectionEventLoop(OpenConnections):
             self.close(connection, "closed by an operator")
 
     def _update_transactions_on_send(self, connection: StreamConnection, data: bytes) -> None:
-        """Update the connection's pending transactions for a SIP message that is about to be sent
-        on it.
+        """Update the connection's pending transactions for a SIP message that is about to be sent on it.
 
         An outgoing request is recorded as awaiting a response.
 

@@ -46,9 +46,7 @@ class WorkerDispatcher:
             ]
 
     def dispatch(self, call_id_hash: int, listener: int, source: Address, received_ns: int, data: bytes) -> None:
-        """Put a SIP message into the inbox of the worker that owns its call, as determined by
-        `call_id_hash`.
-        """
+        """Put a SIP message into the inbox of the worker that owns its call, as determined by `call_id_hash`."""
         self._push_to_worker_inbox(call_id_hash, listener, source.sockaddr, received_ns, data)
 
     def notify_worker_of_send_failure(self, raw_message: bytes) -> None:

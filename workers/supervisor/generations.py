@@ -75,9 +75,7 @@ class RollingWorkerRestart:
 
     @property
     def all_generations(self) -> list[WorkerGeneration]:
-        """All generations of worker processes: those draining, the one serving and any that is
-        starting up.
-        """
+        """All generations of worker processes: those draining, the one serving and any that is starting up."""
         return [
             *self.draining_generations,
             self.serving_generation,
@@ -112,9 +110,7 @@ class RollingWorkerRestart:
 
     @property
     def are_all_workers_drained(self) -> bool:
-        """True if all workers have received the shutdown command and have no requests in
-        progress.
-        """
+        """True if all workers have received the shutdown command and have no requests in progress."""
         worker_table = self._worker_table
         return all(
             worker_table.lifecycle_phase(slot.index) is WorkerPhase.EMPTY
@@ -226,8 +222,7 @@ class RollingWorkerRestart:
         incoming.deadline = self._os_interface.now() + _WORKER_HANDOVER_TIMEOUT_S
 
     def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
-        """Finish replacing the workers: the new ones read the sockets, and the old ones finish
-        their calls.
+        """Finish replacing the workers: the new ones read the sockets, and the old ones finish their calls.
 
         `command` is sent to the new workers. It is `SERVE`, or `REJECT_NEW_REQUESTS` if the server
         is shutting down.
@@ -420,9 +415,7 @@ def create_worker_process_slot(
 
 
 def wake_child(slot: ChildProcessSlot) -> None:
-    """Wake a child process through its eventfd, so that it checks for commands from the
-    supervisor.
-    """
+    """Wake a child process through its eventfd, so that it checks for commands from the supervisor."""
     if slot.stop_fd >= 0:
         signal_eventfd(slot.stop_fd)
 
@@ -430,8 +423,7 @@ def wake_child(slot: ChildProcessSlot) -> None:
 def create_initial_process_slots(
     process_specs: list[ChildProcessSpec], listen_endpoints: tuple[Endpoint, ...]
 ) -> ChildProcesses:
-    """Create the supervisor's record (`ChildProcessSlot`) of each child process to start with the
-    server.
+    """Create the supervisor's record (`ChildProcessSlot`) of each child process to start with the server.
 
     Row 0 of the process table is not assigned, because it belongs to the supervisor.
     """

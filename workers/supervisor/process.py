@@ -536,8 +536,7 @@ class Supervisor:
             self._dump_stack_if_slow(slot, now - slot.heartbeat_at)
 
     def _dump_stack_if_slow(self, slot: ChildProcessSlot, heartbeat_age_s: float) -> None:
-        """Make a worker log its stack trace if its last heartbeat is older than `[workers]
-        slow_seconds`.
+        """Make a worker log its stack trace if its last heartbeat is older than `[workers] slow_seconds`.
 
         The trace shows where the worker is stuck, which is usually in the routing policy.
         """

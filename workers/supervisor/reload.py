@@ -146,8 +146,7 @@ class ReloadProcedure:
         return self._process_names_with_prepare_result(None) or ("the new workers" if awaits_workers else "")
 
     def _process_names_with_prepare_result(self, vote: bool | None) -> str:
-        """Return the comma-separated names of the processes that gave a certain response to a
-        reload.
+        """Return the comma-separated names of the processes that gave a certain response to a reload.
 
         `vote` selects the response: True for processes that can apply the new configuration, False
         for those that cannot, and None for those that have not responded yet. Processes that still
@@ -230,9 +229,7 @@ def target_worker_count(config: Config, current_count: int) -> int:
 
 
 def is_same_policy_bytecode(first: bytes, second: bytes) -> bool:
-    """Return True if two compiled policies contain the same code, even if their marshalled bytes
-    differ.
-    """
+    """Return True if two compiled policies contain the same code, even if their marshalled bytes differ."""
     return bool(marshal.loads(first) == marshal.loads(second))
 
 

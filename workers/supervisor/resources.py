@@ -163,9 +163,7 @@ class SupervisorResources:
         )
 
     def open_stop_eventfd(self, slot: ChildProcessSlot) -> None:
-        """Create the eventfd through which the supervisor tells a child process to stop, and store
-        it in `slot`.
-        """
+        """Create the eventfd through which the supervisor tells a child process to stop, and store it in `slot`."""
         old_fd, slot.stop_fd = slot.stop_fd, -1
         if old_fd >= 0:
             os.close(old_fd)

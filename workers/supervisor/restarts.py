@@ -32,9 +32,7 @@ class DecisionToRestartChild:
 
 @dataclass(frozen=True, slots=True)
 class StopServerDecision:
-    """The decision to stop the whole server instead of restarting a failed child process. `reason`
-    is logged.
-    """
+    """The decision to stop the whole server instead of restarting a failed child process. `reason` is logged."""
 
     reason: str
 

@@ -86,9 +86,7 @@ def _signal_fd(signal_numbers: Iterable[int]) -> int:
 
 
 class SupervisorPoller:
-    """Waits for signals and readable file descriptors, with a timeout. The supervisor blocks
-    nowhere else.
-    """
+    """Waits for signals and readable file descriptors, with a timeout. The supervisor blocks nowhere else."""
 
     def __init__(self) -> None:
         self.signal_fd = _signal_fd(SUPERVISOR_SIGNALS)
@@ -99,9 +97,7 @@ class SupervisorPoller:
         self._poll.register(self.signal_fd, select.POLLIN)
 
     def watch_fd(self, fd: int, on_readable: Callable[[], None] | None = None) -> None:
-        """Add `fd` to the poll set. The optional callback `on_readable` is called whenever it is
-        readable.
-        """
+        """Add `fd` to the poll set. The optional callback `on_readable` is called whenever it is readable."""
         if on_readable is not None:
             self._read_callbacks[fd] = on_readable
         self._poll.register(fd, select.POLLIN)

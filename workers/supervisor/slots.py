@@ -108,9 +108,7 @@ class WorkerGeneration:
 
     @property
     def running_workers(self) -> list[ChildProcessSlot]:
-        """The supervisor's records (`ChildProcessSlot`) of this generation's workers that are
-        currently running.
-        """
+        """The supervisor's records (`ChildProcessSlot`) of this generation's workers that are currently running."""
         return [slot for slot in self.slots if slot.pid]
 
 

@@ -122,9 +122,7 @@ def is_any_listen_address_local(endpoints: Sequence[Endpoint]) -> bool:
 
 
 def is_local_address(host: str) -> bool:
-    """Return True if the IP address `host` is on this machine or can be bound anyway
-    (`ip_nonlocal_bind`).
-    """
+    """Return True if the IP address `host` is on this machine or can be bound anyway (`ip_nonlocal_bind`)."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

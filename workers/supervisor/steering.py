@@ -62,9 +62,7 @@ _CALL_ID_HEADER_AS_32_BIT_WORDS: Final = tuple(
 def build_bpf_program_to_select_worker(
     worker_count: int, search_limits: BpfSearchLimits = CALL_ID_SEARCH_LIMITS_TO_TRY[0]
 ) -> list[bpf.Instruction]:
-    """Build the BPF program that hashes a datagram's Call-ID and returns the index of the worker
-    that owns the call.
-    """
+    """Build the BPF program that hashes a datagram's Call-ID and returns the index of the worker that owns the call."""
     if worker_count == 1:
         return [_BPF_LET_KERNEL_CHOOSE_SOCKET]  # only one worker to choose from
     code: list[_InstructionOrLabel] = [
@@ -108,9 +106,7 @@ def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[_Instructi
 
 
 def _bpf_advance_offset(byte_count: int) -> list[_InstructionOrLabel]:
-    """Return BPF instructions that advance the read position (the index register) by `byte_count`
-    bytes.
-    """
+    """Return BPF instructions that advance the read position (the index register) by `byte_count` bytes."""
     return [
         (bpf.OP_LOAD_IMMEDIATE, 0, 0, byte_count & 0xFFFF_FFFF),
         (bpf.OP_ADD_INDEX_REGISTER, 0, 0, 0),
@@ -170,9 +166,7 @@ def _bpf_hash_call_id(max_bytes: int) -> list[_InstructionOrLabel]:
 
 
 def _resolve_bpf_jump_labels(code: Sequence[_InstructionOrLabel]) -> list[bpf.Instruction]:
-    """Replace the jump labels in a BPF program with relative offsets, and return the plain
-    instructions.
-    """
+    """Replace the jump labels in a BPF program with relative offsets, and return the plain instructions."""
     label_offsets: dict[str, int] = {}
     instructions: list[tuple[int, int | str, int, int | str]] = []
     for line in code:

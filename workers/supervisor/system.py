@@ -37,14 +37,10 @@ class SystemCalls(Protocol):
         """Switch a child process from idle priority back to normal scheduling."""
 
     def reap_children(self, exits: deque[ProcessExit]) -> None:
-        """Collect the child processes that have exited, and append their exit statuses to
-        `exits`.
-        """
+        """Collect the child processes that have exited, and append their exit statuses to `exits`."""
 
     def wait(self, timeout_s: float | None, received_signals: deque[int]) -> None:
-        """Wait for a signal, a readable file or the timeout; append received signals to
-        `received_signals`.
-        """
+        """Wait for a signal, a readable file or the timeout; append received signals to `received_signals`."""
 
 
 class RealSystemCalls:
@@ -84,9 +80,7 @@ class RealSystemCalls:
             os.kill(pid, signal_number)
 
     def reap_children(self, exits: deque[ProcessExit]) -> None:
-        """Collect the child processes that have exited, and append their exit statuses to
-        `exits`.
-        """
+        """Collect the child processes that have exited, and append their exit statuses to `exits`."""
         while True:
             try:
                 wait_result = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

@@ -156,9 +156,7 @@ class LiveUpgradeProcedure:
         return is_done or slot.is_expected_to_exit
 
     def _replace_workers(self) -> ReloadOrUpgradeSteps[None]:
-        """Start a new set (generation) of workers, as many as configured, to replace the running
-        ones.
-        """
+        """Start a new set (generation) of workers, as many as configured, to replace the running ones."""
         generations, config = self.worker_generations, self.supervisor_resources.config
         # old generations may have to be cut short first
         yield WaitCondition(lambda: generations.can_start_generation)
@@ -194,9 +192,7 @@ class LiveUpgradeProcedure:
             raise SipherdError(f"{slot.process_title} could not start")
 
     def _roll_back(self, received_state: UpgradeState, reason: str) -> ReloadOrUpgradeSteps[None]:
-        """Undo a failed live upgrade by exec'ing the previous program version. Return only if that
-        is impossible.
-        """
+        """Undo a failed live upgrade by exec'ing the previous program version. Return only if that is impossible."""
         log, previous = self.supervisor_resources.log, received_state.rollback_target
         failure = f"version {VERSION}: {reason}"
         try:
@@ -237,9 +233,7 @@ def _exec_dry_run(program: ServerCommandLine, state: UpgradeState, report_fd: in
 
 
 def parse_version_from_upgrade_dry_run(process_exit: ProcessExit, output_lines: list[str]) -> str:
-    """Return the program version that an upgrade's dry run reported; raise `SipherdError` if the
-    dry run failed.
-    """
+    """Return the program version that an upgrade's dry run reported; raise `SipherdError` if the dry run failed."""
     last_line = output_lines[-1] if output_lines else "no output"
     if process_exit.code != 0:
         raise SipherdError(f"{last_line[-MAX_ERROR_MESSAGE_CHARS:]} ({process_exit})")

@@ -1,6 +1,4 @@
-"""Environment variables for an upgrade, which tell the new sipherd version to take over from the
-running server.
-"""
+"""Environment variables for an upgrade, which tell the new sipherd version to take over from the running server."""
 
 from __future__ import annotations
 

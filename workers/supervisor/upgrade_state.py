@@ -75,9 +75,7 @@ class ServerCommandLine(UpgradeStateBase):
         )
 
     def with_symlinks_resolved(self) -> ServerCommandLine:
-        """Return a copy with symbolic links resolved, so that it keeps referring to this
-        version.
-        """
+        """Return a copy with symbolic links resolved, so that it keeps referring to this version."""
         script = sys.argv[0]
         executable = os.path.realpath(self.executable)
         if self.executable != script:  # a virtualenv's python links outside the environment
@@ -168,9 +166,7 @@ class UpgradeState(UpgradeStateBase):
     streams: dict[str, int] = Field(default_factory=dict)  # stream listeners' descriptors
 
     def to_json(self) -> str:
-        """Serialize the upgrade state to JSON, using the field names that all released versions
-        understand.
-        """
+        """Serialize the upgrade state to JSON, using the field names that all released versions understand."""
         return self.model_dump_json(by_alias=True)
 
     def fds_to_keep_open(self) -> dict[str, list[int]]:

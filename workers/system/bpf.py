@@ -42,9 +42,7 @@ Instruction = tuple[int, int, int, int]  # code, jump if true, jump if false, op
 
 
 def bytes_to_bpf_word(text: bytes) -> int:
-    """Return four bytes as the big-endian integer that a BPF `OP_LOAD_PACKET_WORD` instruction
-    yields.
-    """
+    """Return four bytes as the big-endian integer that a BPF `OP_LOAD_PACKET_WORD` instruction yields."""
     return int.from_bytes(text, "big")
 
 

@@ -30,8 +30,7 @@ def set_memory_limit(megabytes: int) -> None:
 
 
 def _release_free_memory(padding: int) -> int:
-    """Return unused memory from the Python object allocator and from malloc to the operating
-    system.
+    """Return unused memory from the Python object allocator and from malloc to the operating system.
 
     `padding` is the number of free bytes that malloc keeps at the top of the heap. The result is
     that of malloc_trim(3).

@@ -25,8 +25,7 @@ class ChangeLogNotifier:
         self.write_position_at_last_wakeup = 0  # change ring position at the last wake-up
 
     def wake_readers(self) -> None:
-        """Wake the processes that are waiting for new entries in the shared log of table writes
-        (the change ring).
+        """Wake the processes that are waiting for new entries in the shared log of table writes (the change ring).
 
         Do nothing unless this process has written to the ring since the previous wake-up.
         """
@@ -55,15 +54,12 @@ class EventfdWakeupListener:
         return self._poll.fileno()
 
     def clear_wakeup(self) -> None:
-        """Acknowledge a wake-up, so that this listener's descriptor is not readable again until the
-        next one.
-        """
+        """Acknowledge a wake-up, so that this listener's descriptor is not readable again until the next one."""
         self._poll.poll(0)
 
 
 def wake_process_reading_inbox(inbox: InterProcessQueue, eventfd: int) -> None:
-    """Wake the process that reads an inbox, if it is asleep; call this after
-    `InterProcessQueue.push`.
+    """Wake the process that reads an inbox, if it is asleep; call this after `InterProcessQueue.push`.
 
     The process is woken once, however many messages arrive before it runs.
     """

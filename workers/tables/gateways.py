@@ -18,9 +18,7 @@ from workers.tables.persistent import make_persistent_file_spec
 
 
 def _one_unless_gateway_state_deleted(body: bytes) -> int:
-    """Return how many gateway states a stored record counts as: 1, or 0 if it only marks a
-    deletion.
-    """
+    """Return how many gateway states a stored record counts as: 1, or 0 if it only marks a deletion."""
     return int(strip_version_header(body) is not None)
 
 

@@ -29,9 +29,7 @@ from workers.tables.shared_files import (
 
 
 def mapped_files(tables: SharedTables) -> dict[str, Arena]:
-    """Return the memory mapping (`Arena`) of each of the node's shared-memory files, by file
-    name.
-    """
+    """Return the memory mapping (`Arena`) of each of the node's shared-memory files, by file name."""
     files = {file.file_name: getattr(tables, file.shared_tables_field_name) for file in SHARED_FILE_SPECS}
     overflow_table = tables.process_table.extra_counters_table
     for number in count(2):

@@ -22,9 +22,7 @@ _UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
 
 
 def _open_rate_limit_table(context: TableSetupContext) -> RateLimitTable:
-    """Create the shared table of rate limit counters, with an entry for each named limit (pipe) in
-    `[ratelimit]`.
-    """
+    """Create the shared table of rate limit counters, with an entry for each named limit (pipe) in `[ratelimit]`."""
     settings = context.config.ratelimit
     path, timing = (context.delete_old_file_and_get_path(_RATE_LIMIT_TABLE_FILE), build_rate_limit_intervals(settings))
     pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
@@ -34,9 +32,7 @@ def _open_rate_limit_table(context: TableSetupContext) -> RateLimitTable:
 
 
 def build_rate_limit_intervals(settings: RatelimitSettings) -> RateLimitIntervals:
-    """Build the timing parameters of the rate limits, in milliseconds, from the `[ratelimit]`
-    settings.
-    """
+    """Build the timing parameters of the rate limits, in milliseconds, from the `[ratelimit]` settings."""
     return RateLimitIntervals(
         counting_interval_ms=settings.timer_interval * 1_000,
         window_size_ms=settings.window_size * 1_000,

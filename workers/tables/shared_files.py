@@ -164,16 +164,13 @@ class SharedTables:
 
     @property
     def access_control_tables(self) -> AccessControlTables | None:
-        """The shared copies of database data on users, domains and addresses; None if no database
-        is used.
-        """
+        """The shared copies of database data on users, domains and addresses; None if no database is used."""
         if self.query_cache is None or self.domain_and_address_rows is None or self.dialplan_rows is None:
             return None
         return AccessControlTables(self.query_cache, self.domain_and_address_rows, self.dialplan_rows, self.nonces)
 
     def prepare_worker_slot(self, worker_index: int, directory: Path, inbox_bytes: int) -> None:
-        """Create or reset the per-worker shared files for a new worker with the index
-        `worker_index`.
+        """Create or reset the per-worker shared files for a new worker with the index `worker_index`.
 
         There are two: its inbox, and the set of Call-IDs it still handles once replaced. They are
         emptied if they exist.
@@ -216,16 +213,12 @@ class SharedTables:
 
 
 def inbox_file_name(worker_index: int) -> str:
-    """Return the name of the shared-memory file that holds the inbox (message queue) of the worker
-    with this index.
-    """
+    """Return the name of the shared-memory file that holds the inbox (message queue) of the worker with this index."""
     return f"inbox-{worker_index + 1}.ring"
 
 
 def draining_calls_file_name(worker_index: int) -> str:
-    """Return the name of the shared file that lists the calls which a replaced (draining) worker is
-    still handling.
-    """
+    """Return the name of the shared file that lists the calls which a replaced (draining) worker is still handling."""
     return f"kept-{worker_index + 1}.set"
 
 

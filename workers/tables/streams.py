@@ -96,14 +96,10 @@ class StreamListenersAndQueues:
 
 
 def _outgoing_queue_name(process_index: int) -> str:
-    """Return the name of the shared file in which workers queue outgoing messages for one streams
-    process.
-    """
+    """Return the name of the shared file in which workers queue outgoing messages for one streams process."""
     return f"streams-{process_index + 1}.ring"
 
 
 def _flow_table_name(process_index: int) -> str:
-    """Return the name of the shared file that lists the open connections (flows) of one streams
-    process.
-    """
+    """Return the name of the shared file that lists the open connections (flows) of one streams process."""
     return f"flows-{process_index + 1}.table"

@@ -54,9 +54,7 @@ class BytesStrMixChecker:
         return _COMPARISON_OPERATORS[name](left, right)
 
     def check_formatted_value(self, line: int, value: object) -> object:
-        """Report `value` if it is bytes that the policy is about to format into a str, and return
-        it unchanged.
-        """
+        """Report `value` if it is bytes that the policy is about to format into a str, and return it unchanged."""
         if isinstance(value, bytes):
             self._report_once(line, "bytes are formatted into a str as b'...'")
         return value

@@ -209,9 +209,7 @@ class FakeWorker:
         return sum(1 << i for i, address in indexed if network and address.host.startswith(network + b"."))
 
     def _create_dialog_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
-        """Create the `DialogTracker` for the simulated `worker`, configured by the `[dialog]`
-        section `settings`.
-        """
+        """Create the `DialogTracker` for the simulated `worker`, configured by the `[dialog]` section `settings`."""
         profiles = DialogProfiles(self.profile_table, settings.profiles, settings.profiles_no_value)
         rules = build_dialog_tracking_settings(settings, node=self.node_id, timer_c=181)
         store = DialogStore(
@@ -296,9 +294,7 @@ class FakeWorker:
 
 
 class Sent:
-    """A datagram that the simulated proxy has sent, with its time, destination and listener, for
-    tests to inspect.
-    """
+    """A datagram that the simulated proxy has sent, with its time, destination and listener, for tests to inspect."""
 
     def __init__(self, at: float, data: bytes, to: Address, listener: int) -> None:
         self.at = at

@@ -160,8 +160,7 @@ class FakeUsers:
         self.aliases: dict[str, str] = {}
 
     def ask(self, kind: bytes, fields: list[bytes | None], pending: AsyncOperation) -> None:
-        """Run a subscriber or alias query and complete the future `pending` with its result at
-        once.
+        """Run a subscriber or alias query and complete the future `pending` with its result at once.
 
         `kind` says which of the two queries it is. `fields` starts with the username and the domain
         to look up.
@@ -356,8 +355,7 @@ class PolicyKit:
         self._sent_invites: list[tuple[Message, Address, int]] = []
 
     def _install_fakes(self, directory: Path, counters: Sequence[str] | None) -> None:
-        """Give the policy fake HTTP servers, SQL database, source bans, custom counters and
-        key-value tables.
+        """Give the policy fake HTTP servers, SQL database, source bans, custom counters and key-value tables.
 
         `directory` is where the tables' files are created. `counters` lists the allowed counter
         names; None allows any name.
@@ -477,9 +475,7 @@ class PolicyKit:
         return self._deliver(build_cancel(invite), source, listener)
 
     def follow_up(self, answer: Sent, method: str, *, listener: int = 0) -> list[Sent]:
-        """Send an in-dialog request, such as ACK or BYE, from the caller that got the 2xx
-        `answer`.
-        """
+        """Send an in-dialog request, such as ACK or BYE, from the caller that got the 2xx `answer`."""
         message = answer.message
         routes = [value.decode() for value in message.values(RECORD_ROUTE)][::-1]
         target = parse_contacts(message.headers(CONTACT))[0].uri.decode()
@@ -520,9 +516,7 @@ class PolicyKit:
 
     @property
     def log(self) -> list[str]:
-        """The lines that the simulated proxy has logged, each as a string with the log message and
-        its fields.
-        """
+        """The lines that the simulated proxy has logged, each as a string with the log message and its fields."""
         return [f"{event} {fields}" for _, event, fields in self.world.log.events]
 
     def _callee_to_tag(self, request: Message, destination: Address) -> str:

@@ -39,9 +39,7 @@ def probe_file_for_write_error(path: Path) -> int:
 
 
 class CdrFileHealthCheck:
-    """Tests once a second whether the CDR file is writable, and publishes the result for the node's
-    health check.
-    """
+    """Tests once a second whether the CDR file is writable, and publishes the result for the node's health check."""
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context

@@ -1,6 +1,4 @@
-"""Opens the event history file and the webhook outbox, and recreates them if their configured size
-has changed.
-"""
+"""Opens the event history file and the webhook outbox, and recreates them if their configured size has changed."""
 
 from __future__ import annotations
 

@@ -225,9 +225,7 @@ class GatewayHealthMonitor:
             self._process_context.log.notice(state, gateway=name, reason=reason, found_by=detected_by)
 
     def _should_this_node_send_pings(self) -> bool:
-        """Return True if this node is the one in its site (data centre) that sends OPTIONS pings to
-        the gateways.
-        """
+        """Return True if this node is the one in its site (data centre) that sends OPTIONS pings to the gateways."""
         cluster_state = self._process_context.tables.cluster_state
         tag = self._process_context.config.dialog.sharing_tag.encode()
         if cluster_state is None:

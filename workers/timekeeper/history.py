@@ -159,9 +159,7 @@ class EventHistoryWriter:
         self._store_event(event)
 
     def _is_not_duplicate_rejection(self, event: HistoryEvent) -> bool:
-        """Return True unless the event is a duplicate of a rejected-request event that is already
-        in the history.
-        """
+        """Return True unless the event is a duplicate of a rejected-request event that is already in the history."""
         is_rejection = event.code not in (0, _SIP_STATUS_OK)
         return not is_rejection or self._history is None or self._history.find_event_to_merge_with(event) is None
 

@@ -73,8 +73,7 @@ class SystemLoadSampler:
         self.has_load_based_rate_limits = False
 
     def tick(self, now: float) -> None:
-        """Take the load samples that FEEDBACK and NETWORK rate limits need, if any such limit
-        exists.
+        """Take the load samples that FEEDBACK and NETWORK rate limits need, if any such limit exists.
 
         These are the sizes of the sockets' receive queues and, once a second, the CPU load. Unused
         rate limits are also removed periodically.
@@ -148,9 +147,7 @@ class _CpuUsageAverage:
 
     @property
     def percentages(self) -> list[int]:
-        """Two averages of CPU usage, rounded to whole percent: that of the workers and that of all
-        processes.
-        """
+        """Two averages of CPU usage, rounded to whole percent: that of the workers and that of all processes."""
         return [round(item / max(len(self._samples), 1)) for item in self._cpu_percent_sums]
 
 

@@ -97,9 +97,7 @@ class WebhookOutboxWriter:
         self._answered_calls_reported_until_ms = 0
 
     def tick(self, now: float) -> None:
-        """Open the webhook's outbox file if a webhook URL is configured; otherwise delete the
-        file.
-        """
+        """Open the webhook's outbox file if a webhook URL is configured; otherwise delete the file."""
         settings = self._process_context.config.webhook
         self._rejected_request_events_this_tick = 0
         self._events_handled_by_policy = read_subscribed_event_names(self._process_context.tables.periodic_task_runs)
@@ -153,9 +151,7 @@ class WebhookOutboxWriter:
         return any(map(self.is_subscribed_to_event, _CALL_EVENTS))
 
     def queue_event(self, event: HistoryEvent) -> None:
-        """Queue one of this node's history events for the webhook, if the webhook subscribes to
-        that event type.
-        """
+        """Queue one of this node's history events for the webhook, if the webhook subscribes to that event type."""
         name, fields = NAME_AND_FIELDS_BY_EVENT_KIND.get(event.kind, ("", {}))
         if not self.is_subscribed_to_event(name):
             return

@@ -59,9 +59,10 @@ class Tracer:
         self._traced_message_ring = process_context.tables.tracer_inbox
         self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
+        # [trace] hep
         self._is_configured_hep_trace_enabled = (
             process_context.tables.hep_disabled_in_config_revision.read() != self._config_revision
-        )  # [trace] hep
+        )
         # the bit of the last trace that began
         self._last_allocated_trace_mask_bit = _MASK_BIT_OF_CONFIGURED_HEP_TRACE
         # left by a previous tracer, whose TCP connections are gone

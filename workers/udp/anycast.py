@@ -106,8 +106,7 @@ class AnycastRouter:
         return self.send_to_node(node, datagram)
 
     def send_to_node(self, node: int, datagram: AnycastDatagram) -> bool:
-        """Pass a received datagram to a cluster node, where the worker that owns the call handles
-        it.
+        """Pass a received datagram to a cluster node, where the worker that owns the call handles it.
 
         The datagram goes through the clusterer (the process that talks to the other nodes), even if
         `node` is this node. Return False if the clusterer's inbox is full.
@@ -224,9 +223,7 @@ class AnycastRouter:
         return get_u16(dialog.encoded_record, OWNER_NODE_OFFSET if by_owner else DIALOG_ID_NODE_OFFSET)
 
     def _is_dialog_not_yet_replicated(self, message: Message) -> bool:
-        """Return True if a CANCEL or re-INVITE belongs to a dialog that has not been replicated to
-        this node yet.
-        """
+        """Return True if a CANCEL or re-INVITE belongs to a dialog that has not been replicated to this node yet."""
         if message.method == "CANCEL":
             return self.worker.transaction_layer.find_cancelled_invite(message) is None
         return message.method == "INVITE" and message.to_tag != b"" and DIALOG_ID_PARAM in message.data
@@ -244,9 +241,7 @@ class _RequestAwaitingDialog(TimerOwner):
             self.max_dialog_lookups += round(router.worker.trying_delay_s / _DIALOG_REPLICATION_POLL_INTERVAL_S)
 
     def start_waiting(self) -> bool:
-        """Hold the request until its dialog has been replicated. Return False if too many requests
-        are already held.
-        """
+        """Hold the request until its dialog has been replicated. Return False if too many requests are already held."""
         if self.router.requests_awaiting_dialog_count >= MAX_REQUESTS_AWAITING_DIALOG:
             return False
         self.router.requests_awaiting_dialog_count += 1

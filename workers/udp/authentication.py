@@ -143,8 +143,7 @@ class AuthDataLoader:
         return has_checked_hashes and all(versions) and status["loaded"]
 
     def query_digest_algorithms(self) -> None:
-        """Query the database for the digest algorithms for which subscribers have stored password
-        hashes.
+        """Query the database for the digest algorithms for which subscribers have stored password hashes.
 
         Only those algorithms are offered in challenges. The query is skipped if the policy supplies
         the passwords, because the `subscriber` table need not exist then.
@@ -159,8 +158,7 @@ class AuthDataLoader:
         self.query_sender(QueryKind.READ_STORED_HA1_ALGORITHMS, [], pending)
 
     def on_digest_algorithm_query_result(self, operation: AsyncOperation) -> None:
-        """Choose the digest algorithms to offer, once the database has reported which hashes it
-        stores.
+        """Choose the digest algorithms to offer, once the database has reported which hashes it stores.
 
         `operation` is the finished query for the kinds of password hash in the `subscriber` table.
         If the database was unavailable, the query is repeated later.
@@ -176,9 +174,7 @@ class AuthDataLoader:
             self.choose_offered_digest_algorithms()
 
     def choose_offered_digest_algorithms(self) -> None:
-        """Choose the digest algorithms to offer in challenges, according to which password hashes
-        the database has.
-        """
+        """Choose the digest algorithms to offer in challenges, according to which password hashes the database has."""
         if self.available_digest_hashes is not None and Authentication in self.worker.features:
             self.worker.features[Authentication].offer_only_algorithms_with_stored_ha1(self.available_digest_hashes)
 
@@ -248,9 +244,7 @@ class AuthDataLoader:
         )
 
     def on_table_loaded(self, table_id: int, result: Any) -> None:
-        """Handle the result of a query for the domain, address or dialplan list: rows, a failure or
-        a timeout.
-        """
+        """Handle the result of a query for the domain, address or dialplan list: rows, a failure or a timeout."""
         if isinstance(result, TimedOutResult):
             self.next_query_at_by_table[table_id] = self.worker.now + _TIMED_OUT_QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
@@ -331,9 +325,7 @@ class _IncrementalTaskTimer(TimerOwner):
         self.remaining_steps = remaining_steps
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Run the next step of the long task, and restart the timer unless the task has
-        finished.
-        """
+        """Run the next step of the long task, and restart the timer unless the task has finished."""
         for _ in self.remaining_steps:
             self.worker.transaction_layer.timers.start(now, _INCREMENTAL_TASK_STEP_INTERVAL_S, self, timer)
             return
@@ -369,9 +361,7 @@ class _QueryCallbackAdapter:
         self.callback = callback
 
     def resume(self, operation: AsyncOperation) -> None:
-        """Pass `operation`, the future of a database query that has completed or timed out, to the
-        callback.
-        """
+        """Pass `operation`, the future of a database query that has completed or timed out, to the callback."""
         self.callback(operation)
 
 
@@ -430,9 +420,7 @@ def apply_auth_settings(process_context: ChildProcessContext, worker: WorkerCont
 
 
 def create_nonce_issuer(process_context: ChildProcessContext, settings: AuthSettings) -> DigestNonceIssuer:
-    """Create a worker's digest nonce generator. Its nonces never collide with those of another
-    worker.
-    """
+    """Create a worker's digest nonce generator. Its nonces never collide with those of another worker."""
     return DigestNonceIssuer(
         process_context.secret,
         process_context.config.node.id * _WORKER_IDS_PER_NODE + process_context.index,

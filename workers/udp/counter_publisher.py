@@ -45,9 +45,7 @@ _KERNEL_DROP_COUNTER_MODULUS: Final = 1 << 32  # the kernel's per-socket drop co
 
 
 class WorkerCounterPublisher:
-    """Copies one worker's transaction, DNS, location and socket statistics to the counters in
-    shared memory.
-    """
+    """Copies one worker's transaction, DNS, location and socket statistics to the counters in shared memory."""
 
     def __init__(
         self,

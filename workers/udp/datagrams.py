@@ -134,9 +134,7 @@ class DatagramSocket(BatchSocket):
         return datagrams
 
     def discard_queued(self) -> int:
-        """Discard up to `MAX_DATAGRAMS_DISCARDED_AT_ONCE` queued datagrams and return their
-        number.
-        """
+        """Discard up to `MAX_DATAGRAMS_DISCARDED_AT_ONCE` queued datagrams and return their number."""
         discarded = 0
         while discarded < MAX_DATAGRAMS_DISCARDED_AT_ONCE and (
             datagrams := self._read_datagrams(MAX_DATAGRAMS_PER_READ, 0)

@@ -49,9 +49,7 @@ class DrainingWorker:
 
 
 class CallToWorkerDispatcher:
-    """Passes each datagram to the inbox of the worker that owns its Call-ID, and wakes that
-    worker.
-    """
+    """Passes each datagram to the inbox of the worker that owns its Call-ID, and wakes that worker."""
 
     def __init__(
         self,

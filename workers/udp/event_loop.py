@@ -250,8 +250,7 @@ class WorkerEventLoop:
             self.batch_size = min(self.batch_size * 2, _MAX_DATAGRAMS_PER_BATCH)
 
     def receive_batch(self, now_ns: int, batch: list[IncomingDatagram]) -> int:
-        """Read datagrams from the readable sockets, and append to `batch` those that this worker
-        must process itself.
+        """Read datagrams from the readable sockets, and append to `batch` those that this worker must process itself.
 
         Return the total number read, including those that were passed to other workers.
         """
@@ -303,8 +302,7 @@ class WorkerEventLoop:
         shedder.update_max_queueing_age(delay_s, backlog_delay_s, now_ns)
 
     def _read_other_worker_sockets(self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]) -> int:
-        """Read datagrams from the sockets of another worker, namely the next one in the sequence of
-        workers.
+        """Read datagrams from the sockets of another worker, namely the next one in the sequence of workers.
 
         At low traffic, each worker also watches those sockets to reduce latency (neighbours.py).
         Append the datagrams that this worker must process to `batch`, and return the total number
@@ -348,9 +346,7 @@ class WorkerEventLoop:
         return wall_ns
 
     def run_timers(self, now: float) -> None:
-        """Fire due timers and periodic tasks; an exception affects only the timer that raised
-        it.
-        """
+        """Fire due timers and periodic tasks; an exception affects only the timer that raised it."""
         try:
             if now >= self.transaction_layer.timers.next_wakeup_time():
                 self.transaction_layer.timers.fire_due(now)
@@ -401,9 +397,7 @@ class WorkerEventLoop:
             self.on_send_failures(failed)
 
     def on_send_failures(self, failed_entries: list[QueuedOutgoingDatagram]) -> None:
-        """Log failed sends and signal a transport error to their transactions (RFC 3261
-        §17.1.4).
-        """
+        """Log failed sends and signal a transport error to their transactions (RFC 3261 §17.1.4)."""
         self.counters.add(SEND_ERRORS, len(failed_entries))
         for data, address, listener, transaction in failed_entries:
             self.worker.log.warning(

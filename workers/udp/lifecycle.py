@@ -104,9 +104,7 @@ class WorkerLifecycle:
     # -- commands ----------------------------------------------------------------------------------
 
     def execute_supervisor_command(self) -> bool:
-        """Execute and acknowledge the supervisor's current command. Return False if the worker must
-        exit.
-        """
+        """Execute and acknowledge the supervisor's current command. Return False if the worker must exit."""
         version = self.worker_table.latest_command_number
         command = self.worker_table.get_supervisor_command(self.worker_index)
         if command is not self.current_supervisor_command:

@@ -32,9 +32,7 @@ class Poller:
             self.ready_fds, self.ready_event_masks = [0] * MAX_EPOLL_EVENTS, [0] * MAX_EPOLL_EVENTS
 
     def wait(self, timeout_s: float) -> int:
-        """Wait for events, store them in `ready_fds` and `ready_event_masks`, and return their
-        number.
-        """
+        """Wait for events, store them in `ready_fds` and `ready_event_masks`, and return their number."""
         events = self.epoll.poll(timeout_s, MAX_EPOLL_EVENTS)
         count = min(len(events), MAX_EPOLL_EVENTS)
         for index in range(count):

@@ -184,9 +184,7 @@ class UdpWorker:
         )
 
     def _setup_gateways(self) -> None:
-        """Create the worker's `GatewayConfigUpdater`, which applies changed gateway definitions
-        once a second.
-        """
+        """Create the worker's `GatewayConfigUpdater`, which applies changed gateway definitions once a second."""
         self.gateways = GatewayConfigUpdater(self.process_context, self.worker_context, self.media_relay_updater)
         self.loop.once_per_second_tasks.append(self.gateways.tick)
 
@@ -292,9 +290,7 @@ class UdpWorker:
         self._install_policy()
 
     def _install_policy(self) -> None:
-        """Install the policy in the core, wrapped to reject new requests if the worker is
-        stopping.
-        """
+        """Install the policy in the core, wrapped to reject new requests if the worker is stopping."""
         self.loop.proxy_core.policy = self.lifecycle.wrap_policy_for_draining(self.policy_script.on_request)
         self.loop.proxy_core.policy_rewrites_caller_id = self.policy_script.may_rewrite_from_header
         self.loop.proxy_core.set_pass_unmatched_acks_to_policy(self.policy_script.handles_acks)
@@ -586,9 +582,7 @@ def setup_delayed_register_responses(
 def create_http_lookup_client(
     process_context: ChildProcessContext, mailbox: IpcMailbox, worker: WorkerContext
 ) -> HttpLookupClient:
-    """Create the client that passes the policy's HTTP requests to the `lookups` child process,
-    which performs them.
-    """
+    """Create the client that passes the policy's HTTP requests to the `lookups` child process, which performs them."""
     first_id = os.getpid() << 32
     lookups = HttpLookupClient(
         process_context.index, first_id, mailbox.put, worker.pending_policy_operations, worker.counters, worker.log

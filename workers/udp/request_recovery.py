@@ -89,8 +89,7 @@ class RequestRecoveryAfterCrash:
         self._on_sharing_tag_change()
 
     def _on_sharing_tag_change(self) -> None:
-        """Take over a failed node's pending calls and stored requests after a sharing tag has
-        changed.
+        """Take over a failed node's pending calls and stored requests after a sharing tag has changed.
 
         A change between active and backup may have made this node responsible for those requests.
         If this node has just restarted, it first waits until its replicated data is in sync.

@@ -176,9 +176,7 @@ class DnsResolver:
         )
 
     def _candidate_names(self, host: bytes) -> list[bytes]:
-        """Return the names to try for a host, expanding short names by resolv.conf(5)'s search
-        list.
-        """
+        """Return the names to try for a host, expanding short names by resolv.conf(5)'s search list."""
         if self._search_list_file.has_changed(self._clock()):
             self._search_list = read_search_list(self._search_list_file.path)
         name = host.lower()

@@ -1,6 +1,4 @@
-"""Builds a worker's configuration-dependent objects for a reload, and then installs them all at
-once.
-"""
+"""Builds a worker's configuration-dependent objects for a reload, and then installs them all at once."""
 
 from __future__ import annotations
 

@@ -39,8 +39,7 @@ class StreamSender:
     def send_requests(
         self, outbox: list[QueuedOutgoingDatagram], failed_entries: list[QueuedOutgoingDatagram]
     ) -> list[QueuedOutgoingDatagram]:
-        """Pass the TCP, TLS and WebSocket requests in `outbox` to the processes that own the
-        connections.
+        """Pass the TCP, TLS and WebSocket requests in `outbox` to the processes that own the connections.
 
         Return the UDP messages in `outbox`, which remain to be sent. Requests that cannot be passed
         on are appended to `failed_entries`.
@@ -62,8 +61,7 @@ class StreamSender:
         return datagrams
 
     def send_responses(self, failed_entries: list[QueuedOutgoingDatagram]) -> None:
-        """Pass the outgoing TCP, TLS and WebSocket responses to the processes that own the
-        connections.
+        """Pass the outgoing TCP, TLS and WebSocket responses to the processes that own the connections.
 
         `send_requests` has set these responses aside, so that the requests go out first. Responses
         that cannot be passed on are appended to `failed_entries`. Finally, each process that has
@@ -79,8 +77,7 @@ class StreamSender:
     def queue_for_connection_owner(
         self, outbox_entry: QueuedOutgoingDatagram, failed_entries: list[QueuedOutgoingDatagram]
     ) -> None:
-        """Queue an outgoing SIP message for the process that owns its TCP, TLS or WebSocket
-        connection.
+        """Queue an outgoing SIP message for the process that owns its TCP, TLS or WebSocket connection.
 
         If there is no connection yet, a process is chosen to open one. `outbox_entry` is appended
         to `failed_entries` if no connection can be used or the process's queue is full.

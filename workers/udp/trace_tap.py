@@ -40,8 +40,7 @@ class TraceTap:
         self.last_timestamp_ns = 0  # timestamp of the last copy
 
     def trace_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
-        """Send the tracer process a copy of each received SIP message in `batch` that matches an
-        active trace.
+        """Send the tracer process a copy of each received SIP message in `batch` that matches an active trace.
 
         A message with timestamp 0 is being processed a second time, and is not traced again.
         """

@@ -1,6 +1,4 @@
-"""Turns the copying of a worker's SIP messages to the tracer on and off as traces start and
-stop.
-"""
+"""Turns the copying of a worker's SIP messages to the tracer on and off as traces start and stop."""
 
 from __future__ import annotations
 

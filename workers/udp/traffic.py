@@ -101,9 +101,7 @@ class TrafficStats:
             self.received_count_by_latency_category[kind] = 0
 
     def count_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
-        """Count a batch of received SIP messages, and copy them to the tracer if a trace is
-        active.
-        """
+        """Count a batch of received SIP messages, and copy them to the tracer if a trace is active."""
         for listener, _, _, data in batch:
             code = status_code_of(data)
             if code:

@@ -1,6 +1,4 @@
-"""Benchmark policy that makes one lookup per call before relaying it: SQL, HTTP or a shared table
-counter.
-"""
+"""Benchmark policy that makes one lookup per call before relaying it: SQL, HTTP or a shared table counter."""
 
 import sipherd
 

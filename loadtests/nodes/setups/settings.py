@@ -16,8 +16,7 @@ PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1
 
 
 def example_provider_policy_source(extra_python_line: str = "", uses_lcr: bool = False) -> str:
-    """Return the example provider policy, with `extra_python_line` executed before each call is
-    routed.
+    """Return the example provider policy, with `extra_python_line` executed before each call is routed.
 
     With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
     """
@@ -35,9 +34,7 @@ def trunk_policy() -> str:
 
 
 def build_gateway_lookup_policy(lookup_backend: str, http_host_port: str, gateway: str) -> str:
-    """Return the policy that finds each call's gateway in `lookup_backend`: "sql", "http" or
-    "table".
-    """
+    """Return the policy that finds each call's gateway in `lookup_backend`: "sql", "http" or "table"."""
     values = "LOOKUP_BACKEND, HTTP_HOST_PORT, GATEWAY = "
     values += f"{lookup_backend!r}, {http_host_port!r}, {gateway!r}"
     return replace_once((SETUPS_DIR / "lookup.py").read_text(), r"^LOOKUP_BACKEND, .*", values)

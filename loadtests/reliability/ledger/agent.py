@@ -166,8 +166,7 @@ class UserAgent:
         authorization: str = "",
         challenge_count: int = 0,
     ) -> None:
-        """Send a request, repeat it with credentials if challenged, and pass the result to
-        `on_response`.
+        """Send a request, repeat it with credentials if challenged, and pass the result to `on_response`.
 
         `authorization` and `challenge_count` are set only for such a repetition. They are its
         credentials header and the number of challenges so far.
@@ -223,9 +222,7 @@ class UserAgent:
         on_timeout: Callable[..., object],
         *arguments: object,
     ) -> None:
-        """Send a message, and retransmit it until the transaction stops retransmitting or times out
-        (RFC 3261 §17).
-        """
+        """Send a message, and retransmit it until the transaction stops retransmitting or times out (RFC 3261 §17)."""
         deadline = self.scheduler.now + TRANSACTION_TIMEOUT_S
 
         def transmit(interval_s: float) -> None:

@@ -1,6 +1,4 @@
-"""Compares what the parties of each test call observed with the planned outcome and with the nodes'
-CDRs.
-"""
+"""Compares what the parties of each test call observed with the planned outcome and with the nodes' CDRs."""
 
 from __future__ import annotations
 
@@ -24,9 +22,7 @@ Cdr = Mapping[str, Any]
 
 
 class Violation(NamedTuple):
-    """A mismatch between what the user agents observed and what was planned or what the nodes
-    recorded.
-    """
+    """A mismatch between what the user agents observed and what was planned or what the nodes recorded."""
 
     text: str
     call: Call | None = None

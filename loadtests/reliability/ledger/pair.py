@@ -53,9 +53,7 @@ class HighAvailabilityNode(Sipherd):
         run_in_db_transaction(self.database_url, lambda db: [user.value for user in write_users(db, users, False)])
 
     def erase_disk(self) -> None:
-        """Simulate a replaced disk: empty the node's runtime directory and recreate the database
-        tables.
-        """
+        """Simulate a replaced disk: empty the node's runtime directory and recreate the database tables."""
         shutil.rmtree(self.runtime_dir)
         self.runtime_dir.mkdir()
         create_tables(self.database_url)
@@ -64,9 +62,7 @@ class HighAvailabilityNode(Sipherd):
         return self.network.command_in_namespace(self.node_number, super().server_command_line())
 
     def wait_until_healthy(self) -> None:
-        """Wait until the node's health check reports that it handles requests and is
-        synchronised.
-        """
+        """Wait until the node's health check reports that it handles requests and is synchronised."""
         if not wait_until(lambda: self._health() is HealthStatus.SERVING, _NODE_STATE_CHANGE_TIMEOUT_S, 0.2):
             raise ServerFailed(f"node {self.node_number}: {check_health(self.runtime_dir).reason}")
 
@@ -159,9 +155,7 @@ class ActiveStandbyPair:
         self.split_brain_periods: list[tuple[float, float]] = []
 
     def start(self, users: int) -> None:
-        """Start both servers with `users` subscribers, and wait until those have been replicated to
-        the standby.
-        """
+        """Start both servers with `users` subscribers, and wait until those have been replicated to the standby."""
         self.active_node.configure(self.standby_node)
         self.standby_node.configure(self.active_node)
         self.active_node.add_users(users)
@@ -239,9 +233,7 @@ class ActiveStandbyPair:
             time.sleep(seconds / 2)
 
     def inject_graceful_shutdown(self, seconds: float) -> None:
-        """Stop the active server cleanly. Its virtual IP is moved to the other node first, as
-        happens under systemd.
-        """
+        """Stop the active server cleanly. Its virtual IP is moved to the other node first, as happens under systemd."""
         self.active_node.stop_keepalived(is_clean=True)
         self._simulate_keepalived_failover(self.standby_node)
         self.active_node.stop(_NODE_STATE_CHANGE_TIMEOUT_S)
@@ -256,9 +248,7 @@ class ActiveStandbyPair:
         self._boot(self.standby_node)
 
     def inject_node_isolation(self, seconds: float) -> None:
-        """Disconnect the standby node from the network for `seconds`, so that it also claims the
-        virtual IP.
-        """
+        """Disconnect the standby node from the network for `seconds`, so that it also claims the virtual IP."""
         self.standby_node.configure_linux_bridge_port("nomaster")
         time.sleep(0.8)
         if not self._uses_keepalived:
@@ -268,9 +258,7 @@ class ActiveStandbyPair:
         self._simulate_keepalived_failover(self.active_node, 0.3)
 
     def inject_split_brain(self, seconds: float) -> None:
-        """Cause a split brain: cut the link between the nodes while the router sends traffic to
-        each in turn.
-        """
+        """Cause a split brain: cut the link between the nodes while the router sends traffic to each in turn."""
         started_at = time.monotonic()
         self.replication_outage_start_times.append(started_at)
         for node in self.nodes:

@@ -30,9 +30,7 @@ def _apply_regex_replacements(text: str, *changes: tuple[str, str]) -> str:
 
 
 def build_policy() -> str:
-    """Return the policy of docs/provider.md, extended to hide the topology of calls that request it
-    with a header.
-    """
+    """Return the policy of docs/provider.md, extended to hide the topology of calls that request it with a header."""
     return _apply_regex_replacements(
         _read_tutorial("python")[0],
         (re.escape(_LINE_AFTER_TOPOLOGY_HIDING), _TOPOLOGY_HIDING_LINES + _LINE_AFTER_TOPOLOGY_HIDING),

@@ -1,5 +1,4 @@
-"""The simulated calls whose outcomes are later compared with the CDRs: their kinds, and what each
-party does.
+"""The simulated calls whose outcomes are later compared with the CDRs: their kinds, and what each party does.
 
 The numbers and addresses are those of docs/provider.md. Every call has its own phones and dials its
 own number, which identifies it in the CDRs and at the carriers.

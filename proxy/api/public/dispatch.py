@@ -1,5 +1,4 @@
-"""Passes each request to the policy's handler for it, or applies the built-in default action if
-there is none.
+"""Passes each request to the policy's handler for it, or applies the built-in default action if there is none.
 
 The defaults run in compiled code, so a BYE or an OPTIONS ping never enters the interpreter.
 """
@@ -64,9 +63,7 @@ class UnhandledRequestAction:
 
 
 class HandlerDispatcher:
-    """Holds the handlers that a policy has registered, and selects the one to run for each
-    request.
-    """
+    """Holds the handlers that a policy has registered, and selects the one to run for each request."""
 
     def __init__(
         self,
@@ -133,9 +130,7 @@ class CatchAllRequestDispatcher:
         self._handler = function
 
     def route(self, request: InternalRequest) -> Any:
-        """Call the policy's `on_every_request` handler with a request, and return the resulting
-        coroutine.
-        """
+        """Call the policy's `on_every_request` handler with a request, and return the resulting coroutine."""
         return self._handler(to_public_request(request))
 
 
@@ -175,8 +170,7 @@ async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalR
 
 
 async def _handle_in_dialog_without_own_route(request: InternalRequest, accepts_quality_reports: bool) -> None:
-    """Handle an in-dialog request that lacks the signed Route entry from this server's
-    Record-Route.
+    """Handle an in-dialog request that lacks the signed Route entry from this server's Record-Route.
 
     A BLF or presence SUBSCRIBE is served locally, and so is a voice quality report if
     `accepts_quality_reports` is set. Any other request gets 404.

@@ -124,8 +124,7 @@ def _call_on_branch(handler: Callable[..., Any], request: Any, target: Target, g
 def _wrap_requestless_handler(
     handler: Callable[..., Any], namespace: dict[str, object], convert: Callable[..., Sequence[object]] = lambda: ()
 ) -> Any:
-    """Adapt a policy handler that has no request, such as `on_start`, to receive a
-    `sipherd.Server`.
+    """Adapt a policy handler that has no request, such as `on_start`, to receive a `sipherd.Server`.
 
     `convert` builds the handler's other arguments from the internal ones. `namespace` is the policy
     module's globals, through which a running handler keeps its policy loaded across a reload.

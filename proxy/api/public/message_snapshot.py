@@ -18,8 +18,7 @@ from proxy.sip.uri import parse_uri
 @cython.freelist(8)
 @cython.cclass
 class Snapshot:
-    """A read-only copy of a request or response, as returned by the `received` property or by
-    `Request.snapshot`.
+    """A read-only copy of a request or response, as returned by the `received` property or by `Request.snapshot`.
 
     Example:
         del request.headers["X-Account"]

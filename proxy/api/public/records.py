@@ -79,8 +79,7 @@ class Dialog:
         return [(decode_text(name), decode_text(value)) for name, value in self._dialog.profiles()]
 
     def variable(self, name: str) -> str | None:
-        """Return the value of a variable that the policy has stored in the dialog, or None if it is
-        not set.
+        """Return the value of a variable that the policy has stored in the dialog, or None if it is not set.
 
         Example:
             tariff = request.dialog.variable("tariff")
@@ -101,8 +100,7 @@ class Dialog:
         return self._dialog.set_variable(encode_text(name), encoded)
 
     def set_timeout(self, seconds: int) -> bool:
-        """End the call `seconds` from now or, if it is not answered yet, `seconds` after it is
-        answered.
+        """End the call `seconds` from now or, if it is not answered yet, `seconds` after it is answered.
 
         Returns:
             False if the call has already ended.

@@ -412,8 +412,7 @@ class Request(RequestEditor):
         )
 
     def discard_failures(self) -> None:
-        """Ignore the failure responses received so far when the best final response is selected for
-        the caller.
+        """Ignore the failure responses received so far when the best final response is selected for the caller.
 
         The caller then gets the failure of the next relay, as in Kamailio and OpenSIPS. Without a
         further relay, this has no effect.
@@ -547,8 +546,7 @@ class Request(RequestEditor):
         return self._request.fix_route()
 
     def peer_supports(self, method: str) -> bool:
-        """Return True if the party that will receive this in-dialog request supports the SIP method
-        `method`.
+        """Return True if the party that will receive this in-dialog request supports the SIP method `method`.
 
         In a tracked dialog, the result is True only for a registered phone whose Allow header lists
         the method. Without dialog tracking it is always True, because the server could not handle
@@ -573,8 +571,7 @@ class Request(RequestEditor):
         music: str = "",
         renegotiate: bool = False,
     ) -> Awaitable[None]:
-        """Perform the call transfer that an in-dialog REFER requests, with options that override
-        the server's defaults.
+        """Perform the call transfer that an in-dialog REFER requests, with options that override the server's defaults.
 
         The call to the transfer target enters the INVITE handler, and is billed to the transferor.
 

@@ -123,9 +123,7 @@ class RequestFields(Server):
 
     @property
     def sdp(self) -> Sdp:
-        """The SDP in the body, for reading and editing. The object is falsy if the request has no
-        SDP.
-        """
+        """The SDP in the body, for reading and editing. The object is falsy if the request has no SDP."""
         return Sdp(self._message_to_forward, self._request.replace_body)
 
     @property
@@ -214,9 +212,7 @@ class RequestFields(Server):
 
     @property
     def has_identity(self) -> bool:
-        """True if the request arrived with a P-Asserted-Identity, P-Preferred-Identity or
-        Remote-Party-ID header.
-        """
+        """True if the request arrived with a P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID header."""
         return has_identity_headers(self._request.message)
 
     @property

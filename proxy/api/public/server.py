@@ -353,8 +353,7 @@ class Server:
         return self._internal_server.ban(address, seconds)
 
     def translate(self, number: str, plan: int = 1) -> Translation | None:
-        """Rewrite a phone number with the rules in the `dialplan` table whose `dpid` column equals
-        `plan`.
+        """Rewrite a phone number with the rules in the `dialplan` table whose `dpid` column equals `plan`.
 
         Returns:
             The new number and the rule's attributes, or None if no rule matches.

@@ -30,16 +30,12 @@ _NON_SIP_TARGET_SCHEMES = (b"tel", b"urn")
 
 
 def decode_text(data: bytes) -> str:
-    """Decode UTF-8, keeping invalid bytes as surrogate escapes so that `encode_text` can restore
-    them.
-    """
+    """Decode UTF-8, keeping invalid bytes as surrogate escapes so that `encode_text` can restore them."""
     return data.decode("utf-8", "surrogateescape")
 
 
 def encode_text(text: object) -> bytes:
-    """Encode a str or a `Uri` from the policy as UTF-8. Raise TypeError for any other type,
-    including bytes.
-    """
+    """Encode a str or a `Uri` from the policy as UTF-8. Raise TypeError for any other type, including bytes."""
     if isinstance(text, str):
         encoded: bytes = cython.cast(str, text).encode("utf-8", "surrogateescape")
         return encoded
@@ -396,9 +392,7 @@ class Target:
 
     @property
     def flags(self) -> int:
-        """The flags stored with the registered contact, as a bit mask; 0 if the target is not a
-        registered contact.
-        """
+        """The flags stored with the registered contact, as a bit mask; 0 if the target is not a registered contact."""
         return self._target.flags
 
     @property
@@ -512,9 +506,7 @@ def to_public_selected_gateway(single_gateway_list: Any) -> Gateway:
 
 
 def to_internal_gateway_list(gateway: Gateway) -> Any:
-    """Return the internal gateway list (`Routes`) that `relay_to` needs for a gateway returned by
-    `select_gateways`.
-    """
+    """Return the internal gateway list (`Routes`) that `relay_to` needs for a gateway returned by `select_gateways`."""
     if gateway._routes_with_only_this_gateway is None:
         raise ValueError("relay_to() takes only a gateway that select_gateways() has returned")
     return gateway._routes_with_only_this_gateway
@@ -529,9 +521,7 @@ def to_public_target(target: InternalTarget) -> Target:
 
 
 def create_public_branch(target: InternalTarget, gateway: str | None) -> Branch:
-    """Wrap a forwarding target in the `sipherd.Branch` object that an `on_branch` handler
-    receives.
-    """
+    """Wrap a forwarding target in the `sipherd.Branch` object that an `on_branch` handler receives."""
     view = Branch.__new__(Branch)
     view._parsed_uri = None
     view._target = target

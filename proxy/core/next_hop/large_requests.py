@@ -21,9 +21,7 @@ TCP_UNAVAILABLE_CACHE_SIZE: Final = 4_096
 
 
 class TcpFallbackForLargeRequests:
-    """Decides whether a request larger than `max_udp_bytes` bytes is sent over TCP instead of
-    UDP.
-    """
+    """Decides whether a request larger than `max_udp_bytes` bytes is sent over TCP instead of UDP."""
 
     def __init__(self, max_udp_bytes: int) -> None:
         self.max_udp_bytes = max_udp_bytes

@@ -75,9 +75,7 @@ def copy_uri_with_default_transport(uri: Uri, transport: bytes) -> Uri:
 
 
 def next_hop(uri: Uri, supported_transports: tuple[bytes, ...]) -> NextHop:
-    """Return a URI's next hop (RFC 3263 §4); raise NextHopUnreachable if its transport is
-    unusable.
-    """
+    """Return a URI's next hop (RFC 3263 §4); raise NextHopUnreachable if its transport is unusable."""
     transport = uri.transport
     if uri.scheme == b"sips":
         if transport == b"udp":
@@ -226,9 +224,7 @@ def _srv_priority(record: Srv) -> int:
 
 
 def _select_naptr_service(records: Sequence[Naptr], transports: Sequence[int] = (UDP,)) -> tuple[int, bytes] | None:
-    """Return the transport and SRV name of the best usable NAPTR record (RFC 3263 §4.1), or
-    None.
-    """
+    """Return the transport and SRV name of the best usable NAPTR record (RFC 3263 §4.1), or None."""
     services = {TRANSPORT_SPECS[transport].naptr_service: transport for transport in transports}
     usable = [
         record

@@ -1,5 +1,4 @@
-"""Via branches, Route cookies and tags, signed with the cluster secret (rule R4 in
-ARCHITECTURE.md).
+"""Via branches, Route cookies and tags, signed with the cluster secret (rule R4 in ARCHITECTURE.md).
 
 The branch of a forwarded request is
 
@@ -73,8 +72,7 @@ class BranchAndRouteSigner:
         self.decrypted_token_cache: dict[bytes, tuple[bytes, list[bytes]]] = {}
 
     def loop_hash(self, request: Message, request_uri: bytes, routes: bytes) -> int:
-        """Return a 32-bit hash of the request fields that determine routing, for loop detection
-        (RFC 5393 §4.2.1).
+        """Return a 32-bit hash of the request fields that determine routing, for loop detection (RFC 5393 §4.2.1).
 
         The To tag is excluded, because the ACK for a failed INVITE has one and must get the
         INVITE's branch.
@@ -158,9 +156,7 @@ class BranchAndRouteSigner:
     def verify_record_route_signature(
         self, data: bytes, offset: int, call_id: bytes, caller_tag: bytes, dialog_id: bytes
     ) -> bool:
-        """Return True if the 16 characters at `offset` are this server's Route signature for a
-        dialog.
-        """
+        """Return True if the 16 characters at `offset` are this server's Route signature for a dialog."""
         return matches_hex16(data, offset, self._route_signature_mac(call_id, caller_tag, dialog_id))
 
     def _route_signature_mac(self, call_id: bytes, caller_tag: bytes, dialog_id: bytes) -> int:

@@ -112,9 +112,7 @@ _shared_hasher = SipHash()
 
 
 def siphash(key0: int, key1: int, prefix_u64: int, data: bytes) -> int:
-    """Return the SipHash-2-4 of a message that consists of `prefix_u64` (eight little-endian bytes)
-    and then `data`.
-    """
+    """Return the SipHash-2-4 of a message that consists of `prefix_u64` (eight little-endian bytes) and then `data`."""
     _shared_hasher.reset_with_key(key0, key1, False)
     _shared_hasher.add_number(prefix_u64)
     _shared_hasher.add_bytes(data)

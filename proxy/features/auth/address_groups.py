@@ -51,9 +51,7 @@ class AddressGroups(Feature):
         self._networks_by_prefix_length: list[tuple[int, int, dict[int, list[AddressRow]]]] = []
 
     def is_in_trust_domain(self, address: Address) -> bool:
-        """Return True if an address is trusted, because the `address` table lists it in any
-        group.
-        """
+        """Return True if an address is trusted, because the `address` table lists it in any group."""
         return self.group_id_for_address(address) >= 0
 
     def replace_entries(self, rows: Iterable[DatabaseRow]) -> None:
@@ -158,9 +156,7 @@ def _first_matching_entry(
 
 
 def _first_group_id_for_port(entries: list[AddressRow], port: int) -> int:
-    """Return the group ID of the first `address` table entry that matches a port; -1 if none
-    does.
-    """
+    """Return the group ID of the first `address` table entry that matches a port; -1 if none does."""
     for entry in entries:
         if entry.port in (_ANY_PORT, port):
             return entry.group

@@ -104,8 +104,7 @@ class Authentication(Feature):
         return self.rules.realm == realm
 
     def has_credentials_with_fresh_nonce(self, request: Message, source: Address, now_ms: int) -> bool:
-        """Return True if a request's first Authorization header has an unexpired nonce that this
-        cluster issued.
+        """Return True if a request's first Authorization header has an unexpired nonce that this cluster issued.
 
         The realm is taken from the credentials, because the nonce is valid only for its realm.
         """
@@ -222,8 +221,7 @@ class Authentication(Feature):
         return self.user_lookup.worker.features[PolicyServices].find_password is not None
 
     def offer_only_algorithms_with_stored_ha1(self, has_ha1_per_hash_function: tuple[bool, bool, bool]) -> None:
-        """Restrict digest challenges to the algorithms for which at least one user has a stored
-        HA1.
+        """Restrict digest challenges to the algorithms for which at least one user has a stored HA1.
 
         `has_ha1_per_hash_function` has one flag for each hash function, in the order of `HASHES`.
         """
@@ -448,9 +446,7 @@ class Authentication(Feature):
         )
 
     def consume_credentials(self, request: ServerRequest, realm: bytes) -> None:
-        """Remove the digest credentials for `realm` from a request before it is forwarded (RFC 3261
-        §22.3).
-        """
+        """Remove the digest credentials for `realm` from a request before it is forwarded (RFC 3261 §22.3)."""
         message = request.message
         for header in (AUTHORIZATION, PROXY_AUTHORIZATION):
             index = message.first_header_index(header)

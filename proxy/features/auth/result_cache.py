@@ -50,9 +50,7 @@ class CachedUserQueryResult:
 
 
 def make_user_query_result(lookup_status: int, encoded_rows: bytes, now: int) -> CachedUserQueryResult:
-    """Wrap the result of a user query in a `CachedUserQueryResult`, without storing it in the
-    shared cache.
-    """
+    """Wrap the result of a user query in a `CachedUserQueryResult`, without storing it in the shared cache."""
     cached_result = CachedUserQueryResult.__new__(CachedUserQueryResult)
     cached_result.lookup_status = lookup_status
     cached_result.encoded_rows = encoded_rows
@@ -98,9 +96,7 @@ class UserCache:
         )
 
     def needs_refresh(self, cached_result: CachedUserQueryResult, now: int) -> bool:
-        """Return True if a cached "found" result should be refreshed, because it is in the last
-        quarter of its TTL.
-        """
+        """Return True if a cached "found" result should be refreshed, because it is in the last quarter of its TTL."""
         if (
             cached_result.lookup_status != _RESULT_FOUND
             or now < cached_result.result_received_at + self.ttl - self.ttl // 4

@@ -169,8 +169,7 @@ class UserLookup:
         return result if is_usable else None
 
     async def wait_for_result(self, query: UserQuery, refresh: bool = False) -> CachedUserQueryResult | None:
-        """Wait for the result of a user query, whichever worker runs it; None on failure or
-        timeout.
+        """Wait for the result of a user query, whichever worker runs it; None on failure or timeout.
 
         The worker that runs the query notifies the others of the result or the failure. If no
         notification arrives, that worker has crashed, and this worker runs the query itself.
@@ -228,21 +227,16 @@ class UserLookup:
             self._start_query(query)
 
     def _try_reserve_query(self, key: bytes) -> bool:
-        """Reserve the right to query the database for a key; False if another process already
-        does.
-        """
+        """Reserve the right to query the database for a key; False if another process already does."""
         return self.user_cache.try_lock_key_for_database_query(key, self.user_cache.get_result(key), self.worker.wall)
 
     def _start_query(self, query: UserQuery) -> None:
-        """Send a user query to the storage process, even if another worker is running the same
-        one.
-        """
+        """Send a user query to the storage process, even if another worker is running the same one."""
         self.worker.counters.add(AUTH_DATABASE_LOOKUPS, 1)
         self.user_query_sender(query.kind, query.query_parameters(), PendingUserQuery(self, query))
 
     def on_query_result(self, key: bytes, body: bytes | None) -> None:
-        """Cache a user query's result, pass it to the SIP requests that wait for it, and notify the
-        other workers.
+        """Cache a user query's result, pass it to the SIP requests that wait for it, and notify the other workers.
 
         `key` is the query's cache key. `body` is the encoded result, or None if nothing was found.
         """
@@ -253,8 +247,7 @@ class UserLookup:
         self.other_workers_notifier(bytes((state,)) + key)
 
     def on_query_failed(self, key: bytes, failure_code: int) -> None:
-        """Report a failed user query to the SIP requests that wait for it, in this worker and in
-        the others.
+        """Report a failed user query to the SIP requests that wait for it, in this worker and in the others.
 
         `key` is the query's cache key.
         """
@@ -307,8 +300,7 @@ class UserLookup:
         self.last_result_at = self.worker.now
 
     def _resume_waiters(self, key: bytes, cached_result: CachedUserQueryResult | None) -> None:
-        """Pass a user query's result to all SIP requests that wait for it, so that their processing
-        continues.
+        """Pass a user query's result to all SIP requests that wait for it, so that their processing continues.
 
         `key` is the query's cache key. `cached_result` is None if the query failed.
         """

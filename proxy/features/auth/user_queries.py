@@ -67,9 +67,7 @@ class SubscriberQuery(UserQuery):
         self.full_name = full_name
 
     def query_parameters(self) -> list[ColumnValue]:
-        """Return the SQL parameters: the username, and the domain or None if `use_domain` is
-        off.
-        """
+        """Return the SQL parameters: the username, and the domain or None if `use_domain` is off."""
         return [self.username, self.domain if self.use_domain else None]
 
     def encode_result_rows(self, rows: ResultRows) -> bytes | None:

@@ -143,8 +143,7 @@ def ask_transfer_target_for_sdp_offer(
 
 
 class TransferTargetSdpFetcher(Reinvite):
-    """The re-INVITE that asks the transfer target of an attended transfer for its SDP, in the
-    consultation call.
+    """The re-INVITE that asks the transfer target of an attended transfer for its SDP, in the consultation call.
 
     It is sent without SDP, to get an offer. If the target rejects that, or offers to stay on hold,
     a second re-INVITE offers the transferee's SDP, and the transfer continues with the answer.
@@ -215,17 +214,14 @@ class TransferTargetSdpFetcher(Reinvite):
             self._report_to_transfer(b"", b"488 No Offer" if response.status < 300 else b"%d Refused" % response.status)
 
     def _is_target_still_on_hold(self, offer: bytes) -> bool:
-        """Return True if the transfer target's SDP offer shows that it still considers itself on
-        hold.
-        """
+        """Return True if the transfer target's SDP offer shows that it still considers itself on hold."""
         party = self.bridged_calls.find_party(self.recipient)
         if party is None or (not self.recipient.is_caller and is_leg_answered_locally(party.record, party.leg)):
             return False
         return is_hold_offer(offer)
 
     def _retry_with_offer(self) -> bool:
-        """Send the transfer target a second re-INVITE, this time with the transferee's SDP as the
-        offer.
+        """Send the transfer target a second re-INVITE, this time with the transferee's SDP as the offer.
 
         Return False if that SDP is not known.
         """
@@ -241,8 +237,7 @@ class TransferTargetSdpFetcher(Reinvite):
         return True
 
     def clean_up_after_failed_transfer(self, transfer_state: TransferState) -> None:
-        """Clean up the consultation call (transferor to transfer target) after the attended
-        transfer has failed.
+        """Clean up the consultation call (transferor to transfer target) after the attended transfer has failed.
 
         If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
         """
@@ -328,8 +323,7 @@ def _release_transfer_target(bridged_calls: BridgedCalls, dialog: Dialog) -> Non
 
 
 def is_hold_offer(offer: bytes) -> bool:
-    """Return True if an SDP offer sends no audio, which indicates that its sender still considers
-    itself on hold.
+    """Return True if an SDP offer sends no audio, which indicates that its sender still considers itself on hold.
 
     RFC 6337 §5.3 wants such a party to offer sendrecv, but many repeat their last direction.
     """

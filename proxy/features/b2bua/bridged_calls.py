@@ -117,8 +117,7 @@ class BridgedCalls:
             self.in_dialog_sender.send_due_requests_for_dialog(dialog_key)
 
     def send_to_owning_worker(self, dialog_key: bytes, internal_message: bytes) -> bool:
-        """Send an internal message to the worker that handles the Call-ID of the dialog
-        `dialog_key`.
+        """Send an internal message to the worker that handles the Call-ID of the dialog `dialog_key`.
 
         `internal_message` is a dialog key or a SIP response; see `BridgeManager.on_worker_message`.
         Return False, without sending, if this worker handles that Call-ID itself.

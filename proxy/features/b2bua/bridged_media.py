@@ -50,8 +50,7 @@ RewrittenMessageCallback = Callable[[Message], None]
 def rewrite_sdp_for_leg(
     worker: WorkerContext, dialog: Dialog, message: Message, callback: RewrittenMessageCallback
 ) -> None:
-    """Rewrite a message's SDP at the media relay of `dialog`, and pass the resulting message to
-    `callback`.
+    """Rewrite a message's SDP at the media relay of `dialog`, and pass the resulting message to `callback`.
 
     Without a media relay, `callback` gets the message unchanged.
 
@@ -108,8 +107,7 @@ def _rewrite_sdp_at_media_relay(
     source_dialog: Dialog | None,
     receiver: Address | None = None,
 ) -> None:
-    """Rewrite a message's SDP at the media relay of `dialog`, and pass the resulting message to
-    `callback`.
+    """Rewrite a message's SDP at the media relay of `dialog`, and pass the resulting message to `callback`.
 
     Without a media relay, `callback` gets the message unchanged. If the SDP comes from a party in
     another call, `source_dialog` is that call's dialog. `receiver` is the address of the message's

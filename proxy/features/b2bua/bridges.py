@@ -1,5 +1,4 @@
-"""SIP message handling for calls that are parked, are being transferred, or have been bridged by a
-transfer.
+"""SIP message handling for calls that are parked, are being transferred, or have been bridged by a transfer.
 
 `CallTracker` delegates every message of such a call here. A flag in the dialog record marks these
 calls, so all others have no overhead.
@@ -89,8 +88,7 @@ ResumeTransferCallback = Callable[[Dialog, TransferState], None]
 
 
 class BridgeManager(BridgedCalls):
-    """One worker's handler of the SIP messages in calls that are transferred, in transfer or
-    parked.
+    """One worker's handler of the SIP messages in calls that are transferred, in transfer or parked.
 
     `resume_transfer_callback` restarts a transfer from the state stored in its dialog record.
     """
@@ -238,8 +236,7 @@ class BridgeManager(BridgedCalls):
         return partner
 
     def find_locally_answered_dialog(self, dialog: Dialog) -> Dialog | None:
-        """Return the dialog in which the server itself has answered this call, as it does for
-        parking.
+        """Return the dialog in which the server itself has answered this call, as it does for parking.
 
         That may be `dialog` or the dialog bridged to it. The result is None if it is neither.
         """
@@ -324,8 +321,7 @@ class BridgeManager(BridgedCalls):
         return message
 
     def sdp_rewriter_for_dialog(self, dialog: Dialog, may_be_transferred: bool) -> Any:
-        """Return the object that rewrites the SDP of a call's in-dialog messages, or None if no
-        rewriting is needed.
+        """Return the object that rewrites the SDP of a call's in-dialog messages, or None if no rewriting is needed.
 
         The object has the interface of `MediaAnchor`. It passes the SDP through the call's media
         relays. It also rewrites the o= line if the call has been transferred or parked, or if
@@ -484,8 +480,7 @@ class BridgeManager(BridgedCalls):
             self.in_dialog_sender.send_due_requests_for_dialog(remainder)
 
     def on_unmatched_response(self, response: Message) -> bool:
-        """Handle a response without a transaction in a bridged call; return True if it was
-        consumed.
+        """Handle a response without a transaction in a bridged call; return True if it was consumed.
 
         If the other leg's worker sent the request, the response is passed to that worker. An
         unwanted 2xx, which a crashed worker should have handled, gets ACK and BYE.
@@ -562,8 +557,7 @@ class BridgeManager(BridgedCalls):
         return is_waiting and 200 <= response.status < 300
 
     def is_transfer_active(self, dialog_key: bytes, transfer_call_key: bytes) -> bool:
-        """Return True if the dialog `dialog_key` takes part in a certain transfer that is still in
-        progress.
+        """Return True if the dialog `dialog_key` takes part in a certain transfer that is still in progress.
 
         That transfer is the one requested in the dialog `transfer_call_key`. Three calls take part
         in it: that dialog, the call to the transfer target and the call to the music-on-hold

@@ -176,9 +176,7 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
 
 
 def _local_user_in_ruri_or_from(worker: WorkerContext, invite: Message) -> User | None:
-    """Return the local user in an INVITE's Request-URI, or else the one in its From; None if
-    neither is local.
-    """
+    """Return the local user in an INVITE's Request-URI, or else the one in its From; None if neither is local."""
     for item in (invite.request_uri, invite.from_uri):
         uri = parse_uri(item)
         domain = worker.registrar.rules.domains.local_domain_for_host(uri.host)

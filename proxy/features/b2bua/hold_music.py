@@ -1,5 +1,4 @@
-"""Music on hold for the transferee until the transfer target answers. A policy asks for it with
-`transfer(music=…)`.
+"""Music on hold for the transferee until the transfer target answers. A policy asks for it with `transfer(music=…)`.
 
 The call to the media server is a separate dialog without a real caller; the transfer itself is
 unaffected. The steps are:
@@ -137,8 +136,7 @@ class MusicOnHold(TimerOwner):
         )
 
     def _connect_media_server(self, response: Message, raw_sdp: bytes, sdp_answer: bytes) -> None:
-        """Complete the call to the music-on-hold server with an ACK that has the transferee's SDP
-        answer.
+        """Complete the call to the music-on-hold server with an ACK that has the transferee's SDP answer.
 
         If the transferee gave no answer, that call is ended instead.
         """
@@ -214,9 +212,7 @@ class MusicOnHold(TimerOwner):
         self._reinvite_transferee("moh_reinvite_cseq", offer, store_offer)
 
     def refresh_session(self, transfer_state: TransferState, sdp: bytes) -> None:
-        """Send a session refresh re-INVITE (RFC 4028) to the transferee, unless another re-INVITE
-        is pending.
-        """
+        """Send a session refresh re-INVITE (RFC 4028) to the transferee, unless another re-INVITE is pending."""
         if not self.is_reinvite_pending:
             SessionRefreshReinvite(
                 self.transfer,
@@ -254,8 +250,7 @@ class MusicOnHold(TimerOwner):
         return resume
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Put the transferor on hold with a re-INVITE, so that its audio does not mix with the
-        music.
+        """Put the transferor on hold with a re-INVITE, so that its audio does not mix with the music.
 
         The timer fires `_TRANSFEROR_HOLD_DELAY_S` seconds after the transferee was connected to the
         music. Nothing is sent if the transferor or the transferee has hung up, or if the transfer

@@ -1,5 +1,4 @@
-"""The built-in UAS, with which this server itself answers a call in order to park it or to retrieve
-a parked call.
+"""The built-in UAS, with which this server itself answers a call in order to park it or to retrieve a parked call.
 
 To all other code this is an ordinary answered call: it can be transferred, shows in BLF, and has a
 CDR and profiles. This module generates the callee's responses and handles server-generated requests
@@ -66,9 +65,7 @@ class CallParkingUas:
     # -- requests from callers --------------------------------------------------------------------
 
     def answer_call(self, request: ServerRequest, dialog: Dialog, parking_state: ParkingState) -> None:
-        """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked
-        call.
-        """
+        """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked call."""
         forwarding, media = request.forwarding, self.worker.features.get(MediaAnchor)
         parking_state.local_to_tag = self.worker.branch_and_route_signer.via_branch_for_own_request(
             b"waits " + dialog.key
@@ -114,8 +111,7 @@ class CallParkingUas:
         media: MediaAnchor | None,
         respond: SendResponseCallback,
     ) -> None:
-        """Build the 200 with which this server itself accepts an INVITE or UPDATE, and pass it to
-        `respond`.
+        """Build the 200 with which this server itself accepts an INVITE or UPDATE, and pass it to `respond`.
 
         `local_dialog` is the dialog in which this server is the callee. The request arrived in
         `dialog`, which is either that dialog or one bridged to it.
@@ -179,9 +175,7 @@ class CallParkingUas:
             layer.timers.start(self.worker.now, layer.t1, retransmitter, 0)
 
     def on_ack(self, ack: Message, dialog: Dialog) -> None:
-        """Handle the caller's ACK: stop retransmitting the 2xx, and start the music or the
-        retrieval.
-        """
+        """Handle the caller's ACK: stop retransmitting the 2xx, and start the music or the retrieval."""
         self.unacked_2xx_responses.pop(_invite_key(ack), None)
         dialog.on_ack(True)
         self.continue_after_local_answer(dialog)
@@ -209,9 +203,7 @@ class CallParkingUas:
         body: bytes,
         on_response: ResponseHandler | None = None,
     ) -> None:
-        """Handle a server-generated request to the built-in UAS; `on_response` receives the
-        response.
-        """
+        """Handle a server-generated request to the built-in UAS; `on_response` receives the response."""
         dialog = self.bridged_calls.load_dialog(record.key)
         parking_state = None if dialog is None else read_parking_state(dialog.encoded_record)
         if dialog is None or parking_state is None:

@@ -19,8 +19,7 @@ LoopbackHandler = Callable[[Message], None]
 
 
 class InternalRequestInjector(TimerOwner):
-    """The channel through which a worker sends SIP requests to itself, so that the policy routes
-    them.
+    """The channel through which a worker sends SIP requests to itself, so that the policy routes them.
 
     Responses are passed to the handler that is registered for the request's Via branch.
     """

@@ -1,6 +1,4 @@
-"""Helpers for the B2BUA: ACKs for 2xx responses, and dummy requests that carry an SDP to the media
-relay.
-"""
+"""Helpers for the B2BUA: ACKs for 2xx responses, and dummy requests that carry an SDP to the media relay."""
 
 from __future__ import annotations
 

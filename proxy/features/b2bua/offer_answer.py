@@ -229,9 +229,7 @@ class ReinviteToTransferTarget(Reinvite):
         )
 
     def on_final_status(self, status: int) -> None:
-        """Handle the final status of the re-INVITE to the transfer target; after glare (491), retry
-        later.
-        """
+        """Handle the final status of the re-INVITE to the transfer target; after glare (491), retry later."""
         _, transfer_state = self.transfer.load_dialog_and_state()
         if transfer_state is None or transfer_state.step != STEP_REINVITING_TARGET:
             return

@@ -86,8 +86,7 @@ def park(request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: byte
 
 
 def transfer_caller_when_callee_hangs_up(request: ProxyRequest, uri: bytes) -> None:
-    """Store in a call's dialog record that the caller is to be transferred to `uri` when the callee
-    hangs up.
+    """Store in a call's dialog record that the caller is to be transferred to `uri` when the callee hangs up.
 
     This reuses the recall of parked calls, with a timeout that never expires. Raise ValueError if
     `uri` is not a SIP URI.
@@ -153,9 +152,7 @@ def _create_dialog_or_reject(request: ProxyRequest) -> Dialog | None:
 
 
 def _parking_slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
-    """Return the address of record that identifies a parking slot: the slot's name in the domain of
-    the Request-URI.
-    """
+    """Return the address of record that identifies a parking slot: the slot's name in the domain of the Request-URI."""
     domains = request.worker.registrar.rules.domains
     return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
 
@@ -198,9 +195,7 @@ def _is_parking_in_progress(bridged_calls: BridgeManager, dialog: Dialog) -> boo
 
 
 def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
-    """Return the parked party's latest SDP as an offer for another call; empty if it is not
-    reusable.
-    """
+    """Return the parked party's latest SDP as an offer for another call; empty if it is not reusable."""
     parking_state = read_parking_state(parked_dialog.encoded_record) or ParkingState()
     tag = _callee_tag_of_parked_call(parked_dialog.record(), parking_state)
     return reusable_sdp_offer(parked_dialog, CallPartyReference(parked_dialog.key, parked_dialog.did, tag, True))

@@ -102,9 +102,7 @@ def build_aor_uri(user: User) -> bytes:
 
 
 def decode_billed_user(text: bytes) -> User | None:
-    """Decode the user who pays for a transfer from the stored transfer state; None if there is
-    none.
-    """
+    """Decode the user who pays for a transfer from the stored transfer state; None if there is none."""
     return User(*text.split(b"\0")) if text else None
 
 
@@ -215,8 +213,7 @@ def build_target_invite(
 def make_server_initiated_transfer(
     transferor: CallPartyReference, target: bytes, token: bytes, command: bytes, transferee_from_header: bytes = b""
 ) -> TransferState:
-    """Build the state of a transfer that this server starts itself. The state includes a synthetic
-    REFER.
+    """Build the state of a transfer that this server starts itself. The state includes a synthetic REFER.
 
     Args:
         transferor: The party that the transfer target replaces.
@@ -263,8 +260,7 @@ def build_refer_notify_headers_and_body(
 
 
 def find_leg_of_party(record: DialogRecord, call_party: CallPartyReference) -> Leg | None:
-    """Return the `Leg` of the party, caller or callee, that `call_party` identifies in the dialog
-    record.
+    """Return the `Leg` of the party, caller or callee, that `call_party` identifies in the dialog record.
 
     Return None, even for the caller, if the record has no callee with the To tag
     `call_party.callee_tag`.

@@ -1,5 +1,4 @@
-"""Handling of a REFER that the policy passes to `request.transfer()`, so that this server carries
-out the transfer.
+"""Handling of a REFER that the policy passes to `request.transfer()`, so that this server carries out the transfer.
 
 The resulting INVITE is routed by the policy as if the transferor had sent it. The policy coroutine
 that handled the REFER continues with that INVITE as its request.
@@ -550,8 +549,7 @@ def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
 
 
 class _PolicySwitchToInvite(AsyncOperation):
-    """An awaitable that switches a running policy from a REFER to the INVITE for the transfer
-    target.
+    """An awaitable that switches a running policy from a REFER to the INVITE for the transfer target.
 
     The policy coroutine awaits this object while it handles the REFER. When the coroutine resumes,
     the request that it routes is the INVITE.
@@ -566,9 +564,7 @@ class _PolicySwitchToInvite(AsyncOperation):
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Resume the policy coroutine that handled the REFER, now with the resulting INVITE as its
-        request.
-        """
+        """Resume the policy coroutine that handled the REFER, now with the resulting INVITE as its request."""
         refer, call = self.refer, self.invite
         self.refer = self.invite = self.waiter = None
         if refer is None or call is None or refer.coroutine is None:

@@ -200,8 +200,7 @@ class SessionRefreshResponseHandler:
         self.ack_request: AckRequest | None = None
 
     def on_response(self, response: Message) -> bool:
-        """Handle the final response to a re-INVITE or UPDATE that was sent as a keepalive or
-        session refresh.
+        """Handle the final response to a re-INVITE or UPDATE that was sent as a keepalive or session refresh.
 
         Return True if this method has sent the ACK, so that the transaction must not. It does so if
         a 2xx to a re-INVITE has a new Contact, because the ACK must go there.

@@ -74,9 +74,7 @@ def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
 
 
 def has_stored_sdp_origins(dialog: Dialog) -> bool:
-    """Return True if a dialog's record stores the SDP o= line that was last sent to either
-    party.
-    """
+    """Return True if a dialog's record stores the SDP o= line that was last sent to either party."""
     return read_optional_field(dialog.encoded_record, _SDP_ORIGINS_RECORD_FIELD) != b""
 
 
@@ -195,9 +193,7 @@ class SdpOriginRewriter:
         return True
 
     def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
-        """Undo a rejected SDP offer at the media relay; the o= version number is not rolled
-        back.
-        """
+        """Undo a rejected SDP offer at the media relay; the o= version number is not rolled back."""
         if self.media_anchor is not None:
             self.media_anchor.roll_back_offer(dialog, request)
 

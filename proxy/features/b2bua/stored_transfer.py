@@ -114,9 +114,7 @@ class PersistentTransfer(TimerOwner):
 
 
 def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) -> bool:
-    """Advance the state machine in `transfer_state` by `event`; return False if its current state
-    ignores the event.
-    """
+    """Advance the state machine in `transfer_state` by `event`; return False if its current state ignores the event."""
     step = next_transfer_step(transfer_state.step, event)
     if step is not None:
         transfer_state.step = step
@@ -124,8 +122,7 @@ def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) ->
 
 
 def find_transferee(dialog: Dialog, transfer_state: TransferState) -> CallPartyReference:
-    """Return the `CallPartyReference` (dialog key, tag and role) that identifies a transfer's
-    transferee.
+    """Return the `CallPartyReference` (dialog key, tag and role) that identifies a transfer's transferee.
 
     The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
     is bridged to `dialog`.

@@ -394,8 +394,7 @@ class Transfer(TransferorDialog):
         )
 
     def resolve_glare_in_favour_of_target(self, dialog_key: bytes) -> bool:
-        """Resolve re-INVITE glare (RFC 3261 §14.1) in favour of a re-INVITE from the transfer
-        target.
+        """Resolve re-INVITE glare (RFC 3261 §14.1) in favour of a re-INVITE from the transfer target.
 
         If this server is waiting to retry its own re-INVITE, it drops the retry and bridges the two
         calls at once. Return True in that case. `dialog_key` is the key of the dialog in which the
@@ -548,8 +547,7 @@ class Transfer(TransferorDialog):
         return True
 
     def clean_up_after_failure(self) -> None:
-        """Reconnect or release the transferee after the transferor has been notified that the
-        transfer failed.
+        """Reconnect or release the transferee after the transferor has been notified that the transfer failed.
 
         The original call continues. A transferor that has hung up is called back, or the call is
         ended.
@@ -611,8 +609,7 @@ class Transfer(TransferorDialog):
     # -- lifetime and timers ----------------------------------------------------------------------
 
     def renew_worker_ownership(self) -> None:
-        """Rewrite the stored transfer state as a heartbeat, so that no other worker restarts the
-        transfer.
+        """Rewrite the stored transfer state as a heartbeat, so that no other worker restarts the transfer.
 
         The transfer's count of restarts is reset. If the transferee's session timer (RFC 4028) is
         due, a refresh re-INVITE is sent too.
@@ -683,16 +680,12 @@ class Transfer(TransferorDialog):
         self._start_timer(CLEANUP_TIMER_ID)
 
     def _start_timer(self, timer: int) -> None:
-        """Start the transfer's timer with the ID `timer`. It expires after the transaction timeout
-        (64*T1).
-        """
+        """Start the transfer's timer with the ID `timer`. It expires after the transaction timeout (64*T1)."""
         layer = self.worker.transaction_layer
         layer.timers.start(self.worker.now, layer.transaction_timeout_s, self, timer)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle the expiry of a transfer timer: glare backoff, unanswered SDP offer, watchdog or
-        final cleanup.
-        """
+        """Handle the expiry of a transfer timer: glare backoff, unanswered SDP offer, watchdog or final cleanup."""
         if timer == GLARE_TIMER_ID:
             self.retry_transferee_reinvite()
         elif timer == SDP_OFFER_TIMER_ID and self.answer_pending_offer_with_hold(lambda: None):

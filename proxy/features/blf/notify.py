@@ -33,8 +33,7 @@ class NotifySender:
         self.queued_notifies: dict[bytes, Notification] = {}
 
     def set_watchers_at_subscription_limit(self, encoded_watchers: bytes) -> None:
-        """Update this worker's list of the BLF subscribers that already watch the maximum number of
-        users.
+        """Update this worker's list of the BLF subscribers that already watch the maximum number of users.
 
         `encoded_watchers` is the encoded list.
         """
@@ -55,9 +54,7 @@ class NotifySender:
             self._send_now(notification)
 
     def _send_now(self, notification: Notification) -> None:
-        """Build and send a NOTIFY at once, without checking whether an earlier one still awaits its
-        response.
-        """
+        """Build and send a NOTIFY at once, without checking whether an earlier one still awaits its response."""
         watcher, subscription_id = notification.watcher, notification.watcher.instance
         user = watcher.optional_fields.get(WATCHER_URI_FIELD, b"")
         try:

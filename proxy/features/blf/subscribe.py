@@ -1,6 +1,4 @@
-"""BLF and presence subscriptions (RFC 6665, RFC 4235, RFC 3856), which
-`request.accept_subscription()` handles.
-"""
+"""BLF and presence subscriptions (RFC 6665, RFC 4235, RFC 3856), which `request.accept_subscription()` handles."""
 
 from __future__ import annotations
 

@@ -1,3 +1,1 @@
-"""Dialog tracking: creates and updates dialog records from the SIP messages that the proxy
-forwards.
-"""
+"""Dialog tracking: creates and updates dialog records from the SIP messages that the proxy forwards."""

@@ -132,8 +132,7 @@ class CallTracker(DialogObserver):
     # -- requests ---------------------------------------------------------------------------------
 
     def on_initial_invite(self, request: Any) -> None:
-        """Prepare to take the call over if another worker or node has already forwarded this
-        INVITE.
+        """Prepare to take the call over if another worker or node has already forwarded this INVITE.
 
         The policy's `relay()` calls then restore the branches that are stored in the dialog record,
         instead of creating new ones.
@@ -299,9 +298,7 @@ class CallTracker(DialogObserver):
                 _send_100_trying_now(fork)
 
     def is_call_owned_by_other_worker_or_node(self, fork: BranchEventHandler) -> bool:
-        """Return True if another worker or node has taken over the unanswered INVITE that `fork`
-        forwards.
-        """
+        """Return True if another worker or node has taken over the unanswered INVITE that `fork` forwards."""
         return self.call_setup_takeover is not None and self.call_setup_takeover.must_stop_handling_invite(fork)
 
     def has_peer_node_sent_final_response(self, fork: Any) -> bool:
@@ -385,8 +382,7 @@ class CallTracker(DialogObserver):
         return is_ringing_via_another_node(decode_dialog_record(dialog.key, payload), unresponsive_branches)
 
     def take_over_orphaned_invite(self, invite: Message) -> None:
-        """Flag the callee legs of an INVITE that this worker takes over from a crashed worker or
-        node.
+        """Flag the callee legs of an INVITE that this worker takes over from a crashed worker or node.
 
         The transactions of these legs no longer exist, so each leg in the dialog record gets
         `LEG_FLAG_LOST_IN_CRASH`.
@@ -685,9 +681,7 @@ def _caller_identity_dialog_flags(forwarding_state: ForwardingState) -> int:
 
 
 def _has_identity_headers(invite: Message) -> bool:
-    """Return True if an INVITE has P-Asserted-Identity, Remote-Party-ID, Diversion or
-    History-Info.
-    """
+    """Return True if an INVITE has P-Asserted-Identity, Remote-Party-ID, Diversion or History-Info."""
     if invite.has(P_ASSERTED_IDENTITY) or invite.has(REMOTE_PARTY_ID):
         return True
     return invite.has(DIVERSION) or invite.has(HISTORY_INFO)

@@ -71,8 +71,7 @@ def _is_gateway_already_stored(dialog: Dialog, forwarding_state: ForwardingState
 
 
 def is_gateway_or_rewritten_request_uri(forwarding_state: ForwardingState | None, target: Target) -> bool:
-    """Return True if a branch's `target` is a gateway, or a URI that the policy has put in place of
-    the Request-URI.
+    """Return True if a branch's `target` is a gateway, or a URI that the policy has put in place of the Request-URI.
 
     A registered contact does not count as such a URI. The result is False if `forwarding_state` is
     None.

@@ -1,6 +1,4 @@
-"""Matching of a forked INVITE's branches to the early dialogs in its dialog record, and ending of
-those dialogs.
-"""
+"""Matching of a forked INVITE's branches to the early dialogs in its dialog record, and ending of those dialogs."""
 
 from __future__ import annotations
 

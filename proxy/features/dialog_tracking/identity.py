@@ -24,8 +24,7 @@ _PRIVACY_ID: Final = b"Privacy: id\r\n"
 
 
 def store_caller_id_headers(forwarding_state: ForwardingState) -> None:
-    """Store the caller ID headers of an initial INVITE in its dialog record, including the policy's
-    changes to them.
+    """Store the caller ID headers of an initial INVITE in its dialog record, including the policy's changes to them.
 
     An asserted identity from an untrusted source is not stored (RFC 3325 §5).
     """

@@ -39,8 +39,7 @@ class SplitBrainCallProber:
         self.next_check_at = 0.0
 
     def on_limit_reached(self, request: ProxyRequest, profile_name: bytes, profile_value: bytes) -> None:
-        """Recheck a concurrent call limit that the INVITE `request` has reached during a split
-        brain.
+        """Recheck a concurrent call limit that the INVITE `request` has reached during a split brain.
 
         Some of the counted calls may have ended through the unreachable peer, so all calls in the
         dialog profile with this name and value are pinged. The INVITE is dropped meanwhile, and its
@@ -79,9 +78,7 @@ class SplitBrainCallProber:
 
 
 def _will_caller_retransmit(invite: ProxyRequest) -> bool:
-    """Return True if the caller will retransmit its INVITE, because it uses UDP and has had no
-    response yet.
-    """
+    """Return True if the caller will retransmit its INVITE, because it uses UDP and has had no response yet."""
     if invite.source.transport or invite.fork is not None or invite.is_resumed_after_takeover:
         return False
     server = invite.server_transaction

@@ -1,6 +1,4 @@
-"""Starts dialog tracking for a request's call, and adds the call to or removes it from dialog
-profiles.
-"""
+"""Starts dialog tracking for a request's call, and adds the call to or removes it from dialog profiles."""
 
 from __future__ import annotations
 

@@ -100,8 +100,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         fork = self.request.fork
         return fork is not None and any(branch.callback_instead_of_resending is not None for branch in fork.branches)
 
-    # -- the core's `InviteCrashRecovery` interface
-    # -------------------------------------------------
+    # -- the core's `InviteCrashRecovery` interface -----------------------------------------------
 
     def peek_next_branch_to_restore(self) -> StoredBranch:
         """Return, without consuming it, the next branch that is to be restored from the dialog
@@ -116,8 +115,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         self.cancel_reason = reason
 
     def restore_saved_branches(self, targets: list[Target] | None) -> None:
-        """Carry out a policy's `relay()` call for an INVITE that was taken over from another
-        worker.
+        """Carry out a policy's `relay()` call for an INVITE that was taken over from another worker.
 
         No new branches are created for `targets`. Instead, the branches that the same `relay()`
         call created on the previous worker are restored from the dialog record. After the last
@@ -166,8 +164,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
     # -- restoring branches -----------------------------------------------------------------------
 
     def _wait_for_branches(self, fork: Fork, deadline_ms: int) -> None:
-        """Wait for responses on the branches of a taken-over call, for the rest of the original
-        ring timeout.
+        """Wait for responses on the branches of a taken-over call, for the rest of the original ring timeout.
 
         If all of them have already failed, report the failure instead.
         """
@@ -198,8 +195,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         return is_due and must_wait_for_487_at_ring_timeout(self.dialog)
 
     def _may_have_stopped_ringing(self, branch: Branch) -> bool:
-        """Return True if a branch is stored as ringing, but its callee may already have sent a
-        final response.
+        """Return True if a branch is stored as ringing, but its callee may already have sent a final response.
 
         That response would have gone to an unreachable cluster peer. The INVITE of such a branch
         must not be retransmitted. The callee could take it for a new call. The callee could also

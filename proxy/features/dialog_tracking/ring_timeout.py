@@ -26,8 +26,7 @@ _WAIT_FOR_487_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (R
 
 
 def must_wait_for_487_at_ring_timeout(dialog: Dialog) -> bool:
-    """Return True if a ring timeout may take effect only after the callee has responded 487 to our
-    CANCEL.
+    """Return True if a ring timeout may take effect only after the callee has responded 487 to our CANCEL.
 
     The 487 proves that the callee was still ringing. That proof is needed if an unreachable cluster
     peer may have received the callee's 2xx.
@@ -48,8 +47,7 @@ def ringing_branches(fork: Fork) -> list[Branch]:
 
 
 class RingTimeoutVerifier(TimerOwner):
-    """A check that no callee has answered through an unreachable cluster peer by the time of the
-    ring timeout.
+    """A check that no callee has answered through an unreachable cluster peer by the time of the ring timeout.
 
     It sends CANCEL and waits for the 487 responses. If a 487 is missing, that callee is down, or
     its final response went through the cluster peer.

@@ -88,8 +88,7 @@ class CallSetupState:
 
 
 def store_pending_invite_state(dialog: Dialog, fork: Any, worker_pid: int) -> None:
-    """Store an unanswered INVITE and its branches in the dialog record, so that another worker can
-    take the call over.
+    """Store an unanswered INVITE and its branches in the dialog record, so that another worker can take the call over.
 
     Nothing is written if they are unchanged. `worker_pid` is this worker's PID, which is stored as
     the call's owner.
@@ -196,9 +195,7 @@ def load_pending_invite_state(record: bytes) -> CallSetupState | None:
 
 
 def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None:
-    """Return the branch with this Via branch parameter from an unanswered call's dialog record, or
-    None.
-    """
+    """Return the branch with this Via branch parameter from an unanswered call's dialog record, or None."""
     state = load_pending_invite_state(dialog.encoded_record)
     for branch in () if state is None else state.branches:
         if branch.via_branch == via_branch:
@@ -207,8 +204,7 @@ def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None
 
 
 def restore_forwarding_state(worker: WorkerContext, dialog: Dialog) -> ForwardingState:
-    """Rebuild the `ForwardingState` of an unanswered call from the INVITE stored in its dialog
-    record.
+    """Rebuild the `ForwardingState` of an unanswered call from the INVITE stored in its dialog record.
 
     Its `gateways_tried` field is rebuilt from the stored branches.
     """
@@ -253,9 +249,7 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
 
 
 def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -> int:
-    """Serialize one branch of an unanswered INVITE into `buffer` at the offset `start`; return the
-    offset after it.
-    """
+    """Serialize one branch of an unanswered INVITE into `buffer` at the offset `start`; return the offset after it."""
     target, destination = branch.target, branch.destination
     put_u16(buffer, start + 2, branch.forwarding_attempt_number)
     put_u16(buffer, start + 4, branch.failure_status)
@@ -295,9 +289,7 @@ def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
 
 
 def _gateway_name(forwarding_state: ForwardingState, target: Target) -> bytes:
-    """Return the name of the gateway to which `target` leads; empty bytes if it is not a
-    gateway.
-    """
+    """Return the name of the gateway to which `target` leads; empty bytes if it is not a gateway."""
     if forwarding_state.gateways_tried is not None:
         for tried in forwarding_state.gateways_tried:
             if tried[0] is target:
@@ -336,8 +328,7 @@ def _read_strings(block: bytes, offset: int, count: int) -> list[bytes]:
 
 
 def _target_from_stored_strings(strings: list[bytes], methods: int) -> Target:
-    """Rebuild the `Target` of an INVITE branch from the strings that the dialog record stores for
-    it.
+    """Rebuild the `Target` of an INVITE branch from the strings that the dialog record stores for it.
 
     They are the Request-URI, the received address, the Path, our host name in Via and Record-Route,
     and the AoR.

@@ -1,6 +1,4 @@
-"""Updates dialog records from responses that are forwarded without a transaction (rule R4 in
-ARCHITECTURE.md).
-"""
+"""Updates dialog records from responses that are forwarded without a transaction (rule R4 in ARCHITECTURE.md)."""
 
 from __future__ import annotations
 
@@ -98,8 +96,7 @@ def _store_branch_cdr_fields(call_tracker: CallTracker, dialog: Dialog, branch: 
 
 
 def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, response: Message, source: Address) -> int:
-    """Set the CDR's gateway and called number for a call whose INVITE another cluster node has
-    forwarded.
+    """Set the CDR's gateway and called number for a call whose INVITE another cluster node has forwarded.
 
     This node does not know how the INVITE was routed, so it identifies the gateway by the
     response's source address. The number is set only if the response's Via branch shows that the

@@ -207,8 +207,7 @@ class CallSetupFailover:
         )
 
     def _dialog_subject_to_takeover(self, fork: Fork) -> Dialog | None:
-        """Return the dialog of a fork if its call is of a kind that another worker can take over,
-        or else None.
+        """Return the dialog of a fork if its call is of a kind that another worker can take over, or else None.
 
         Only an initial INVITE can be taken over. In an anycast cluster the result is always None,
         because a call has no single owner: whichever node receives a response handles it.
@@ -232,8 +231,7 @@ class CallSetupFailover:
         return True
 
     def _may_peer_receive_call_messages(self, dialog: Dialog) -> bool:
-        """Return True if a call's SIP messages may be going to an unreachable cluster peer instead
-        of this node.
+        """Return True if a call's SIP messages may be going to an unreachable cluster peer instead of this node.
 
         That is possible for a call that uses a virtual IP, that is, a call with a sharing tag. For
         any other call the result is True only in a split brain, because no peer takes over this
@@ -293,8 +291,7 @@ class CallSetupFailover:
             self.peer_resync_deadline, self.next_dialog_scan_at = 0.0, now
 
     def _apply_deferred_dialog_events(self) -> None:
-        """Apply to this worker's calls the ACKs, BYEs and responses that are waiting in the dialog
-        table.
+        """Apply to this worker's calls the ACKs, BYEs and responses that are waiting in the dialog table.
 
         A node stores such a message if it arrives before the call's dialog record has been
         replicated to that node. The messages must be applied before any timeout can fire. Applying
@@ -332,9 +329,7 @@ class CallSetupFailover:
                         layer.send_stateless(*stored, identity.listener_by_socket[socket])
 
     def _is_own_recent_failure(self, key: bytes, record: bytes) -> bool:
-        """Return True if a call failed on this node less than timer H ago, and this worker is
-        responsible for it.
-        """
+        """Return True if a call failed on this node less than timer H ago, and this worker is responsible for it."""
         worker, cluster, node = self.worker, self.dialog_store.cluster, self.own_node_and_pid[0]
         if (
             record[STATE_OFFSET] != STATE_DELETED
@@ -377,8 +372,7 @@ class CallSetupFailover:
     def take_over_on_response_or_cancel(
         self, message: Message, raw_message: bytes, source: Address, listener: int
     ) -> bool:
-        """Take over an unanswered call because a response or CANCEL for it matches no transaction
-        of this worker.
+        """Take over an unanswered call because a response or CANCEL for it matches no transaction of this worker.
 
         The message's raw bytes, `raw_message`, are queued and processed again once the call's
         transactions have been restored. Return True if the message was queued or dropped, and False
@@ -418,8 +412,7 @@ class CallSetupFailover:
         return self.dialog_store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
-        """Restart a transfer that was interrupted while its INVITE to the transfer target was
-        pending.
+        """Restart a transfer that was interrupted while its INVITE to the transfer target was pending.
 
         `target_call` is the dialog of that INVITE. The restart resends the INVITE, so that the
         target retransmits its response.
@@ -444,8 +437,7 @@ class CallSetupFailover:
         return True
 
     def attach_recovery_state_to_invite(self, request: ServerRequest, dialog: Dialog) -> None:
-        """Attach a `InviteRecoveryAfterTakeover` to `request` if it is the INVITE stored in the
-        dialog record.
+        """Attach a `InviteRecoveryAfterTakeover` to `request` if it is the INVITE stored in the dialog record.
 
         The policy's `relay()` calls then restore the stored branches instead of creating new ones.
         """

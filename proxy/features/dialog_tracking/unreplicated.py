@@ -71,8 +71,7 @@ class UnreplicatedDialogFilter(Feature):
             request.dropped = True
 
     def should_drop_unmatched_message(self, message: Message, source: Address) -> bool:
-        """Return True if a response must be dropped, because an unreachable cluster peer handles
-        its call.
+        """Return True if a response must be dropped, because an unreachable cluster peer handles its call.
 
         `message` is a response or a CANCEL that matches no known branch. A CANCEL is never dropped;
         its call is only remembered as cancelled.
@@ -193,8 +192,7 @@ def cseq_offset_from_record_route(response: Message) -> int:
 
 
 def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
-    """Restore the CSeq offset of a callee leg that was missing from the dialog record and has been
-    rebuilt.
+    """Restore the CSeq offset of a callee leg that was missing from the dialog record and has been rebuilt.
 
     The offset is the amount that this server adds to the CSeq of requests to the callee with the To
     tag `tag`. `shift` is the offset as found in a request's Route header. If `shift` is 0 and the

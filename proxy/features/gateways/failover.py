@@ -266,9 +266,7 @@ class GatewayFailover:
         )
 
     def _acquire_channel(self, gateway: Gateway, enforces_limits: bool) -> bool:
-        """Reserve a channel on a gateway and add the call to its estimated load. Return False if no
-        channel is free.
-        """
+        """Reserve a channel on a gateway and add the call to its estimated load. Return False if no channel is free."""
         gateways = self.gateways
         if not acquire_channel(
             self.request, gateways.state_table, gateway, self.load_balancer_resource, enforces_limits
@@ -284,8 +282,7 @@ class GatewayFailover:
         return True
 
     def _reselect_gateway_of_previous_worker(self) -> AsyncOperation | None:
-        """Repeat the gateway choice of the worker from which this worker has taken over a ringing
-        call.
+        """Repeat the gateway choice of the worker from which this worker has taken over a ringing call.
 
         After the takeover the policy runs again, and must produce the same branches. The dialog
         record lists the previous worker's branches. The next one in that list decides:
@@ -482,8 +479,7 @@ def _branches_to(fork: Fork, target: Target) -> list[Branch]:
 
 
 def _decisive_branch_for_gateway(fork: Fork, target: Target) -> Branch:
-    """Return the branch of `fork` whose response counts as the result of the attempt at the gateway
-    `target`.
+    """Return the branch of `fork` whose response counts as the result of the attempt at the gateway `target`.
 
     A gateway has one branch per address tried. One with a 2xx is preferred, otherwise the last one
     counts.

@@ -168,8 +168,7 @@ class Gateways(Feature):
         )
 
     def approximate_active_calls(self, worker: WorkerContext, load_balancer_resource: str, gateway: Gateway) -> int:
-        """Return a gateway's approximate number of active calls, which is recounted only
-        periodically.
+        """Return a gateway's approximate number of active calls, which is recounted only periodically.
 
         It is accurate enough for load balancing, but not for enforcing limits. If
         `load_balancer_resource` names a load_balancer resource, only the calls that use it are

@@ -65,9 +65,7 @@ class _GatewayProbe(TimerOwner):
         self.request.send_to(gateway.uri, gateway.socket, gateway.advertised_hostport)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle an OPTIONS ping that got no response; `timer` is the index of the address it went
-        to.
-        """
+        """Handle an OPTIONS ping that got no response; `timer` is the index of the address it went to."""
         self._on_result(timer, 0)
 
     def _on_result(self, address_index: int, status: int) -> None:

@@ -57,8 +57,7 @@ CSEQS_RESERVED_PER_REGISTRATION: Final = 8
 
 
 class GatewayRegistration(NamedTuple):
-    """An internal message in which the `timekeeper` process tells a worker to register a trunk at
-    its carrier.
+    """An internal message in which the `timekeeper` process tells a worker to register a trunk at its carrier.
 
     `gateway.register` is the expiry to ask for, in seconds; 0 unregisters.
     """
@@ -241,9 +240,7 @@ class _RegisterRequest(UacRequest):
     response: Message | None = None
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Keep the response to the REGISTER, so that `report_final_status` can pass it to the
-        `TrunkRegistration`.
-        """
+        """Keep the response to the REGISTER, so that `report_final_status` can pass it to the `TrunkRegistration`."""
         self.response = response
         super().on_response_received(client, response, now)
 

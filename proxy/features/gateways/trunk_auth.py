@@ -52,8 +52,7 @@ class TrunkAuthentication:
         self.digest_client = DigestClient(gateway.username, gateway.password)
 
     def prepare_retry(self, branch: Branch) -> bool:
-        """Prepare a request that a gateway has challenged for resending with the trunk's
-        credentials.
+        """Prepare a request that a gateway has challenged for resending with the trunk's credentials.
 
         The request also gets a new CSeq. Return False if the gateway has already rejected the
         credentials.

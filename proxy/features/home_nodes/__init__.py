@@ -1,3 +1,1 @@
-"""Routing to contacts that are reachable only through the cluster node at which they registered,
-their home node.
-"""
+"""Routing to contacts that are reachable only through the cluster node at which they registered, their home node."""

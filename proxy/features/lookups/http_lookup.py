@@ -197,9 +197,7 @@ class HttpLookupClient:
             )
 
     def _complete_lookup(self, lookup: HttpLookup, result: HttpResult) -> None:
-        """Pass `result` to the policy that awaits an HTTP lookup, and log and count it if it is a
-        failure.
-        """
+        """Pass `result` to the policy that awaits an HTTP lookup, and log and count it if it is a failure."""
         if result.failure:
             self._report_failure(lookup, result.failure)
         if lookup.is_done:  # rejected: replace TIMED_OUT with the more specific failure
@@ -218,8 +216,7 @@ class HttpLookupClient:
 
 
 def url_host_for_log(url: str) -> str:
-    """Return only the host of a lookup's URL, for logging, because the rest of the URL may be
-    confidential.
+    """Return only the host of a lookup's URL, for logging, because the rest of the URL may be confidential.
 
     For a push notification or a certificate, return "push" or "certificate".
     """

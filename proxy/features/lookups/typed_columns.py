@@ -44,8 +44,7 @@ def decode_sql_value_with_type(field: bytes | None) -> object:
 def encode_result_rows(
     names: Sequence[str], rows: Iterable[Sequence[object]], is_typed: bool
 ) -> list[FieldValues] | None:
-    """Encode an SQL result for the worker that sent the query: the column `names` first, then the
-    rows.
+    """Encode an SQL result for the worker that sent the query: the column `names` first, then the rows.
 
     With `is_typed`, each value gets a one-letter prefix that gives its type. Return None if the
     result has too many rows or bytes.

@@ -84,8 +84,7 @@ class SdpRewritingFork(Fork):
             on_rewritten(self.original_request)
 
     def _offer_key(self, branch: Branch, address: Address) -> bytes:
-        """Return the key under which a branch's SDP offer, as rewritten by the media relay, is
-        cached in this fork.
+        """Return the key under which a branch's SDP offer, as rewritten by the media relay, is cached in this fork.
 
         Branches normally share one offer, with an empty key. A branch whose callee needs its own
         encryption or network gets its own offer, and the key is its Via branch.
@@ -152,9 +151,7 @@ class SdpRewritingFork(Fork):
         self._process_queued_responses()
 
     def _process_response(self, branch: Branch, message: Message) -> None:
-        """Pass a branch's response to the base class `Fork`, once any SDP in it has been
-        rewritten.
-        """
+        """Pass a branch's response to the base class `Fork`, once any SDP in it has been rewritten."""
         now = self.worker.now
         try:
             Fork.on_branch_response(self, branch, message, now)
@@ -163,9 +160,7 @@ class SdpRewritingFork(Fork):
 
 
 def _is_plain_rtp_session(session: MediaSession) -> bool:
-    """Return True if a media session uses plain RTP on both sides, with no choice of relay
-    interfaces or codecs.
-    """
+    """Return True if a media session uses plain RTP on both sides, with no choice of relay interfaces or codecs."""
     if session.relay_interface_names or session.codecs:
         return False
     return session.caller_media_profile in ("", "rtp") and session.callee_media_profile in ("", "rtp")

@@ -538,9 +538,7 @@ def copy_dialog_with_call_quality(new_stats: CallQualityStatsDict, encoded_dialo
 
 
 def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) -> bytearray:
-    """Return a dialog record without its media session, and with the final call quality
-    `new_stats`.
-    """
+    """Return a dialog record without its media session, and with the final call quality `new_stats`."""
     merged = merge_quality_stats(read_optional_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY), new_stats)
     record = copy_with_optional_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, b"")
     draft = mutable_copy(copy_with_optional_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged))

@@ -61,9 +61,7 @@ class BencodeReader:
         self.offset = 0
 
     def read_value(self, depth: int) -> Any:
-        """Decode the value at the current offset. `depth` is the number of lists and dictionaries
-        that enclose it.
-        """
+        """Decode the value at the current offset. `depth` is the number of lists and dictionaries that enclose it."""
         kind = self._peek()
         if kind == ord("i"):
             return self._read_integer()

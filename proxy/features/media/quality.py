@@ -86,9 +86,7 @@ def decode_quality_stats(stored_json: bytes) -> CallQualityStatsDict:
 
 
 def merge_quality_stats(stored_json: bytes, new_stats: CallQualityStatsDict) -> bytes:
-    """Merge new call quality statistics into the JSON that the dialog record stores, and return the
-    new JSON.
-    """
+    """Merge new call quality statistics into the JSON that the dialog record stores, and return the new JSON."""
     stored = decode_quality_stats(stored_json)
     for name, stats in new_stats.items():
         stored[name] = stored.get(name, {}) | stats if isinstance(stats, dict) else stats

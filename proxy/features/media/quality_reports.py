@@ -1,5 +1,4 @@
-"""Collection of the voice quality reports that phones publish (RFC 6035), for
-`request.accept_quality_report()`.
+"""Collection of the voice quality reports that phones publish (RFC 6035), for `request.accept_quality_report()`.
 
 A phone sends its report after the call, as a PUBLISH for `vq-rtcpxr`. It describes the audio
 received from the other party, and identifies the call by both tags, which only the parties know.
@@ -86,7 +85,5 @@ def _add_reported_quality(record: DialogRecord, reporter: bytes, new_stats: Call
 
 
 def _uri_user_part(uri: bytes) -> bytes:
-    """Return the user part of a URI. The URI need not be complete: the "@" and the host may be
-    missing.
-    """
+    """Return the user part of a URI. The URI need not be complete: the "@" and the host may be missing."""
     return uri.partition(b":")[2].partition(b"@")[0]

@@ -101,9 +101,7 @@ class MediaSession:
 
     @property
     def relay_set(self) -> int:
-        """The number of the configured set of media relays from which this call's relay is
-        chosen.
-        """
+        """The number of the configured set of media relays from which this call's relay is chosen."""
         return int(self.relay_set_number) if self.relay_set_number.isdecimal() else 0
 
     def has_sdp_of_both_parties(self, tag: bytes, other_tag: bytes) -> bool:

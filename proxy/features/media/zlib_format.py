@@ -59,9 +59,7 @@ def compress(text: bytes) -> bytes:
 
 
 def decompress(data: bytes, max_bytes: int) -> bytes:
-    """Decompress the zlib `data` and return at most `max_bytes` of it; raise `zlib.error` if it is
-    invalid.
-    """
+    """Decompress the zlib `data` and return at most `max_bytes` of it; raise `zlib.error` if it is invalid."""
     if not data or data.startswith(_UNCOMPRESSED_STREAM_PREFIX):
         return data[_STORED_BLOCK_HEADER_BYTES:-_CHECKSUM_BYTES]
     return zlib.decompressobj(0).decompress(data, max_bytes)

@@ -84,8 +84,7 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
 
 
 def reject_unauthorized_pickup(request: ProxyRequest, pickup_user: User | None, allow_anyone: bool) -> bool:
-    """Reject a call pickup request whose sender is not authorized, and return True if the pickup
-    must not proceed.
+    """Reject a call pickup request whose sender is not authorized, and return True if the pickup must not proceed.
 
     `pickup_user` is the authenticated sender, if any. If authentication was required and has
     failed, the response has already been sent. A sender from another domain gets 403, unless

@@ -50,9 +50,7 @@ class NumberTranslationResult(NamedTuple):
 
 
 class DialplanRule(NamedTuple):
-    """One `dialplan` row; of two matching rules, the one with the lower `priority_and_row_index`
-    wins.
-    """
+    """One `dialplan` row; of two matching rules, the one with the lower `priority_and_row_index` wins."""
 
     priority_and_row_index: tuple[int, int]
     match_expression: str
@@ -112,9 +110,7 @@ class Dialplan:
         self._rule_sets_by_dpid: dict[int, DialplanRuleSet] = {}
 
     def replace_rules(self, rows: Iterable[DatabaseRow]) -> None:
-        """Replace all dial plan rules with the `dialplan` table rows `rows`, counting and skipping
-        invalid rows.
-        """
+        """Replace all dial plan rules with the `dialplan` table rows `rows`, counting and skipping invalid rows."""
         for _ in self.load_rows_incrementally(rows):
             pass
 

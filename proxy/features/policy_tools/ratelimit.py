@@ -23,9 +23,7 @@ class RateLimitPipeConfig(NamedTuple):
 
 
 class Ratelimit:
-    """A worker's access to the named rate limits (pipes) in shared memory, which also counts
-    rejected requests.
-    """
+    """A worker's access to the named rate limits (pipes) in shared memory, which also counts rejected requests."""
 
     def __init__(
         self,

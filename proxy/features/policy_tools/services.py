@@ -22,9 +22,7 @@ class BanList(Protocol):
 
 
 class CustomCounters(Protocol):
-    """The protocol of the object through which a policy increments the statistics counters that it
-    has declared.
-    """
+    """The protocol of the object through which a policy increments the statistics counters that it has declared."""
 
     def increment(self, name: str, amount: int) -> None:
         """Increase a custom counter; raise KeyError if its name is not declared."""

@@ -1,5 +1,4 @@
-"""Push notifications (RFC 8599): wake a phone, and hold its branch of a request until it has
-re-registered.
+"""Push notifications (RFC 8599): wake a phone, and hold its branch of a request until it has re-registered.
 
 A phone whose connection is closed gets a push. Its branch waits, like one in DNS lookup, until the
 phone has registered again over any flow. The user's location record is polled several times a
@@ -94,9 +93,7 @@ class BranchAwaitingPush(TimerOwner):
                 self.is_done_waiting = True
 
     def resume(self, operation: AsyncOperation) -> None:
-        """Handle the response to the HTTP request `operation`, which sent the push notification, or
-        its timeout.
-        """
+        """Handle the response to the HTTP request `operation`, which sent the push notification, or its timeout."""
         self.notifier.on_push_response(self, operation.outcome())
 
 
@@ -132,9 +129,7 @@ class PushNotifier(Feature):
         return not is_awake
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
-        """Send a push notification and retry a branch that failed although its phone had appeared
-        to be reachable.
-        """
+        """Send a push notification and retry a branch that failed although its phone had appeared to be reachable."""
         fork = cast("Fork", branch.fork)
         target = branch.target
         push_client = target.push_notification_data
@@ -315,8 +310,7 @@ class PushNotifier(Feature):
             self._send_push(waiting_branch, "cancel")
 
     def _remove_stored_request(self, waiting_branch: BranchAwaitingPush) -> bool:
-        """Delete the copy of a request that was stored for crash recovery while it waited for a
-        push.
+        """Delete the copy of a request that was stored for crash recovery while it waited for a push.
 
         Always return False ("stop waiting"), so that `poll_for_reregistration_after_push` can
         return the result.

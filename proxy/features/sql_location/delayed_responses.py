@@ -34,9 +34,7 @@ class LocationTableInterface(Protocol):
     ring_position_of_last_write: int
 
     def read_with_cas_token(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return an AoR's record and its CAS token, a number that changes with every write of
-        the record.
-        """
+        """Return an AoR's record and its CAS token, a number that changes with every write of the record."""
 
 
 class DelayedRegisterResponses(Feature):

@@ -154,9 +154,7 @@ class SqlOnlyLocationClient(Feature):
             self.worker.registrar.error_counts.table_full_errors += 1
 
     def expire_fetched_records(self, now: float) -> None:
-        """Remove the location records that were fetched a while ago from the worker's local
-        table.
-        """
+        """Remove the location records that were fetched a while ago from the worker's local table."""
         table = self.worker.registrar.location_table
         while self.cache_expiry_by_key and next(iter(self.cache_expiry_by_key.values())) <= now:
             key, _ = self.cache_expiry_by_key.popitem(last=False)

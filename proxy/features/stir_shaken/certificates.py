@@ -40,9 +40,7 @@ class CertificateResult(NamedTuple):
 
 
 class SignerCertificate(NamedTuple):
-    """The validated certificate of a STIR/SHAKEN signer: its public key, service provider code and
-    expiry.
-    """
+    """The validated certificate of a STIR/SHAKEN signer: its public key, service provider code and expiry."""
 
     signature_verifier: SignatureVerifier
     service_provider_code: str
@@ -71,9 +69,7 @@ class SignerCertificateCache:
         self._certificates_by_url: OrderedDict[str, SignerCertificate] = OrderedDict()
 
     def get_cached_certificate(self, url: str, now: int) -> SignerCertificate | None:
-        """Return the cached signer's certificate for `url`, or None if it is not cached or has
-        expired.
-        """
+        """Return the cached signer's certificate for `url`, or None if it is not cached or has expired."""
         credential = self._certificates_by_url.get(url)
         if credential is None or credential.expires_at <= now:
             return None

@@ -1,6 +1,4 @@
-"""STIR/SHAKEN for policies: `attest` signs an outgoing INVITE, and `verify_caller` verifies an
-incoming one.
-"""
+"""STIR/SHAKEN for policies: `attest` signs an outgoing INVITE, and `verify_caller` verifies an incoming one."""
 
 from __future__ import annotations
 
@@ -186,8 +184,7 @@ class StirShaken(Feature):
         self.call_states_by_invite: dict[ForwardingState, StirShakenCallState] = {}
 
     def attach_hooks(self, feature_registry: FeatureRegistry) -> None:
-        """Register this feature's routing hooks, and move it to the front of
-        `feature_registry.hooks_for_create_fork`.
+        """Register this feature's routing hooks, and move it to the front of `feature_registry.hooks_for_create_fork`.
 
         The `create_fork` hooks are called only until one of them creates a fork. In a later
         position, this feature's hook might never be called.
@@ -207,9 +204,7 @@ class StirShaken(Feature):
         return call
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
-        """Sign the request again before it is forwarded, if it has changed or its signature is
-        old.
-        """
+        """Sign the request again before it is forwarded, if it has changed or its signature is old."""
         call = self.call_states_by_invite.get(request.forwarding)
         if call is None:
             return

@@ -55,9 +55,7 @@ class Passport(NamedTuple):
 
 
 class PassportEncoder:
-    """An encoder of PASSporTs as signed Identity header values. Its callback `sign` computes the
-    ES256 signature.
-    """
+    """An encoder of PASSporTs as signed Identity header values. Its callback `sign` computes the ES256 signature."""
 
     def __init__(self, certificate_url: str, sign: Callable[[bytes], bytes]) -> None:
         self._sign = sign
@@ -158,9 +156,7 @@ _parse_passport_header_cached: Final = lru_cache(1_024)(_parse_passport_header)
 
 
 def _passport_from_claims(ppt: str, url: str, claims: dict[str, Any], signed_data: bytes, signature: bytes) -> Passport:
-    """Validate the required claims of a PASSporT's JSON payload, and return them as a
-    `Passport`.
-    """
+    """Validate the required claims of a PASSporT's JSON payload, and return them as a `Passport`."""
     iat = claims.get("iat")
     if isinstance(iat, bool) or not isinstance(iat, (int, float)):
         raise _invalid_identity_error("the iat claim is not a number")

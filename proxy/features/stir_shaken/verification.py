@@ -71,9 +71,7 @@ class VerificationService:
         return Verdict(STATUS_VERIFIED, original.attest, original.origid, credential.service_provider_code)
 
     async def _check_signature(self, request: ProxyRequest, passport: Passport) -> SignerCertificate:
-        """Verify a PASSporT's signature and return the signer's certificate; raise
-        VerificationError if that fails.
-        """
+        """Verify a PASSporT's signature and return the signer's certificate; raise VerificationError if that fails."""
         url = passport.certificate_url
         credential = self._certificate_cache.get_cached_certificate(url, request.worker.wall)
         if credential is None:
@@ -104,9 +102,7 @@ def follow_div_passport_chain(
 
 
 def _is_called_number_in(forwarding_state: ForwardingState, numbers: list[str]) -> bool:
-    """Return True if the request's called number is in `numbers`, either as received or as changed
-    by the policy.
-    """
+    """Return True if the request's called number is in `numbers`, either as received or as changed by the policy."""
     message = forwarding_state.message
     received = number_in_uri(message.to_uri) or number_in_uri(message.request_uri)
     return received in numbers or called_number(forwarding_state) in numbers

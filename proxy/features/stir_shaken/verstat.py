@@ -1,6 +1,4 @@
-"""The `verstat` URI parameter, which tells the called phone the result of STIR/SHAKEN
-verification.
-"""
+"""The `verstat` URI parameter, which tells the called phone the result of STIR/SHAKEN verification."""
 
 from __future__ import annotations
 

@@ -43,8 +43,7 @@ _NEXT_ITERATION_DELAY_S: Final = 0.001  # a timer of 0 s would fire before the o
 
 
 class StoredRequest(NamedTuple):
-    """A copy of a pending request in shared memory, from which another worker can run the policy
-    again after a crash.
+    """A copy of a pending request in shared memory, from which another worker can run the policy again after a crash.
 
     It is encoded like a registrar binding, so that the same code replicates it.
     """
@@ -58,9 +57,7 @@ class StoredRequest(NamedTuple):
     is_fallback_response: bool = False  # `raw_message` is a response for `source_sockaddr`
 
     def encode_in_location_table_format(self) -> Binding:
-        """Encode the request as a `Binding`, because the table of stored requests uses the location
-        table's format.
-        """
+        """Encode the request as a `Binding`, because the table of stored requests uses the location table's format."""
         binding = Binding(_DUMMY_CONTACT_FOR_STORED_REQUESTS)
         binding.expires_at, binding.origin_node = self.expires_at, self.owner_node
         binding.optional_fields = {
@@ -178,9 +175,7 @@ class RequestStore(Feature):
             self._write(key, tombstone)
 
     def _write(self, key: bytes, binding: Binding) -> bool:
-        """Write a stored request, encoded as `binding`, to the shared table; return False on
-        failure.
-        """
+        """Write a stored request, encoded as `binding`, to the shared table; return False on failure."""
         binding.replication_version = self.worker.record_version_clock.next_version(self.worker.wall_ms, 0)
         try:
             return commit_bindings(

@@ -142,7 +142,7 @@ def parse_ip_address_from_uri(uri: bytes) -> Address | None:
 
 
 def mark_target_as_redirected(forwarding_state: ForwardingState, target: Target) -> None:
-    """Record in `target.provenance` that the target's URI came from a 3xx Contact or a Refer-To.
+    """Record that the target's URI came from a 3xx Contact or a Refer-To.
     Toll fraud protection then denies the target if it leads to a gateway or another trusted host.
 
     A target whose host the policy has replaced is not marked.
@@ -205,8 +205,7 @@ def _is_own_or_trusted_host(worker: WorkerContext, address: Address) -> bool:
 
 
 def _is_trusted_host_behind_edge_proxy(worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool) -> bool:
-    """Return True if the edge proxy `edge` would forward a request to a gateway or another trusted
-    host.
+    """Return True if the edge proxy `edge` would forward a request to a gateway or another trusted host.
 
     `uri` is a hop after the edge proxy in a binding: a Path entry if `is_path` is True, and
     otherwise the Contact.
@@ -285,8 +284,7 @@ def _is_address_allowed_for_dialog(forwarding_state: ForwardingState, target: Ta
 
 
 def _dials_number_not_signed_in_route(forwarding_state: ForwardingState, request_uri: bytes, address: Address) -> bool:
-    """Return True if the Request-URI of an in-dialog request contains a phone number that the
-    sender may have made up.
+    """Return True if the Request-URI of an in-dialog request contains a phone number that the sender may have made up.
 
     The number is genuine if the Request-URI is the callee's Contact. A signed parameter in this
     server's Route entry proves that.
@@ -464,9 +462,7 @@ def may_send_generated_request_to_contact(
 
 
 def _deny_server_originated_request(worker: WorkerContext, method: str, address: Address) -> bool:
-    """Log and count a server-generated request that toll fraud protection has denied. The result is
-    always False.
-    """
+    """Log and count a server-generated request that toll fraud protection has denied. The result is always False."""
     worker.counters.add(REQUESTS_TO_FORBIDDEN_TARGETS, 1)
     worker.log.warning("forbidden target", method=method, destination=address.hostport)
     return False

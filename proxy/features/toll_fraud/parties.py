@@ -118,9 +118,7 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
 
 
 def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
-    """Return the AoR for a URI that has a user part and a local domain; empty bytes for any other
-    URI.
-    """
+    """Return the AoR for a URI that has a user part and a local domain; empty bytes for any other URI."""
     domains = worker.registrar.rules.domains
     try:
         parsed = parse_uri(uri)
@@ -130,8 +128,6 @@ def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
 
 
 def are_in_same_tenant(worker: WorkerContext, aor: bytes, other_aor: bytes) -> bool:
-    """Return True if two AoRs are in the same domain, or if the server is configured to ignore the
-    domain of users.
-    """
+    """Return True if two AoRs are in the same domain, or if the server is configured to ignore the domain of users."""
     is_same_domain = aor.rpartition(b"@")[2] == other_aor.rpartition(b"@")[2]
     return is_same_domain or not worker.registrar.rules.domains.has_per_domain_users

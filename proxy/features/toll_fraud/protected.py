@@ -38,8 +38,7 @@ class GatewayAndTrustedAddresses:
         self.cluster_hosts: frozenset[bytes] = frozenset()
 
     def attach_hooks(self, features: FeatureRegistry) -> None:
-        """Forget the known gateways when the worker's features are set up again, as on a
-        configuration reload.
+        """Forget the known gateways when the worker's features are set up again, as on a configuration reload.
 
         If gateways are still configured, `Gateways.attach_hooks` sets them afterwards.
         """

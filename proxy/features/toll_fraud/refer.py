@@ -77,18 +77,14 @@ def _is_checked_by_peer_node(forwarding_state: ForwardingState) -> bool:
 
 
 def may_refer_without_authentication(forwarding_state: ForwardingState) -> bool:
-    """Return True if a REFER's sender need not be a known user: it is trusted, or `[auth]` is
-    off.
-    """
+    """Return True if a REFER's sender need not be a known user: it is trusted, or `[auth]` is off."""
     return Authentication not in forwarding_state.worker.features or is_trusted_source(
         forwarding_state.worker, forwarding_state.source
     )
 
 
 def _sender_and_recipient_in_dialog(forwarding_state: ForwardingState) -> tuple[DialogParty, DialogParty] | None:
-    """Return the sender and the recipient of an in-dialog request; None if it has no dialog
-    record.
-    """
+    """Return the sender and the recipient of an in-dialog request; None if it has no dialog record."""
     observer = forwarding_state.worker.features.dialog_observer
     dialog = None if observer is None or not forwarding_state.message.to_tag else observer.find_dialog(forwarding_state)
     return (

@@ -47,9 +47,7 @@ def must_wait_for_dialog_replication(forwarding_state: ForwardingState) -> bool:
 
 
 def _dialog_has_next_hop_address(tracker: DialogTracker, forwarding_state: ForwardingState) -> bool:
-    """Return True if the dialog record holds the address to which an in-dialog request must be
-    forwarded.
-    """
+    """Return True if the dialog record holds the address to which an in-dialog request must be forwarded."""
     dialog = tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
     if dialog is None or not dialog.from_caller or not dialog.is_live:
         return dialog is not None
@@ -57,8 +55,7 @@ def _dialog_has_next_hop_address(tracker: DialogTracker, forwarding_state: Forwa
 
 
 async def drop_request_of_unreplicated_dialog(request: Any) -> None:
-    """Drop a request whose dialog record has not yet been replicated to this node, and count the
-    drop.
+    """Drop a request whose dialog record has not yet been replicated to this node, and count the drop.
 
     This runs instead of the routing policy. The sender retransmits the request, and by then the
     record may have arrived.

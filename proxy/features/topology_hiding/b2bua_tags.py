@@ -253,8 +253,7 @@ def encrypt_dialog_ids_in_header(
 
 
 def to_tag_from_replaces(request: Message) -> bytes:
-    """Return the `to-tag` parameter of a request's Replaces header, or empty bytes if there is
-    none.
+    """Return the `to-tag` parameter of a request's Replaces header, or empty bytes if there is none.
 
     B2BUA mode needs it to route an INVITE with Replaces. Such an INVITE has no To tag, and only
     this parameter says whether it is meant for the caller or the callee.

@@ -51,15 +51,12 @@ def external_call_id(signer: BranchAndRouteSigner, prefix: bytes, call_id: bytes
 
 
 def new_call_id_with_same_worker_hash(prefix: bytes, call_id: bytes) -> bytes:
-    """Return a new Call-ID that starts with `prefix` and hashes to the same worker process as
-    `call_id`.
-    """
+    """Return a new Call-ID that starts with `prefix` and hashes to the same worker process as `call_id`."""
     return prefix + _worker_affinity_suffix(hash_call_id(prefix), hash_call_id(call_id))
 
 
 def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
-    """Return a three-letter suffix that makes a masked Call-ID hash to the same worker as the
-    original.
+    """Return a three-letter suffix that makes a masked Call-ID hash to the same worker as the original.
 
     `prefix_hash` is the hash of the masked Call-ID without the suffix, and `target_hash` is the
     hash of the original Call-ID.

@@ -41,8 +41,7 @@ def _external_contact(
 def header_changes_to_hide_contacts(
     signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, party: bytes, message: Message
 ) -> HeaderLineChanges:
-    """Return the header changes that replace each Contact of a message with one that has this
-    server's address.
+    """Return the header changes that replace each Contact of a message with one that has this server's address.
 
     `party` says whether the message comes from the caller or the callee. The new Contact is built
     from this server's Record-Route entry, so without such an entry the Contacts are removed
@@ -60,8 +59,7 @@ def header_changes_to_hide_contacts(
 def rewrite_message(
     message: Message, header_changes: HeaderLineChanges, extra_header_lines: bytes = b"", new_request_uri: bytes = b""
 ) -> bytes:
-    """Return a message's bytes with `header_changes` applied and `extra_header_lines`
-    appended.
+    """Return a message's bytes with `header_changes` applied and `extra_header_lines` appended.
 
     `new_request_uri`, if given, replaces that of a request.
     """

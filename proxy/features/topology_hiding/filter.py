@@ -40,9 +40,7 @@ class TopologyHiding(TopologyHidingHooks):
         self._last_via_token: ViaToken | None = None
 
     def undo_hiding_in_request(self, request: Message) -> tuple[Message, TopologyHidingState | None] | None:
-        """Undo topology hiding in a request that is addressed to a Contact issued by this
-        server.
-        """
+        """Undo topology hiding in a request that is addressed to a Contact issued by this server."""
         return restore_topology_in_request(self.worker, request)
 
     def undo_hiding_in_response(self, response: Message) -> Message:

@@ -1,5 +1,4 @@
-"""Undoes topology hiding in incoming requests that are addressed to a Contact which this server has
-issued.
+"""Undoes topology hiding in incoming requests that are addressed to a Contact which this server has issued.
 
 All later processing sees the request as it would be without topology hiding.
 """
@@ -109,8 +108,7 @@ def _unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, 
 
 
 def _is_b2bua_contact(uri: Uri, hiding_state: TopologyHidingState) -> bool:
-    """Return True if a Request-URI has the form of the Contact that this server issues in B2BUA
-    mode.
+    """Return True if a Request-URI has the form of the Contact that this server issues in B2BUA mode.
 
     That Contact has no user part, unless `hiding_state` keeps user parts.
 
@@ -121,8 +119,7 @@ def _is_b2bua_contact(uri: Uri, hiding_state: TopologyHidingState) -> bool:
 
 
 def _with_internal_ids(signer: BranchAndRouteSigner, request: Message, translation: bytes) -> Message:
-    """Undo topology hiding in the Call-ID, tag and CSeq of an in-dialog request, and return the
-    request.
+    """Undo topology hiding in the Call-ID, tag and CSeq of an in-dialog request, and return the request.
 
     `translation` says which of the three are masked, in the format of
     `encode_masking_flags_and_cseq_offset`. A request without a To tag is returned unchanged.

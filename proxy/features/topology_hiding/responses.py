@@ -160,8 +160,7 @@ def _find_response_dialog(
 
 
 def store_contact_from_stateless_2xx(worker: WorkerContext, response: Message) -> None:
-    """Store the new Contact of the sender of a re-INVITE or UPDATE, when the 2xx is forwarded
-    statelessly.
+    """Store the new Contact of the sender of a re-INVITE or UPDATE, when the 2xx is forwarded statelessly.
 
     This worker has no transaction for the request, so the Contact is read from the encrypted token
     in this server's Via.

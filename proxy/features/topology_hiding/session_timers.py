@@ -139,8 +139,7 @@ def reply_to_session_refresh(forwarding_state: ForwardingState, dialog: Dialog) 
 
 
 def _granted_timer_headers(timer: SessionTimer) -> bytes:
-    """Return the header lines with which a 2xx accepts the session timer that the request asked for
-    (RFC 4028 §9).
+    """Return the header lines with which a 2xx accepts the session timer that the request asked for (RFC 4028 §9).
 
     They are Session-Expires and, if the request's sender is the refresher, `Require: timer`.
     """
@@ -186,8 +185,7 @@ def on_2xx_to_own_reinvite(worker: Any, dialog: Dialog, to_caller: bool, respons
 
 
 def _store_bridged_leg_session_timer(worker: Any, dialog: Dialog | None, timer: SessionTimer | None) -> None:
-    """Store `timer` as the session timer of the one party that is left in the bridged call
-    `dialog`.
+    """Store `timer` as the session timer of the one party that is left in the bridged call `dialog`.
 
     Do nothing unless the call is bridged and in B2BUA mode.
     """

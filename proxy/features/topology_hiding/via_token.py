@@ -18,9 +18,7 @@ _VIA_TOKEN_FIELD_COUNT = 4 + HIDING_STATE_FIELD_COUNT
 
 
 class ViaToken:
-    """The decrypted content of the token that `build_request_with_topology_hidden` has put into our
-    Via.
-    """
+    """The decrypted content of the token that `build_request_with_topology_hidden` has put into our Via."""
 
     direction_or_initial_marker: bytes  # `VIA_TOKEN_KIND_INITIAL_REQUEST`, or the party that the responses go to
     # how Call-ID, tag and CSeq were changed; see `encode_masking_flags_and_cseq_offset`

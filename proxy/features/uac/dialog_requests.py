@@ -156,8 +156,7 @@ class InDialogSender:
             self.probe_dialog(dialog_key)  # requested by `SplitBrainCallProber`
 
     def _has_bridged_call_ended(self, dialog: Dialog) -> bool:
-        """Return True if `dialog` is still live although the call that it is bridged with has
-        ended.
+        """Return True if `dialog` is still live although the call that it is bridged with has ended.
 
         That happens if a node saw the BYE before it learned of the transfer.
         """
@@ -195,9 +194,7 @@ class InDialogSender:
             self.bridged_calls.on_call_ended(dialog, EndReason(get_u16(payload, layout.END_REASON_OFFSET)))
 
     def _load_dialog_owned_by_this_node(self, key: bytes) -> Dialog | None:
-        """Return the dialog stored under `key`; None if it is gone or another node is
-        responsible.
-        """
+        """Return the dialog stored under `key`; None if it is gone or another node is responsible."""
         dialog = self.tracker.get_dialog(key)
         if dialog is None or not self.tracker.store.is_owned_by_this_node(dialog.encoded_record):
             return None
@@ -225,9 +222,7 @@ class InDialogSender:
             invite.cancel(b"", self.worker.now)
 
     def _send_byes(self, record: DialogRecord) -> None:
-        """Send the BYEs that a dialog record marks as pending, except those that already await a
-        response.
-        """
+        """Send the BYEs that a dialog record marks as pending, except those that already await a response."""
         headers = record.variables.get(DIALOG_VARIABLE_FOR_BYE_HEADERS, b"")
         if not HEADER_LINES_PATTERN.fullmatch(headers):  # the value may come from a cluster peer
             headers = b""
@@ -641,9 +636,7 @@ class InDialogSender:
 
 
 class OneShotCallback(TimerOwner):
-    """A callback that runs only once, when a request gets its final response or when a timer
-    expires.
-    """
+    """A callback that runs only once, when a request gets its final response or when a timer expires."""
 
     def __init__(self, callback: Callable[[], None] | None) -> None:
         self.callback = callback

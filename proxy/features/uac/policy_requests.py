@@ -62,8 +62,7 @@ class OutgoingRequestResult(NamedTuple):
 
 
 def validate_request_spec(spec: OutgoingRequestParameters) -> OutgoingRequestParameters:
-    """Check the method, headers and URIs of a request that a policy wants to send, and return
-    `spec`.
+    """Check the method, headers and URIs of a request that a policy wants to send, and return `spec`.
 
     Raises ValueError for a request that a policy may not send, and BadMessage for an invalid URI.
     """
@@ -208,9 +207,7 @@ class _PolicyRequestBranch(UacRequest):
         self.response: Message | None = None
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Handle a response on this branch, and store it if it is final, so that it can be reported
-        to the policy.
-        """
+        """Handle a response on this branch, and store it if it is final, so that it can be reported to the policy."""
         if response.status >= 200 and not self.is_finished:
             self.response = response
         super().on_response_received(client, response, now)

@@ -1,3 +1,1 @@
-"""Re-exports `User`, so that policies written for earlier releases can still import it from
-here.
-"""
+"""Re-exports `User`, so that policies written for earlier releases can still import it from here."""

@@ -27,9 +27,8 @@ class Call:
         for phone in (self.alice, self.carrier):
             phone.enter_dialog(self.answer.message, caller=phone is self.alice)
         self.carrier.peer = self.alice.contact
-        self.alice.local = self.alice.local.replace(
-            "alice@example.com", from_address
-        )  # the From address that Alice uses in this dialog
+        # the From address that Alice uses in this dialog
+        self.alice.local = self.alice.local.replace("alice@example.com", from_address)
 
     def refer(self, to: str, cseq: int, credentials: str = "", by_callee: bool = False) -> list[Sent]:
         """Send an in-dialog REFER and return what the proxy sends."""

@@ -62,9 +62,7 @@ def request(
 
 
 def forwarding_state_of(world: World, message: Message, listener: int = 0) -> ForwardingState:
-    """Return a `ForwardingState` with its top Via already fixed, as the core does before
-    forwarding.
-    """
+    """Return a `ForwardingState` with its top Via already fixed, as the core does before forwarding."""
     forwarding = ForwardingState.__new__(ForwardingState)
     forwarding.init_forwarding_state(world.worker, message, CALLER, listener)
     forwarding.top_via_with_received()

@@ -18,9 +18,8 @@ UNUSED_PID = 1 << 23  # no process has this PID
 
 def run_cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *arguments: str) -> Any:
     monkeypatch.setattr("sys.argv", ["sipherd", *arguments])
-    monkeypatch.setattr(
-        "workers.cli.quick_commands.raise_priority", lambda: None
-    )  # the raised priority would outlast the test
+    # the raised priority would outlast the test
+    monkeypatch.setattr("workers.cli.quick_commands.raise_priority", lambda: None)
     with pytest.raises(SystemExit) as exit_info:
         cli.main()
     out, err = capsys.readouterr()

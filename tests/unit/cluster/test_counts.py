@@ -11,9 +11,7 @@ from tests.support.cluster.manual_cluster import ManualCluster
 
 
 def counts_after_report(*reports: tuple[int, int, int]) -> ClusterCallAndRateCounts:
-    """Return `ClusterCallAndRateCounts` after receiving node 2's (epoch, stamp, count) reports in
-    order.
-    """
+    """Return `ClusterCallAndRateCounts` after receiving node 2's (epoch, stamp, count) reports in order."""
     counts = ClusterCallAndRateCounts(10_000)
     for epoch, sequence, count in reports:
         counts.on_counts_from_peer(2, epoch, sequence, [(COUNT_KIND_DIALOG_PROFILE, b"a", count)], 0)

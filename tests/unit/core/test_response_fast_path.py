@@ -87,9 +87,7 @@ CHANGES = [  # edits to an ordinary response
 
 
 def policy_for(dialogs: DialogSettings | None) -> Policy | None:
-    """Return None (the default policy), or with `dialogs` one that stores SDP for re-INVITE
-    pings.
-    """
+    """Return None (the default policy), or with `dialogs` one that stores SDP for re-INVITE pings."""
 
     async def on_request(request: Request) -> None:
         if request.method == "INVITE" and not request.in_dialog:

@@ -210,9 +210,7 @@ def test_only_identical_request_from_same_sender_is_a_loop(tmp_path):
 
 @pytest.mark.parametrize(("times", "looped"), [(MAX_SPIRALS, False), (MAX_SPIRALS + 1, True)])
 def test_too_many_spirals_count_as_loop(tmp_path, times, looped):
-    """The limit applies however the request has changed, because contacts may point at each
-    other.
-    """
+    """The limit applies however the request has changed, because contacts may point at each other."""
     our_vias = [f"192.0.2.100:5060;branch=z9hG4bK{number}" for number in range(times)]
     forwarding = forwarding_state_of(world(tmp_path), request(vias=("192.0.2.2;branch=z9hG4bKb", *our_vias, "a.test")))
     assert has_looped(forwarding, BOB) == looped

@@ -503,9 +503,7 @@ class TwoNodes:
         return dialog
 
     def sweep(self, node: int, after_s: int) -> int:
-        """Run the sweep on `node` after `after_s` seconds; return the call's state, 0 if
-        removed.
-        """
+        """Run the sweep on `node` after `after_s` seconds; return the call's state, 0 if removed."""
         tracker = self.one if node == 1 else self.two
         tracker.store.set_time(WALL_MS + after_s * 1000)
         DialogSweep(tracker).process_due_dialogs()

@@ -223,9 +223,7 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
 
 
 def test_record_written_during_a_check_is_not_reported_as_leaked(location):
-    """One record is added after the chains were scanned; another is also removed after the
-    lists.
-    """
+    """One record is added after the chains were scanned; another is also removed after the lists."""
     acquire = location.slabs.acquire_free_list_lock
 
     def acquire_late(size_class: int, free_list: int) -> int:

@@ -1,6 +1,4 @@
-"""Fixtures for a `ChildProcessContext` without a process: real tables and descriptors, an in-memory
-log.
-"""
+"""Fixtures for a `ChildProcessContext` without a process: real tables and descriptors, an in-memory log."""
 
 from __future__ import annotations
 

@@ -88,8 +88,7 @@ class ProvisioningChangeApplier(CommandGroup):
                 raise
 
     def _notify_peers(self, user: str, domain: str, is_removed: bool, table: str = "") -> None:
-        """Tell the other cluster nodes to drop a user from their caches or, if `table` is given, to
-        reload that table.
+        """Tell the other cluster nodes to drop a user from their caches or, if `table` is given, to reload that table.
 
         `is_removed` says that the user was deleted rather than changed. If the local `clusterer`
         process, which sends the notification, cannot accept it, retry for a few seconds and then

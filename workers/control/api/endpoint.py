@@ -44,9 +44,7 @@ _MAX_CONCURRENT_REQUESTS: Final = 32
 
 
 class ApiEndpoint(HttpCommandEndpoint):
-    """The HTTP endpoint that serves the provisioning API at `/api/v1` in addition to the management
-    commands.
-    """
+    """The HTTP endpoint that serves the provisioning API at `/api/v1` in addition to the management commands."""
 
     def __init__(
         self,
@@ -58,9 +56,8 @@ class ApiEndpoint(HttpCommandEndpoint):
     ) -> None:
         super().__init__(process_context, address, run, commands, forks)
         self._bearer_token = process_context.config.control.api_token.encode()
-        self._child_process_runner = ForkedProcessRunner(
-            process_context
-        )  # separate slots, which commands do not wait for
+        # separate slots, which commands do not wait for
+        self._child_process_runner = ForkedProcessRunner(process_context)
         self._child_process_runner.servers_to_close_in_child = forks.servers_to_close_in_child
         self._requests_in_progress: set[asyncio.Task[HttpResponse]] = set()
         self._write_lock_fd = os.memfd_create("api-write-lock")
@@ -70,9 +67,7 @@ class ApiEndpoint(HttpCommandEndpoint):
             make_engine(make_url(url)).dispose()
 
     def reject_if_not_allowed(self, request: h11.Request) -> None:
-        """Reject an API request that comes from a browser, lacks the bearer token or has an unknown
-        path.
-        """
+        """Reject an API request that comes from a browser, lacks the bearer token or has an unknown path."""
         if not _is_api_request(request):
             super().reject_if_not_allowed(request)
             return

@@ -1,6 +1,4 @@
-"""Executes one provisioning API request on the databases. This code runs in a forked child process,
-so it may block.
-"""
+"""Executes one provisioning API request on the databases. This code runs in a forked child process, so it may block."""
 
 from __future__ import annotations
 
@@ -52,9 +50,7 @@ class DatabaseWriteResult(NamedTuple):
 
 
 class RequestHandler:
-    """Executes one provisioning API request whose token, path and method have already been
-    checked.
-    """
+    """Executes one provisioning API request whose token, path and method have already been checked."""
 
     def __init__(
         self, process_context: ChildProcessContext, commands: CommandRegistry, lock_fd: int, target: ResolvedApiPath
@@ -215,8 +211,7 @@ class RequestHandler:
 
     @contextmanager
     def _translate_database_errors(self) -> Iterator[None]:
-        """Convert database errors in the `with` block to `ApiProblem` exceptions, which become HTTP
-        error responses.
+        """Convert database errors in the `with` block to `ApiProblem` exceptions, which become HTTP error responses.
 
         A statement timeout is raised as DatabaseUnavailable instead.
         """

@@ -54,9 +54,7 @@ class WriteRequest:
 
 
 def resolve_api_path(path: str) -> ResolvedApiPath | None:
-    """Return the collection or record that a provisioning API path refers to, or None if the path
-    is unknown.
-    """
+    """Return the collection or record that a provisioning API path refers to, or None if the path is unknown."""
     name, *segments = path.removeprefix(f"{BASE_PATH}/").split("/")
     resource = API_RESOURCES_BY_NAME.get(name)
     if resource is None or len(segments) not in (0, len(resource.path_parameters)):
@@ -112,9 +110,7 @@ def parse_put(resource: ApiResource, record_id: str, body: bytes, headers: dict[
 
 
 def parse_batch(resource: ApiResource, body: bytes, config: Config) -> WriteRequest:
-    """Parse and validate a provisioning PATCH request, and return the writes and deletions that it
-    asks for.
-    """
+    """Parse and validate a provisioning PATCH request, and return the writes and deletions that it asks for."""
     batch: Any = _validate(resource.patch_request_model, _load_json(body))
     if len(batch.put) + len(batch.delete) > MAX_RECORDS_PER_BATCH_REQUEST:
         raise make_invalid_value_error(

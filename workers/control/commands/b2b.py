@@ -165,8 +165,7 @@ class B2bCommands(DialogCommandBase):
         return session
 
     def _connected_parties(self, dialog: Dialog) -> list[B2bSessionParty]:
-        """Return the two parties that are talking to each other in a call, or [] if the call is not
-        established.
+        """Return the two parties that are talking to each other in a call, or [] if the call is not established.
 
         Normally these are the dialog's caller and callee. If the dialog is bridged to a second
         dialog, there is one party from each, and the party from the older dialog comes first.

@@ -38,9 +38,7 @@ class ClusterCommands(CommandGroup):
     @runs_in_control_process
     @command
     def cluster_status(self, cluster_id: int = 0) -> dict[str, Any]:
-        """Show this node's synchronisation state, the reason for that state, and each peer's
-        replication lag.
-        """
+        """Show this node's synchronisation state, the reason for that state, and each peer's replication lag."""
         status = self._read_status()
         statuses = [item["status"] for item in status["clusters"]]
         if cluster_id:
@@ -128,8 +126,7 @@ class ClusterCommands(CommandGroup):
         return status
 
     def _send_to_clusterer(self, name: str, **arguments: Any) -> str:
-        """Run the command `name` in the `clusterer` process, which handles all communication with
-        other nodes.
+        """Run the command `name` in the `clusterer` process, which handles all communication with other nodes.
 
         Wait for that process to publish the result in shared memory. Return "OK", or raise
         CommandError if the command fails or times out.

@@ -118,9 +118,7 @@ class DialogCommands(DialogCommandBase):
 
     @command
     def dlg_list(self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0) -> dict[str, Any]:
-        """List dialogs: all, `counter` of them starting at `index`, or the one with a given
-        Call-ID.
-        """
+        """List dialogs: all, `counter` of them starting at `index`, or the one with a given Call-ID."""
         return self._list_dialogs(callid, from_tag, index, counter, _format_dialog)
 
     @command
@@ -226,9 +224,7 @@ class DialogCommands(DialogCommandBase):
 
     @command
     def dlg_set_profile(self, dlg_id: str, profile: str, value: str = "", clear_values: bool = False) -> str:
-        """Add a dialog to a profile, ignoring limits. clear_values first removes it from the
-        profile's other values.
-        """
+        """Add a dialog to a profile, ignoring limits. clear_values first removes it from the profile's other values."""
         dialog = self._require_dialog(dlg_id)
         name, value_bytes = profile.encode(), value.encode()
         # validate the profile before leaving any

@@ -95,8 +95,7 @@ class DialogCommandBase(CommandGroup):
     # -- Termination --------------------------------------------------------------------------
 
     def _terminate_dialog(self, dialog: Dialog, headers: bytes) -> None:
-        """End a call by marking its dialog record for termination and notifying the worker that
-        owns it.
+        """End a call by marking its dialog record for termination and notifying the worker that owns it.
 
         `headers` are extra header lines for the BYE requests. A lost notification is repeated by
         `timekeeper`, the process that watches call timeouts.

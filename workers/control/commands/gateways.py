@@ -248,9 +248,7 @@ class GatewayCommands(GatewayTableCommands):
 
     @command
     def dr_reload(self, partition_name: str = "", inherit_state: bool = True) -> str:
-        """Reload the gateway and routing tables from the database, preserving states and call
-        counts.
-        """
+        """Reload the gateway and routing tables from the database, preserving states and call counts."""
         return self._reload_gateways(inherit_state)
 
     @command

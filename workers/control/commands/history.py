@@ -152,9 +152,7 @@ class HistoryCommands(CommandGroup):
                 }
 
     def resolve_search_term(self, search_term: str) -> list[bytes]:
-        """Return the AoRs and phone numbers that match an operator's search term; there may be none
-        or several.
-        """
+        """Return the AoRs and phone numbers that match an operator's search term; there may be none or several."""
         history, text = self.open_event_history(), search_term.strip()
         digits = normalize_phone_number(text)
         if not digits or history.search(text.encode(), 1):
@@ -219,8 +217,7 @@ def describe_history_event(
 
 
 def _describe_offline_since(history: CallAndRegistrationHistory, call: HistoryEvent) -> str:
-    """Return the ending for the description of a call that failed because the callee was not
-    registered.
+    """Return the ending for the description of a call that failed because the callee was not registered.
 
     It is " since 14:05" if the history shows when the registration ended, ", and none was recently"
     if the history has no earlier registration event for the callee, and otherwise "".

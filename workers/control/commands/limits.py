@@ -26,9 +26,7 @@ _MAX_PID_CONTROLLER_GAIN = 1e6
 
 
 class LimitCommands(CommandGroup):
-    """Management commands for named rate limits, which OpenSIPS calls pipes, and for banned source
-    addresses.
-    """
+    """Management commands for named rate limits, which OpenSIPS calls pipes, and for banned source addresses."""
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         super().__init__(process_context)
@@ -114,9 +112,7 @@ class LimitCommands(CommandGroup):
     @runs_in_control_process
     @command
     def pike_rm(self, ip: str) -> str:
-        """Unban a source address. A ban by the policy or for wrong passwords is lifted on all
-        nodes.
-        """
+        """Unban a source address. A ban by the policy or for wrong passwords is lifted on all nodes."""
         try:
             source = parse_source_key(ip)
         except ValueError:

@@ -1,5 +1,4 @@
-"""The OpenSIPS status_report commands (`sr_*`), which the OpenSIPS Control Panel uses for its
-status page.
+"""The OpenSIPS status_report commands (`sr_*`), which the OpenSIPS Control Panel uses for its status page.
 
 They report on components, such as a gateway, which OpenSIPS calls identifiers. Components are
 arranged in groups, such as "gateways". A status above 0 means that the component is ready.
@@ -103,8 +102,7 @@ class StatusReportCommands(CommandGroup):
         ]
 
     def _component_statuses(self, status_group: str) -> list[StatusReportEntry]:
-        """Return the status of each component in a status group, such as each gateway in
-        "gateways".
+        """Return the status of each component in a status group, such as each gateway in "gateways".
 
         The list is empty if the server does not use the feature that the group reports on. Raise
         CommandError if the group is unknown.

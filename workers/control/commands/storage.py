@@ -48,9 +48,7 @@ class DatabaseCommands(CommandGroup):
     @runs_in_control_process
     @command
     def db_set(self, set_index: int, db_url_index: int, may_use_db_flag: int, ignore_retries: int = 0) -> str:
-        """Disable (may_use_db_flag=0) or enable (1) a database. `ignore_retries=1` retries it
-        immediately.
-        """
+        """Disable (may_use_db_flag=0) or enable (1) a database. `ignore_retries=1` retries it immediately."""
         if set_index != 0 or not 0 <= db_url_index < len(self._process_context.config.storage.urls):
             raise CommandError(INVALID_PARAMS, "Invalid params: no such database")
         if may_use_db_flag not in {0, 1} or ignore_retries not in {0, 1}:

@@ -59,9 +59,7 @@ class TraceCommands(CommandGroup):
 
     @command
     def trace(self, id: str = "", mode: str = "") -> Any:
-        """List all traces or one. `mode=off` pauses tracing to `[trace] hep`, and `mode=on` resumes
-        it.
-        """
+        """List all traces or one. `mode=off` pauses tracing to `[trace] hep`, and `mode=on` resumes it."""
         if not mode:
             return self._list_traces(id)
         hep_address = self._process_context.config.trace.hep

@@ -104,9 +104,7 @@ def _without(pattern: str, steps: list[ScenarioStep]) -> list[ScenarioStep]:
 
 
 def compare_case(case: Case, directory: Path, expected: list[list[ScenarioStep]]) -> list[str]:
-    """Play a case that is converted in `directory`. Return its differences from Kamailio's
-    steps.
-    """
+    """Play a case that is converted in `directory`. Return its differences from Kamailio's steps."""
     if errors := lint_errors(directory):
         return errors
     kit = _build_kit(case, directory)

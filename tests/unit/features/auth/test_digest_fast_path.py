@@ -41,9 +41,7 @@ class PathPair:
         self.challenges = challenges(messages[0])
 
     def compare_paths(self, headers: bytes, **options: bytes) -> int:
-        """Send a REGISTER to both nodes, assert equal results and counters, and return the
-        status.
-        """
+        """Send a REGISTER to both nodes, assert equal results and counters, and return the status."""
         self.phone.cseq += 1
         text = self.phone.build_request(b"REGISTER", headers, **options)
         results = []

@@ -82,9 +82,7 @@ def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_
 
 @pytest.mark.parametrize(("requester", "other"), [("alice", "carol"), ("carol", "alice")])
 def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, requester, other):
-    """The response is routed back after a crash, even if its CSeq equals that of an initial
-    INVITE.
-    """
+    """The response is routed back after a crash, even if its CSeq equals that of an initial INVITE."""
     flow, with_sdp = Flow(tmp_path), f'headers="{SDP}" body=media'
     listeners = {"alice": "192.0.2.100:5060", "bob": "192.0.2.100:5070", "carol": "192.0.2.100:5080"}
     flow.run([f"world policy=transfers_for_bob dialogs=99 listeners={','.join(listeners.values())}"])

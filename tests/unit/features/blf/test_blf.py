@@ -338,11 +338,11 @@ def test_notify_waits_for_response_to_previous_one(harness, status):
 
 def test_in_dialog_subscribe_with_wrong_tag_gets_481(harness):
     eve = harness.phones["101"]
-    office_with_database = harness.phones["103"].subscriptions["102"]
+    subscription = harness.phones["103"].subscriptions["102"]
     forged = {
-        "from": f"<sip:103@example.com>;tag={office_with_database.from_tag.decode()}",
+        "from": f"<sip:103@example.com>;tag={subscription.from_tag.decode()}",
         "to": "<sip:102@example.com>;tag=guessed",
-        "call_id": office_with_database.call_id.decode(),
+        "call_id": subscription.call_id.decode(),
         "cseq": "99",
     }
     lines = "Event: dialog|Expires: 0"

@@ -409,9 +409,7 @@ def test_challenge_to_cancelled_reinvite_yields_487(kit: PolicyKit, logins: int)
 
 
 def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
-    """The transferee is asked for an SDP offer, and the ACK carries the transfer target's
-    answer.
-    """
+    """The transferee is asked for an SDP offer, and the ACK carries the transfer target's answer."""
     answered_call(kit)
     bridged_calls = kit.world.bridged_calls
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]

@@ -211,9 +211,7 @@ def test_2xx_without_upstream_via_yields_502(tmp_path):
 
 
 def test_late_offer_in_reliable_183_is_answered_in_prack(call):
-    """The answer is in the PRACK (RFC 3262 §5); a further PRACK with that SDP is the same
-    answer.
-    """
+    """The answer is in the PRACK (RFC 3262 §5); a further PRACK with that SDP is the same answer."""
     call.offer = ""
     call.send_invite()
     assert call.reply(call.bob, 183, "INVITE", sdp(5000), headers=RELIABLE) == 15000

@@ -229,12 +229,13 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
     ("is_answered", "looked_ms", "event_names", "events"),
     [
         (True, MAX_ANSWER_DETECTION_DELAY_MS - 1, WEBHOOK_EVENT_NAMES, [("call_started", 0), ("call_ended", 500)]),
+        # an earlier scan has reported its start
         (
             True,
             MAX_ANSWER_DETECTION_DELAY_MS,
             WEBHOOK_EVENT_NAMES,
             [("call_ended", 500)],
-        ),  # an earlier scan has reported its start
+        ),
         (True, 0, ("call_ended",), [("call_ended", 500)]),
         (True, 0, ("call_started",), [("call_started", 0)]),
         (False, 0, ("call_failed",), [("call_failed", 500)]),

@@ -420,9 +420,7 @@ class RaisingUser(TransactionUser):
 
 
 def test_messages_are_sent_from_their_listeners_socket(loop, world):
-    """A send failure reaches its transaction user at once, even if another user's callback
-    fails.
-    """
+    """A send failure reaches its transaction user at once, even if another user's callback fails."""
     senders: Any = {0: Sender(), 3: Sender()}
     loop.socket_by_listener.update(senders)
     loop.sockets.extend(senders.values())
