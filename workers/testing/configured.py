@@ -15,13 +15,9 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
-from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relays import MediaRelayClient
-from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
-from proxy.features.push.wake_up import PushNotifier
-from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.bounds import MAX_PERIODIC_JOBS
 from proxy.script_tables.table import ScriptTable
 from proxy.shm.gateway_table import GatewayTable
@@ -31,15 +27,16 @@ from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
 from proxy.transaction.timers import TimerOwner
+from workers.runtime.features import FeatureResources, install_fixed_features, install_reloadable_features
 from workers.runtime.media_relays import build_media_relay_sets, wrap_media_relays_as_gateways
 from workers.settings.media import MediaSettings
 from workers.settings.registrar_rules import registrar_options
-from workers.settings.routing_rules import apply_worker_limits, build_rate_limiter, build_script_tables
+from workers.settings.routing_rules import build_script_tables
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.tables.limits import build_rate_limit_intervals
-from workers.testing.fake_certificates import enable_stir_shaken
-from workers.testing.fake_worker import FakeWorker
+from workers.testing.fake_certificates import fake_certificate_download
+from workers.testing.fake_worker import SIGNING_SECRET, FakeWorker
 
 _MAX_REQUESTS_AWAITING_PUSH: Final = 100  # capacity for requests that wait for a push notification
 _RATE_LIMIT_PIPE_CAPACITY: Final = 1_000
@@ -77,26 +74,23 @@ def apply_config(
             a 200 response for push notifications is added.
     """
     worker = fake_worker.worker
-    apply_worker_limits(config, worker)
     pipes = RateLimitTable.create(None, _RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_intervals(config.ratelimit))
-    worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
         name: SharedKeyValueStore.create(
             str(directory / f"table-{name}.table"), min(table_settings.capacity, _MAX_TABLE_ENTRIES)
         )
         for name, table_settings in config.tables.items()
     }
-    worker.features[PolicyServices].tables = build_script_tables(config, files, worker)
-    enable_stir_shaken(config.stir, worker)
     if not config.flood.can_ban:
         worker.features[PolicyServices].bans = None
-    table = LocationTable.create(str(directory / "waking.table"), _MAX_REQUESTS_AWAITING_PUSH)
-    worker.features[RequestStore] = RequestStore(worker, table, os.getpid())
     if config.push.supported_providers:
         fake_http_responses[PUSH_NOTIFICATION_URL_MARKER] = (200, b"")
-        worker.features[PushNotifier] = PushNotifier(worker, worker.features[RequestStore])
     if CallTracker in worker.features and (config.media.rtpengine or config.media.table):
         _FakeMediaRelays(fake_worker, config.media)
+    stored_requests = LocationTable.create(str(directory / "waking.table"), _MAX_REQUESTS_AWAITING_PUSH)
+    install_fixed_features(worker, config, stored_requests, os.getpid())
+    resources = FeatureResources(SIGNING_SECRET, pipes, files, fake_certificate_download(config.stir, worker))
+    install_reloadable_features(worker, config, resources)
 
 
 def start_periodic_tasks(fake_worker: FakeWorker) -> None:
@@ -183,7 +177,6 @@ class _FakeMediaRelays:
         self._relay_client.set_relays(wrap_media_relays_as_gateways(sets, table))
         install_media_anchoring(worker, MediaAnchor(worker, self._relay_client))
         worker.features[MediaAnchor].music_on_hold_path = settings.music
-        configure_media_bypass(worker, settings.when_unavailable)
 
     def _respond_to_ng_command(self, relay_address: str, datagram: bytes) -> None:
         """Respond immediately to an ng protocol command, as rtpengine would."""

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.features.lookups.http_lookup import HttpLookup, HttpLookupClient, HttpResult
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_URL_PREFIX
 from workers.settings.stir import StirSettings
-from workers.settings.stir_rules import apply_stir_settings
-from workers.testing.fake_worker import SIGNING_SECRET
 
 
-def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
-    """Enable STIR/SHAKEN in a simulated worker, with the `[stir]` settings. Certificate validity is
-    checked against the real clock, not the simulated one.
+def fake_certificate_download(settings: StirSettings, worker: WorkerContext) -> Callable[[str], AsyncOperation]:
+    """Return a function that downloads a certificate from the fake web servers and validates it.
+
+    Validity is checked against the real clock, not the simulated one.
     """
 
     def start_lookup(url: str) -> AsyncOperation:
@@ -31,4 +31,4 @@ def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
         lookup.finish(result)
         return lookup
 
-    apply_stir_settings(settings, worker, SIGNING_SECRET, start_lookup)
+    return start_lookup

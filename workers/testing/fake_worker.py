@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from proxy.api.worker import configure_worker_for_policy, create_worker_context
+from proxy.api.worker import create_worker_context
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
 from proxy.core.local_names import ServerIdentity
@@ -44,6 +44,7 @@ from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.states import TransactionEvent
 from proxy.transaction.timers import TimerConfig
 from workers.runtime.dialogs import build_dialog_tracking_settings
+from workers.runtime.features import install_policy
 from workers.settings.policy_script import RoutingScript
 from workers.settings.storage import DialogSettings
 
@@ -185,17 +186,9 @@ class FakeWorker:
             tracker.subscriptions = Subscriptions(self.subscription_table, self.worker.record_version_clock)
             set_dialog_tracker(self.worker, tracker)
             self.bridged_calls = enable_bridging(self.worker, tracker)
-        configure_worker_for_policy(
-            self.worker,
-            self.script.on_reply,
-            self.script.on_branch,
-            self.script.uses_topology_hiding,
-            self.script.uses_transfers,
-        )
         self.worker.trying_delay_s = self.trying_delay_s
         self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
-        self.core.policy_rewrites_caller_id = self.script.may_rewrite_from_header
-        self.core.set_pass_unmatched_acks_to_policy(self.script.handles_acks)
+        install_policy(self.worker, self.core, self.script)
         if self.dialogs is not None:
             self.bridged_calls.resume_transfer_callback = partial(resume_transfer, self.core)
         self.sync_clock()

@@ -194,7 +194,6 @@ def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Con
     worker = fake_worker.worker
     table = QueryCacheTable.create(str(directory / "answers.table"), _AUTH_TABLE_CAPACITY)
     user_cache = UserCache(table, ttl=600, negative_ttl=30, max_age_while_db_down_s=86_400)
-    worker.features[PolicyServices].find_password = fake_worker.script.find_password
     send_query = PolicyPasswordSource(worker, users.ask).send_subscriber_query
     worker.features[UserLookup] = UserLookup(worker, user_cache, send_query, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000

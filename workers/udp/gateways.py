@@ -8,7 +8,6 @@ from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.features.gateways.registration import GatewayRegistration, TrunkRegistration
-from proxy.features.media.bypass import configure_media_bypass
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
@@ -88,7 +87,6 @@ class GatewayConfigUpdater:
                     build_media_relay_sets(config.media, self._gateway_definitions.data_from_database),
                     config.media.music,
                 )
-                configure_media_bypass(self._worker, config.media.when_unavailable)
 
     def _on_gateway_reload_request(self, reply_address: bytes) -> None:
         """Load the latest gateway definitions now, and confirm this to the process that asked."""

@@ -27,7 +27,6 @@ from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.push.wake_up import PushNotifier
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore
@@ -45,6 +44,7 @@ from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.dialogs import enable_dialog_tracking
+from workers.runtime.features import install_fixed_features
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
@@ -226,11 +226,9 @@ class UdpWorker:
         self.worker_context.features[RegistrarNodeRouter] = build_registrar_node_router(
             self.process_context, self.worker_context.branch_and_route_signer
         )
-        self.stored_requests = self.worker_context.features[RequestStore] = RequestStore(
-            self.worker_context, self.process_context.tables.requests_awaiting_phones, os.getpid()
-        )
-        if self.process_context.config.push.supported_providers:
-            self.worker_context.features[PushNotifier] = PushNotifier(self.worker_context, self.stored_requests)
+        stored_requests = self.process_context.tables.requests_awaiting_phones
+        install_fixed_features(self.worker_context, self.process_context.config, stored_requests, os.getpid())
+        self.stored_requests = self.worker_context.features[RequestStore]
         streams = self.process_context.stream_tables
         if streams is not None:
             self.worker_context.open_connection_tables = streams.flow_tables
@@ -292,8 +290,6 @@ class UdpWorker:
     def _install_policy(self) -> None:
         """Install the policy in the core, wrapped to reject new requests if the worker is stopping."""
         self.loop.proxy_core.policy = self.lifecycle.wrap_policy_for_draining(self.policy_script.on_request)
-        self.loop.proxy_core.policy_rewrites_caller_id = self.policy_script.may_rewrite_from_header
-        self.loop.proxy_core.set_pass_unmatched_acks_to_policy(self.policy_script.handles_acks)
 
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""

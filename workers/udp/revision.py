@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.api.worker import configure_worker_for_policy
 from proxy.core.local_names import ServerIdentity
-from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.counters import DATAGRAMS_FROM_BANNED_SOURCES, SOURCES_EVICTED_FROM_FLOOD_TABLE
@@ -14,6 +12,7 @@ from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.policy_counters import PolicyCounters
 from workers.runtime.bans import SourceBanManager, create_ban_manager
 from workers.runtime.dialogs import dialog_tracking_settings_from_config
+from workers.runtime.features import FeatureResources, install_policy, install_reloadable_features
 from workers.settings.registrar_rules import (
     advertised_addresses,
     build_registrar_rules,
@@ -21,12 +20,8 @@ from workers.settings.registrar_rules import (
     local_host_names,
 )
 from workers.settings.routing_rules import (
-    apply_worker_limits,
     build_emergency_matcher,
-    build_rate_limiter,
-    build_script_tables,
 )
-from workers.settings.stir_rules import apply_stir_settings
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.authentication import apply_auth_settings
 from workers.udp.ip_routes import create_listener_selector
@@ -51,8 +46,6 @@ class PreparedWorkerConfig:
         self.policy_script = policy_script
         self.server_identity = build_server_identity(process_context)
         self.registrar_rules = build_registrar_rules(process_context)
-        counters = process_context.tables.process_table.counters(process_context.process_table_row)
-        self.rate_limiter = build_rate_limiter(process_context.config, process_context.tables.rate_limits, counters)
         self.ban_manager = create_ban_manager(process_context)
         self.flood_guard = create_flood_guard(process_context, self.ban_manager)
 
@@ -62,24 +55,16 @@ class PreparedWorkerConfig:
         """
         process_context, config = self.process_context, self.process_context.config
         worker.server_identity, worker.registrar.rules = self.server_identity, self.registrar_rules
-        worker.features[Ratelimit] = self.rate_limiter
-        apply_stir_settings(config.stir, worker, process_context.secret)
-        configure_worker_for_policy(
-            worker,
-            self.policy_script.on_reply,
-            self.policy_script.on_branch,
-            self.policy_script.uses_topology_hiding,
-            self.policy_script.uses_transfers,
-        )
+        tables = process_context.tables
+        resources = FeatureResources(process_context.secret, tables.rate_limits, tables.script_tables)
+        install_reloadable_features(worker, config, resources)
+        install_policy(worker, loop.proxy_core, self.policy_script)
         worker.features[GatewayAndTrustedAddresses].set_cluster_hosts(_peer_hosts(process_context))
-        apply_worker_limits(config, worker)
         worker.load_shedder.apply_settings(build_overload_rules(config))
         services = worker.features[PolicyServices]
-        services.find_password = self.policy_script.find_password
         services.is_call_id_owned_by_worker = loop.call_dispatcher.owns_call_id
         services.bans = self.ban_manager
         services.custom_counters = PolicyCounters(process_context.tables.policy_counters, config.metrics.counters)
-        services.tables = build_script_tables(config, process_context.tables.script_tables, worker)
         loop.set_flood_guard(self.flood_guard)
         anycast_router = setup_anycast_router(process_context, worker, loop.sockets[0].anycast_router)
         for sock in loop.sockets:

@@ -1,0 +1,67 @@
+"""Installs the policy and the configured features in a worker.
+
+UDP workers and the policy test kit both use these functions, so a policy is tested with the features that it will run
+with. They differ only in the tables and services that they pass in.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from proxy.api.worker import configure_worker_for_policy
+from proxy.core.async_operations import AsyncOperation
+from proxy.core.context import WorkerContext
+from proxy.core.proxy_core import ProxyCore
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.bypass import configure_media_bypass
+from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.features.policy_tools.services import PolicyServices
+from proxy.features.push.wake_up import PushNotifier
+from proxy.features.stored_requests.request_store import RequestStore
+from proxy.shm.location_table import LocationTable
+from proxy.shm.rate_limit_table import RateLimitTable
+from proxy.shm.script_records import SharedKeyValueStore
+from workers.settings.policy_script import RoutingScript
+from workers.settings.routing_rules import apply_worker_limits, build_rate_limiter, build_script_tables
+from workers.settings.sections import Config
+from workers.settings.stir_rules import apply_stir_settings
+
+
+@dataclass(frozen=True)
+class FeatureResources:
+    """The tables and services that the reloadable features use."""
+
+    secret: bytes
+    rate_limits: RateLimitTable
+    script_tables: Mapping[str, SharedKeyValueStore]
+    download_certificate: Callable[[str], AsyncOperation] | None = None
+    """Starts the download of a STIR/SHAKEN certificate; None leaves it to the `lookups` process."""
+
+
+def install_fixed_features(worker: WorkerContext, config: Config, stored_requests: LocationTable, pid: int) -> None:
+    """Install the features that last as long as the worker with this PID."""
+    store = worker.features[RequestStore] = RequestStore(worker, stored_requests, pid)
+    if config.push.supported_providers:
+        worker.features[PushNotifier] = PushNotifier(worker, store)
+
+
+def install_reloadable_features(worker: WorkerContext, config: Config, resources: FeatureResources) -> None:
+    """Install, replace or remove the features whose settings a reload can change."""
+    worker.features[Ratelimit] = build_rate_limiter(config, resources.rate_limits, worker.counters)
+    apply_stir_settings(config.stir, worker, resources.secret, resources.download_certificate)
+    apply_worker_limits(config, worker)
+    worker.features[PolicyServices].tables = build_script_tables(config, resources.script_tables, worker)
+    if MediaAnchor in worker.features:
+        configure_media_bypass(worker, config.media.when_unavailable)
+
+
+def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript) -> None:
+    """Install a policy's handlers, and tell the core and the features what the policy uses."""
+    configure_worker_for_policy(
+        worker, script.on_reply, script.on_branch, script.uses_topology_hiding, script.uses_transfers
+    )
+    worker.features[PolicyServices].find_password = script.find_password
+    core.policy = script.on_request
+    core.policy_rewrites_caller_id = script.may_rewrite_from_header
+    core.set_pass_unmatched_acks_to_policy(script.handles_acks)
