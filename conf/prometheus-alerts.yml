@@ -43,6 +43,23 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot reach a peer, or is not synchronised."
+      - alert: SipherdCertificateExpiring
+        expr: sipherd_certificate_days_left < 14 and sipherd_certificates > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A TLS certificate of {{ $labels.instance }} has {{ $value }} days left. Renew it."
+      - alert: SipherdCertificateExpired
+        expr: sipherd_certificate_days_left == 0 and sipherd_certificates > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A TLS certificate of {{ $labels.instance }} has expired, or expires within a day."
+      - alert: SipherdNeedsAttention
+        expr: sipherd_warnings > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has warnings. Run `sipherd ctl warnings` there."
       - alert: SipherdGatewayDown
         expr: sipherd_gateway_up == 0 and sipherd_gateway_enabled == 1
         for: 1m

@@ -52,7 +52,9 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_installed_package_works_with_empty_configuration(installed):
     (installed / "s.toml").write_text("")
     result = run(installed, "-m", "workers", "check", "-c", "s.toml")
-    assert (result.returncode, result.stdout, result.stderr) == (0, "s.toml: no errors.\n", "")
+    verdict, policy = result.stdout.splitlines()
+    assert (result.returncode, verdict, result.stderr) == (0, "s.toml: no errors.", "")
+    assert policy.endswith("/workers/conf/routing.py (bundled).")
     stdout = run(installed, "-c", "from workers.settings.routing import DEFAULT_SCRIPT; print(DEFAULT_SCRIPT)").stdout
     assert stdout == f"{installed}/lib/workers/conf/routing.py\n"
     assert (installed / "lib/workers/conf/sipherd.toml").exists()

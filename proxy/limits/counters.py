@@ -568,6 +568,11 @@ STIR_CERTIFICATE_FETCHES: Final = declare_counter("sipherd:stir_certificate_fetc
 STIR_CERTIFICATE_FAILURES: Final = declare_counter("sipherd:stir_certificate_failures")
 """STIR/SHAKEN certificates that could not be fetched or were rejected."""
 
+CURRENT_WARNINGS: Final = declare_counter("sipherd:warnings")
+"""Current warnings, such as an expiring certificate. `sipherd ctl warnings` lists them."""
+TLS_CERTIFICATES: Final = declare_counter("sipherd:certificates")
+"""`[tls]` certificates in use. If there is none, `certificate_days_left` is 0 too."""
+
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)
 SHM_COLUMN_BY_COUNTER_NAME: Final = {name: shm_column_for_counter(place) for place, name in enumerate(COUNTER_NAMES)}
@@ -584,6 +589,8 @@ SHM_COLUMNS_OF_GAUGES: Final = frozenset(
             TOTAL_LOAD_PERCENT_10_MIN,
         ),
         WEBHOOK_EVENTS_QUEUED,
+        CURRENT_WARNINGS,
+        TLS_CERTIFICATES,
     }
 )
 BASE_COLUMN_OF_STATELESS_NXX_SENT: Final = STATELESS_1XX_SENT - 1  # + first digit of the status

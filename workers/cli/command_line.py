@@ -179,7 +179,7 @@ def check_config_and_policy(config: Path) -> None:
     """Check the configuration and the policy. Errors are printed, with exit status 1."""
     settings = _load_config_file(config)
     from workers.settings.policy_script import compile_script, run_script
-    from workers.settings.script_lint import lint_script, script_config_warnings
+    from workers.settings.script_lint import lint_script
 
     file = settings.routing.script
     code = compile_script(file)
@@ -188,24 +188,12 @@ def check_config_and_policy(config: Path) -> None:
     if messages := [*settings.streams.websocket_origin_errors, *warnings]:
         raise ConfigError(messages)
     print(f"{config}: no errors.")
-    if settings.tls.certificate is not None:
-        from workers.settings.certificates import TlsContexts
-
-        for warning in TlsContexts(settings.tls).validity_warnings(time.time()):
-            print(f"{config}: {warning}.")
-    from workers.settings.cluster_rules import find_cluster_config_warnings
-    from workers.settings.file_access import missing_hold_music_warnings, unreadable_file_warnings
-    from workers.settings.node import guessable_secret_warnings
-    from workers.settings.stir import find_stir_config_warnings
+    from workers.settings.config_warnings import describe_policy, find_config_warnings, find_policy_warnings
+    from workers.settings.file_access import unreadable_file_warnings
     from workers.supervisor.sockets import is_local_address
 
-    all_warnings = [
-        *guessable_secret_warnings(settings.node),
-        *find_cluster_config_warnings(settings),
-        *script_config_warnings(script, file, settings),
-        *missing_hold_music_warnings(settings),
-        *find_stir_config_warnings(settings.stir, time.time()),
-    ]
+    print(f"{config}: the policy is {describe_policy(settings)}.")
+    all_warnings = [*find_config_warnings(settings, time.time()), *find_policy_warnings(settings, script)]
     for warning in (*all_warnings, *unreadable_file_warnings(settings)):
         print(f"{config}: {warning}.")
     for host in settings.listen.hosts:

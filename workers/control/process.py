@@ -66,19 +66,21 @@ async def _serve(process_context: ChildProcessContext) -> None:
             process_context.heartbeat()
 
         loop.add_reader(wakeup_listener.fileno(), on_wakeup)
+        monitor_task = loop.create_task(endpoint.commands.warning_monitor.run(endpoint.child_process_runner))
+        tasks = [monitor_task, *(task for _, task in http_servers)]
         process_context.log.debug("control process started")
         while not stop_event.is_set():
             process_context.heartbeat()
             endpoint.connections.listen(listener)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(stop_event.wait(), process_context.max_idle_between_heartbeats_s)
-            for _, task in http_servers:
+            for task in tasks:
                 if task.done():
                     task.result()  # re-raise, so that the restarted process listens again
         # From here on only connections that `ServerWithConnectionLimit.shutdown_gracefully` accepts
         # are served; `sipherd ctl` retries.
         process_context.config.node.runtime_dir.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
-        for _, task in http_servers:
+        for task in tasks:
             task.cancel()
         connection_servers = [endpoint.connections, *(http.connections for http, _ in http_servers)]
         await asyncio.gather(*(item.shutdown_gracefully(SHUTDOWN_GRACE_S) for item in connection_servers))
@@ -154,7 +156,11 @@ class JsonRpcServer:
         )
         self.child_process_runner = ForkedProcessRunner(process_context)
         self.child_process_runner.servers_to_close_in_child.append(self.connections)
-        process_context.reload_prepare_callback = lambda _: self.commands.recreate_command_groups
+        process_context.reload_prepare_callback = lambda _: self._on_reload
+
+    def _on_reload(self) -> None:
+        self.commands.recreate_command_groups()
+        self.commands.warning_monitor.on_reload()
 
     def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log an exception raised by an event loop callback, and close all client connections.

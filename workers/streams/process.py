@@ -122,6 +122,9 @@ class StreamTransportProcess:
         days = 0 if certificates is None else certificates.days_until_expiry
         if self.process_context.index == 0:
             self.loop.counters.set(counters.TLS_CERTIFICATE_DAYS_LEFT, days)
+            self.loop.counters.set(
+                counters.TLS_CERTIFICATES, 0 if certificates is None else len(certificates.key_pairs)
+            )
         return days
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:

@@ -489,6 +489,7 @@ class Supervisor:
             "workers": len(self.worker_generations.serving_generation.slots),
             "registered": self.resources.tables.location.count_aors_and_bindings()[0],
             "capacity": self.resources.tables.location.capacity,
+            "policy": self.resources.config.routing.script,
             "version": VERSION,
             "folder": INSTALLATION_DIRECTORY,
         }

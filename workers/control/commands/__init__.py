@@ -36,7 +36,9 @@ from workers.control.commands.status_report import StatusReportCommands
 from workers.control.commands.storage import DatabaseCommands
 from workers.control.commands.tracing import TraceCommands
 from workers.control.statistics import statistic_descriptions
+from workers.control.warning_monitor import WarningMonitor
 from workers.runtime.child import ChildProcessContext
+from workers.settings.config_warnings import describe_policy
 
 COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
     CoreCommands,
@@ -113,6 +115,7 @@ class CommandRegistry(CommandGroup):
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         super().__init__(process_context)
+        self.warning_monitor = WarningMonitor(process_context)
         self.recreate_command_groups()
 
     def recreate_command_groups(self) -> None:
@@ -166,6 +169,12 @@ class CommandRegistry(CommandGroup):
         `help statistics` describes the statistics.
         """
         return command_help(mi_cmd)
+
+    @runs_in_control_process
+    @command
+    def warnings(self) -> dict[str, Any]:
+        """Show the policy in use and the current warnings, such as a setting that has no effect."""
+        return {"Policy": describe_policy(self._process_context.config), "Warnings": self.warning_monitor.warnings}
 
 
 # The topics under which `sipherd ctl help` and the manual list the commands.

@@ -37,6 +37,7 @@ from workers.control.client import send_command
 from workers.control.health import HealthCheckResult, HealthStatus
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.settings.cluster import read_cluster_secret_key
+from workers.settings.routing import DEFAULT_SCRIPT
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
@@ -127,6 +128,7 @@ class Shell:
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_command_output_matches_transcript(title, text, tmp_path, capsys, monkeypatch, request):
     actual = "\n".join(Shell(tmp_path, capsys, monkeypatch).play(text)).strip("\n")
+    actual = actual.replace(str(DEFAULT_SCRIPT), "conf/routing.py")
     actual = re.sub(r"\S{40,}$|(?<= = )\S{40,}", "KEY", actual.replace(f"{tmp_path}/", "/"), flags=re.M)
     assert actual == recorded(request, SHELL, title, text, actual)
 
@@ -479,6 +481,6 @@ def test_check_warns_about_expiring_certificate(tmp_path, capsys, monkeypatch):
     file = tmp_path / "s.toml"
     file.write_text(f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n')
     status, out, _ = run_cli(capsys, monkeypatch, "check", "-c", str(file))
-    first, second = out.splitlines()
+    first, _, second = out.splitlines()
     assert (status, first) == (0, f"{file}: no errors.")
-    assert second.startswith(f"{file}: {path} expires on ")
+    assert second.startswith(f"{file}: the TLS certificate {path} expires on ")

@@ -42,7 +42,7 @@ def test_files_unreadable_by_server_user_are_reported(directory, capsys):
     script.chmod(0o640)
     warning = f"{script} cannot be read by nobody, the owner of {directory}"
     check_config_and_policy(file)
-    assert capsys.readouterr().out == f"{file}: no errors.\n{file}: {warning}.\n"
+    assert capsys.readouterr().out.splitlines()[2:] == [f"{file}: {warning}."]
     assert unreadable_file_warnings(config) == [warning]
     os.setgroups([0])
     try:

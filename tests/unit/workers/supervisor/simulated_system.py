@@ -129,6 +129,7 @@ class FakeResources:
         self.config = SimpleNamespace(
             workers=SimpleNamespace(slow_seconds=3.0, hang_seconds=10.0, udp=2, drain_seconds=drain_s),
             listen=ListenSettings(udp=(Endpoint("127.0.0.1", 5060),), tcp=(Endpoint("::1", 5060),)),
+            routing=SimpleNamespace(script="routing.py"),
             limits=SimpleNamespace(timer_c_seconds=181),
         )
         self.tables = SimpleNamespace(

@@ -1,0 +1,105 @@
+"""Keeps a running server's current warnings, for the log, the `warnings` command, the status page and the metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+import orjson
+
+from proxy.errors import ConfigError
+from proxy.limits import counters
+from workers.settings.config_warnings import find_config_warnings, find_policy_warnings
+from workers.settings.policy_script import run_script
+
+if TYPE_CHECKING:
+    from workers.control.child_processes import ForkedProcessRunner
+    from workers.runtime.child import ChildProcessContext
+
+CHECK_INTERVAL_S: Final = 30.0
+LOG_REPEAT_INTERVAL_S: Final = 86_400.0  # so that a warning outlives log rotation
+POLICY_CHECK_DELAY_S: Final = 2.0  # keeps the analysis from competing with a start or a reload for the CPU
+
+
+def find_node_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:
+    """Yield the warnings that can change while the server runs. A changed text is logged as a new warning."""
+    yield from find_config_warnings(context.config, now)
+
+
+class WarningMonitor:
+    """Checks for warnings at start-up, after each reload and periodically, and logs the changes."""
+
+    def __init__(self, context: ChildProcessContext) -> None:
+        self._context = context
+        self._node_warnings: list[str] = []
+        self._policy_warnings: list[str] = []
+        self._logged_at: dict[str, float] = {}
+        self._reloaded = asyncio.Event()
+
+    @property
+    def warnings(self) -> list[str]:
+        """The warnings of the latest check."""
+        return [*self._node_warnings, *self._policy_warnings]
+
+    async def run(self, runner: ForkedProcessRunner) -> None:
+        """Repeat the checks until cancelled. The policy is loaded in a fork, where it can do no harm."""
+        while True:
+            self._reloaded.clear()
+            self.check(time.time())
+            if await self._wait_for_reload(POLICY_CHECK_DELAY_S):
+                continue
+            try:
+                self._policy_warnings = orjson.loads((await runner.run_in_child_process(self._check_policy))[:])
+            except OSError as error:
+                self._context.log.info("cannot check the policy", reason=repr(error))
+            self._publish(time.time())
+            while not await self._wait_for_reload(CHECK_INTERVAL_S):
+                self.check(time.time())
+
+    def on_reload(self) -> None:
+        """Start the checks again for a new configuration."""
+        self._reloaded.set()
+
+    def check(self, now: float) -> None:
+        """Update all warnings except those about the policy, at the Unix time `now`."""
+        self._node_warnings = _collect(find_node_warnings(self._context, now))
+        self._publish(now)
+
+    async def _wait_for_reload(self, timeout_s: float) -> bool:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._reloaded.wait()
+        except TimeoutError:
+            return False
+
+    def _check_policy(self) -> bytes:
+        config = self._context.config
+        try:
+            script = run_script(self._context.policy_bytecode, config.routing.script)
+        except ConfigError as error:
+            return orjson.dumps([f"a restarted worker could not load the policy: {str(error).removesuffix('.')}"])
+        return orjson.dumps(_collect(find_policy_warnings(config, script)))
+
+    def _publish(self, now: float) -> None:
+        context, current = self._context, self.warnings
+        for text in self._logged_at.keys() - current:
+            del self._logged_at[text]
+            context.log.notice("warning cleared", problem=text)
+        for text in current:
+            if now - self._logged_at.get(text, -math.inf) >= LOG_REPEAT_INTERVAL_S:
+                self._logged_at[text] = now
+                context.log.warning("needs attention", problem=text)
+        context.tables.process_table.counters(context.process_table_row).set(counters.CURRENT_WARNINGS, len(current))
+
+
+def _collect(warnings: Iterable[str]) -> list[str]:
+    """Return the distinct warnings. An exception in a check becomes a warning, so that it cannot end the process."""
+    found: list[str] = []
+    try:
+        found.extend(warnings)
+    except Exception as error:  # noqa: BLE001 - see the docstring
+        found.append(f"the check for warnings failed: {error!r}")
+    return list(dict.fromkeys(found))

@@ -1,0 +1,62 @@
+"""Warnings about a configuration that is valid, but probably does not do what the operator expects.
+
+`sipherd check` prints them. A running server logs them and shows them on its status page
+(workers/control/warning_monitor.py). A warning is one sentence without a final full stop, and names the remedy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from workers.settings.cluster_rules import find_cluster_config_warnings
+from workers.settings.file_access import missing_hold_music_warnings
+from workers.settings.node import guessable_secret_warnings
+from workers.settings.routing import DEFAULT_SCRIPT
+from workers.settings.stir import find_stir_config_warnings
+
+if TYPE_CHECKING:
+    from workers.settings.policy_script import RoutingScript
+    from workers.settings.sections import Config
+
+
+def find_config_warnings(config: Config, now: float) -> Iterator[str]:
+    """Yield the warnings about the settings and the files that they name, at the Unix time `now`."""
+    yield from _tls_certificate_warnings(config, now)
+    yield from _ignored_policy_warnings(config)
+    yield from guessable_secret_warnings(config.node)
+    yield from find_cluster_config_warnings(config)
+    yield from missing_hold_music_warnings(config)
+    yield from find_stir_config_warnings(config.stir, now)
+
+
+def find_policy_warnings(config: Config, script: RoutingScript) -> Iterator[str]:
+    """Yield the warnings that need the loaded policy."""
+    from workers.settings.script_lint import script_config_warnings  # imports the whole policy API
+
+    yield from script_config_warnings(script, config.routing.script, config)
+
+
+def describe_policy(config: Config) -> str:
+    """Return the path of the policy in use, marked as the bundled one if the configuration names none."""
+    is_named = "script" in config.routing.model_fields_set
+    return str(config.routing.script) if is_named else f"{config.routing.script} (bundled)"
+
+
+def _ignored_policy_warnings(config: Config) -> Iterator[str]:
+    if "script" in config.routing.model_fields_set:
+        return
+    file = config.path.with_name(DEFAULT_SCRIPT.name)
+    if file.exists() and file.resolve() != config.routing.script.resolve():
+        yield f'{file} is ignored, and the bundled policy runs: set [routing] script = "{file.name}"'
+
+
+def _tls_certificate_warnings(config: Config, now: float) -> Iterator[str]:
+    if config.tls.certificate is None:
+        return
+    from workers.settings.certificates import CertificateError, TlsContexts  # imports ssl
+
+    try:
+        yield from (f"the TLS certificate {text}" for text in TlsContexts(config.tls).validity_warnings(now))
+    except CertificateError as error:
+        yield f"the TLS certificate cannot be reloaded, and a restart would fail: {str(error).removesuffix('.')}"
