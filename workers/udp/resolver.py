@@ -10,6 +10,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -42,7 +43,6 @@ from proxy.limits.measures import SLOW_OPERATION_THRESHOLD_US
 from workers.settings.hosts_file import HOSTS_FILE, read_hosts_file
 
 DNS_PORT = 53
-_DEFAULT_TTL_S = 60  # c-ares does not report a TTL for every record type
 _NO_SOCKET_FD = -1
 _MAX_SEARCH_DOMAINS = 16  # maximum search domains tried for a short name
 _FILE_CHECK_INTERVAL_S = 1.0  # interval between checks for file changes
@@ -317,7 +317,10 @@ class DnsResolver:
         if self._cares_channel is None:
             self._cares_channel = self._open_cares_channel()
             self._cares_channel_opened_at = self._clock()
-        self._cares_channel.query(query.name.decode("ascii"), _CARES_QUERY_TYPES[query.record_type], on_result)
+        with suppress(pycares.AresError):  # c-ares has already passed this error to the callback
+            self._cares_channel.query(
+                query.name.decode("ascii"), _CARES_QUERY_TYPES[query.record_type], callback=on_result
+            )
 
     def _close_cares_channel(self) -> None:
         """Close the c-ares channel and its sockets, leaving open queries without a result."""
@@ -412,12 +415,16 @@ def make_dns_result(kind: str, result: Any, error: int | None) -> DnsResult:
     """
     if error is not None or not result:
         return DnsResult(failed=error is not None and error not in _NO_RECORDS_ERRORS)
-    ttl = min(record.ttl if record.ttl >= 0 else _DEFAULT_TTL_S for record in result)
+    # The answer section also has the CNAME records that lead to the name, and their TTLs count too.
+    records = [record.data for record in result.answer if record.type == _CARES_QUERY_TYPES[kind]]
+    if not records:
+        return DnsResult()
+    ttl = min(record.ttl for record in result.answer)
     if kind == "SRV":
-        return DnsResult(tuple(Srv(r.priority, r.weight, r.port, _normalize_dns_name(r.host)) for r in result), ttl)
+        return DnsResult(tuple(Srv(r.priority, r.weight, r.port, _normalize_dns_name(r.target)) for r in records), ttl)
     if kind == "NAPTR":
-        return DnsResult(tuple(_convert_naptr_record(record) for record in result), ttl)
-    return DnsResult(tuple(_to_bytes(record.host) for record in result), ttl)
+        return DnsResult(tuple(_convert_naptr_record(record) for record in records), ttl)
+    return DnsResult(tuple(_to_bytes(record.addr) for record in records), ttl)
 
 
 def _convert_naptr_record(record: Any) -> Naptr:
@@ -426,7 +433,7 @@ def _convert_naptr_record(record: Any) -> Naptr:
         record.preference,
         _to_bytes(record.flags).upper(),
         _to_bytes(record.service).upper(),
-        _to_bytes(record.regex),
+        _to_bytes(record.regexp),
         _normalize_dns_name(record.replacement),
     )
 

@@ -9,9 +9,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
+import pycares
 import pytest
 from pycares import Channel
 
@@ -285,20 +285,35 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
     assert [target.host for target in located.targets] == [b"192.0.2.1"]
 
 
+def cares_result(*records):
+    """Return a c-ares result whose answer section has these (type, TTL, data) records."""
+    answer = [
+        pycares.DNSRecord("example", getattr(pycares, f"QUERY_TYPE_{kind}"), 1, ttl, data)
+        for kind, ttl, data in records
+    ]
+    return pycares.DNSResult(answer, [], [])
+
+
 def test_answer_ttl_is_minimum_of_record_ttls():
-    for ttls, expected in (((70, 5, 60), 5), ((70, -1), 60), ((0, 9), 0)):  # -1: unknown to c-ares
-        records = [SimpleNamespace(host="192.0.2.1", ttl=ttl) for ttl in ttls]
-        assert make_dns_result("A", records, None).ttl == expected
+    for ttls, expected in (((70, 5, 60), 5), ((0, 9), 0)):
+        result = cares_result(*(("A", ttl, pycares.ARecordData("192.0.2.1")) for ttl in ttls))
+        assert make_dns_result("A", result, None).ttl == expected
+
+
+def test_cname_limits_the_ttl_but_is_no_address():
+    alias, host = ("CNAME", 5, pycares.CNAMERecordData("gw.example")), ("A", 70, pycares.ARecordData("192.0.2.1"))
+    assert make_dns_result("A", cares_result(alias, host), None) == DnsResult((b"192.0.2.1",), 5)
+    assert make_dns_result("A", cares_result(alias), None) == DnsResult(failed=False)
 
 
 def test_all_fields_of_each_record_type_are_converted():
-    hosts = [SimpleNamespace(host=f"192.0.2.{n}", ttl=7) for n in range(3)]
+    hosts = cares_result(*(("A", 7, pycares.ARecordData(f"192.0.2.{n}")) for n in range(3)))
     assert make_dns_result("A", hosts, None).records == (b"192.0.2.0", b"192.0.2.1", b"192.0.2.2")
-    assert make_dns_result("A", [], None) == DnsResult(failed=False)
-    srv = SimpleNamespace(priority=1, weight=2, port=3, host="Gw.Example.", ttl=7)
-    assert make_dns_result("SRV", [srv], None) == DnsResult((Srv(1, 2, 3, b"gw.example"),), 7)
-    texts = {"flags": "s", "service": "sip+d2t", "regex": "!a!B!", "replacement": "_Sip.Example."}
-    dns_answer = make_dns_result("NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None)
+    assert make_dns_result("A", cares_result(), None) == DnsResult(failed=False)
+    srv = cares_result(("SRV", 7, pycares.SRVRecordData(1, 2, 3, "Gw.Example.")))
+    assert make_dns_result("SRV", srv, None) == DnsResult((Srv(1, 2, 3, b"gw.example"),), 7)
+    naptr = pycares.NAPTRRecordData(1, 2, "s", "sip+d2t", "!a!B!", "_Sip.Example.")
+    dns_answer = make_dns_result("NAPTR", cares_result(("NAPTR", 7, naptr)), None)
     assert dns_answer == DnsResult((Naptr(1, 2, b"S", b"SIP+D2T", b"!a!B!", b"_sip.example"),), 7)
 
 
