@@ -18,6 +18,10 @@ from posix.mman cimport (
     MADV_DONTNEED, MADV_HUGEPAGE, MADV_NOHUGEPAGE, MAP_ANONYMOUS, MAP_FAILED, MAP_FIXED,
     MAP_PRIVATE, PROT_NONE, PROT_READ, PROT_WRITE, madvise, mmap, mprotect,
 )
+from posix.unistd cimport sysconf
+
+cdef extern from "unistd.h":
+    int _SC_PAGESIZE
 
 cdef extern from "Python.h":
     ctypedef struct PyMemAllocatorEx:
@@ -311,11 +315,14 @@ def release_unused_pages():
     """Return the memory of the unused pages in partly used regions to the system."""
     cdef size_t region, index
     cdef char *start
+    # The kernel releases only whole pages of its own, which have 64 kB on some ARM64 systems.
+    cdef size_t group_pages = max(1, sysconf(_SC_PAGESIZE) // PAGE_BYTES)
+    cdef uint64_t group_mask = (1ULL << group_pages) - 1
     flush_caches()
     for region in range(MAX_REGIONS):
         if is_mapped[region] and ~used_pages[region]:
             start = heap + region * REGION_BYTES
             madvise(start, REGION_BYTES, MADV_NOHUGEPAGE)  # or the kernel would fill it again
             for index in range(REGION_PAGES):
-                if not used_pages[region] >> index & 1:
-                    madvise(start + index * PAGE_BYTES, PAGE_BYTES, MADV_DONTNEED)
+                if index % group_pages == 0 and not used_pages[region] >> index & group_mask:
+                    madvise(start + index * PAGE_BYTES, group_pages * PAGE_BYTES, MADV_DONTNEED)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,7 +10,7 @@ from textwrap import dedent
 
 import pytest
 
-pytestmark = pytest.mark.compiled
+pytestmark = [pytest.mark.compiled, pytest.mark.optimised]
 
 PRELUDE = """
 import random, re
@@ -23,10 +24,10 @@ allocator.install_object_allocator()
 """
 
 
-def run_with_allocator(code: str) -> None:
+def run_with_allocator(code: str, **environment: str) -> None:
     """Run Python code in a process that has installed the allocator; fail if it raises."""
     command = [sys.executable, "-c", PRELUDE + dedent(code)]
-    subprocess.run(command, cwd=Path(__file__).parents[4], check=True, timeout=60)
+    subprocess.run(command, cwd=Path(__file__).parents[4], env=os.environ | environment, check=True, timeout=60)
 
 
 def test_objects_keep_their_contents_while_others_are_created_resized_and_freed():
@@ -65,6 +66,19 @@ def test_scattered_survivors_of_a_flood_keep_only_their_own_pages():
         assert status_mb("RssAnon") < before + 10
         assert survivors == [b"%1000d" % number for number in range(0, 60_000, 1_000)]
     """)
+
+
+def test_releasing_memory_keeps_live_objects_on_a_kernel_with_64_kb_pages(tmp_path):
+    library = tmp_path / "large_pages.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("large_pages.c")], check=True)
+    code = """
+        survivors = [b"%1000d" % number for number in range(60_000)][::333]
+        before = status_mb("RssAnon")
+        allocator.release_unused_pages()
+        assert status_mb("RssAnon") < before - 40
+        assert survivors == [b"%1000d" % number for number in range(0, 60_000, 333)]
+    """
+    run_with_allocator(code, LD_PRELOAD=str(library))
 
 
 def test_memory_limit_applies_and_freed_memory_can_be_used_for_a_large_object():
