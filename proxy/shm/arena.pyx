@@ -3,6 +3,10 @@
 
 Every store to shared memory passes CRASHPOINT, so that a test can kill the process before its n-th
 store. A byte string is stored in two halves with a crash point between them.
+
+Every load has acquire order and every store has release order, byte strings included. So a reader that copies data and
+then checks a position or an epoch sees whether a writer has started to overwrite the data, even on ARM64. These fences
+need no instruction on x86-64.
 """
 
 cimport cython
@@ -39,6 +43,7 @@ cdef extern from *:
     #define SHM_STORE(p, v) (CRASHPOINT(), __atomic_store_n((p), (v), __ATOMIC_RELEASE))
     #define SHM_FETCH_ADD(p, v) (CRASHPOINT(), __atomic_fetch_add((p), (v), __ATOMIC_ACQ_REL))
     #define SHM_FENCE_ACQUIRE() __atomic_thread_fence(__ATOMIC_ACQUIRE)
+    #define SHM_FENCE_RELEASE() __atomic_thread_fence(__ATOMIC_RELEASE)
     #define SHM_PREFETCH(p) __builtin_prefetch(p)
     #define SHM_FENCE() __atomic_thread_fence(__ATOMIC_SEQ_CST)
 
@@ -66,6 +71,7 @@ cdef extern from *:
 
     static inline void shm_put(unsigned char *to, const void *from, size_t length) {
         CRASHPOINT();
+        SHM_FENCE_RELEASE();
         if (__builtin_expect(shm_stores_until_crash != 0, 0)) {
             memcpy(to, from, length / 2);
             CRASHPOINT();
@@ -229,6 +235,7 @@ cdef extern from *:
     void shm_cache_pages(int fd, size_t size) noexcept
     void SHM_FENCE() noexcept
     void SHM_FENCE_ACQUIRE() noexcept
+    void SHM_FENCE_RELEASE() noexcept
     void CRASHPOINT() noexcept
     int shm_compare_swap_u32(uint32_t *at, uint32_t expected, uint32_t value) noexcept
     int shm_compare_swap_u64(uint64_t *at, uint64_t expected, uint64_t value) noexcept
@@ -397,7 +404,6 @@ cdef class Arena:
 
     cpdef bint is_unchanged(self, size_t at, uint32_t value) except -1:
         self._check_bounds(at, 4, 4)
-        SHM_FENCE_ACQUIRE()
         return load_u32(<uint32_t *>(self.base + at)) == value
 
     cpdef int fence(self) except -1:
@@ -413,6 +419,7 @@ cdef class Arena:
     cpdef int zero(self, size_t at, size_t length) except -1:
         self._check_bounds(at, length, 1)
         CRASHPOINT()
+        SHM_FENCE_RELEASE()
         memset(self.base + at, 0, length)
         return 0
 
@@ -420,19 +427,25 @@ cdef class Arena:
         self._check_bounds(at, length, 1)
         if length == 0:
             return True
-        return self.base[at] == 0 and memcmp(self.base + at, self.base + at + 1, length - 1) == 0
+        cdef bint is_zero = self.base[at] == 0 and memcmp(self.base + at, self.base + at + 1, length - 1) == 0
+        SHM_FENCE_ACQUIRE()
+        return is_zero
 
     def next_data_offset(self, size_t at):
         return shm_next_data_offset(self.descriptor, at, self.size)
 
     cpdef bytes copy(self, size_t at, size_t length):
         self._check_bounds(at, length, 1)
-        return PyBytes_FromStringAndSize(<char *>self.base + at, length)
+        cdef bytes data = PyBytes_FromStringAndSize(<char *>self.base + at, length)
+        SHM_FENCE_ACQUIRE()
+        return data
 
     cpdef bint equals(self, size_t at, bytes data) except -1:
         cdef size_t length = PyBytes_GET_SIZE(data)
         self._check_bounds(at, length, 1)
-        return memcmp(self.base + at, PyBytes_AS_STRING(data), length) == 0
+        cdef bint is_equal = memcmp(self.base + at, PyBytes_AS_STRING(data), length) == 0
+        SHM_FENCE_ACQUIRE()
+        return is_equal
 
     cpdef int prefetch(self, size_t at, size_t length) except -1:
         cdef size_t line
@@ -443,7 +456,9 @@ cdef class Arena:
 
     cpdef uint64_t hash_range(self, size_t at, size_t length, uint64_t seed) except? 0:
         self._check_bounds(at, length, 1)
-        return shm_fold(self.base + at, length, seed)
+        cdef uint64_t value = shm_fold(self.base + at, length, seed)
+        SHM_FENCE_ACQUIRE()
+        return value
 
     cpdef int init_lock(self, size_t at) except -1:
         self._check_bounds(at, 48, 8)
