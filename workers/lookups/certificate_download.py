@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import ssl
 from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -19,6 +18,7 @@ from aiohttp.connector import Connection
 from yarl import URL
 
 from workers.lookups.certificate_urls import CertificateUrl, FetchError, is_public_address, parse_certificate_url
+from workers.system.tls_client import create_client_context
 
 _MAX_CERTIFICATE_BYTES: Final = 65_536
 _MAX_ADDRESSES_PER_HOST: Final = 4
@@ -87,7 +87,7 @@ class CertificateRepositoryClient:
     def __init__(self) -> None:
         self._dns_threads = ThreadPoolExecutor(_DNS_THREADS)
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, force_close=True, ssl=ssl.create_default_context()),
+            connector=aiohttp.TCPConnector(limit=0, force_close=True, ssl=create_client_context()),
             headers={"User-Agent": "sipherd", "Accept-Encoding": "identity"},
             response_class=_QuickCloseHttpResponse,
             auto_decompress=False,

@@ -17,6 +17,8 @@ from functools import cache
 from itertools import chain, zip_longest
 from typing import Any, Final
 
+from workers.system.tls_client import create_client_context
+
 _ADDRESS_CACHE_TTL_S: Final = 10.0  # how long a host name is not resolved again
 MAX_CACHED_ADDRESSES: Final = 1_000
 HAPPY_EYEBALLS_DELAY_S: Final = 0.25  # RFC 8305 §5
@@ -154,6 +156,6 @@ async def _wait_until_ready(
 @cache
 def _tls_context() -> ssl.SSLContext:
     """Return the context that verifies servers against the system's certificate authorities."""
-    context = ssl.create_default_context()
+    context = create_client_context()
     context.set_alpn_protocols(["http/1.1"])
     return context

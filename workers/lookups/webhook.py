@@ -22,6 +22,7 @@ from proxy.limits.counters import (
 )
 from proxy.shm.outbox import EventOutbox, UndeliveredEvent
 from workers.settings.webhook import decode_webhook_secret
+from workers.system.tls_client import create_client_context
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ class WebhookSender:
         import aiohttp
 
         async with aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=1),
+            connector=aiohttp.TCPConnector(limit=1, ssl=create_client_context()),
             cookie_jar=aiohttp.DummyCookieJar(),
             headers={"User-Agent": "sipherd", "Content-Type": "application/json"},
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S),

@@ -92,7 +92,8 @@ class _FakeDatabase:
     """
 
     def __init__(self) -> None:
-        self.connection = sqlite3.connect(":memory:")
+        self.connection = sqlite3.connect(":memory:", check_same_thread=False)  # any thread may finalise it
+        weakref.finalize(self, self.connection.close)
         self.away = False
         self.asked: list[tuple[str, dict[str, object]]] = []
 
