@@ -14,6 +14,7 @@ import gc
 import hashlib
 import multiprocessing
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -31,11 +32,23 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+from setup_support.build_record import hash_inputs, write_build_record
+from setup_support.jobs import default_job_count
+from setup_support.platforms import unsupported_platform_message
 from setup_support.source_analysis import Project
+from setup_support.sources import (
+    COMMON_HEADER,
+    CYTHON_ONLY_SOURCES,
+    DIRECTIVES,
+    PACKAGES,
+    compiled_sources,
+    cython_directives,
+    module_name,
+    package_files,
+)
 from setup_support.static_binding import bind_statically, find_static_bindings
 from workers.system.version import NEXT_RELEASE_VERSION, version_of_git_checkout
 
-PACKAGES = ("converter", "proxy", "sipherd", "workers")
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
 # more CPU time. Modules that process each byte of a message get the full -O2.
 LIGHT_OPT_FLAGS = [
@@ -57,21 +70,11 @@ FULL_OPT_FLAGS = ["-O2"]
 FULL_OPT_MODULES = {"draft", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"}
 COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]
-COMMON_HEADER = "proxy/cold_paths.h"  # included first in every module
 C_REWRITER = Path("setup_support/static_binding.py")
-DIRECTIVES = {"language_level": 3, "annotation_typing": False, "binding": False, "emit_code_comments": False}
 SHARED_UTILITY_MODULE = "proxy.shared_code"  # Cython's shared utility code
 LAST_INSTALLED_MODULE = "proxy.sip.message"  # installed last; see workers/system/pure_python.py
 LIBRARY = Path("proxy", f"libsipherd.{sysconfig.get_config_var('SOABI')}.so")
 HOT_FUNCTIONS = Path("proxy/hot_functions.txt")  # written by loadtests.speed.hot_functions
-# These stay outside the library, because a server in plain Python needs them before it exists.
-CYTHON_ONLY_SOURCES = [
-    Path("proxy/shared_code.pyx"),
-    Path("proxy/shm/arena.pyx"),
-    Path("workers/streams/socket_calls.pyx"),
-]
-# policies may copy objects of these modules
-PICKLABLE_PREFIXES = ("proxy/sip/", "proxy/registrar/lookup.")
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "sipherd")
 CACHE_BYTES = 1 << 30
@@ -84,25 +87,9 @@ SAMPLE_CONFIG_FILES = [
 ]
 
 
-def package_files(ending):
-    """Return the sorted paths of all package files with this suffix."""
-    return sorted(path for package in PACKAGES for path in Path(package).rglob(f"*{ending}"))
-
-
-def compiled_sources():
-    """Return every .pyx, and every .py that has a .pxd beside it."""
-    annotated = [path.with_suffix(".py") for path in package_files(".pxd") if path.stem != "__init__"]
-    return package_files(".pyx") + [path for path in annotated if path.exists()]
-
-
 def sources_to_compile():
     """Return the sources to compile; with SIPHERD_PURE, only those that have no Python version."""
     return CYTHON_ONLY_SOURCES if "SIPHERD_PURE" in os.environ else compiled_sources()
-
-
-def module_name(source):
-    """Return the dotted module name of a source file."""
-    return ".".join(source.with_suffix("").parts)
 
 
 def init_function(name):
@@ -127,11 +114,6 @@ def compiler_flags(source):
         *(FULL_OPT_FLAGS if path.suffix == ".pyx" or path.stem in FULL_OPT_MODULES else LIGHT_OPT_FLAGS),
         *COMPILE_FLAGS,
     ]
-
-
-def cython_directives(source):
-    """Return the Cython directives for a module."""
-    return {**DIRECTIVES, "auto_pickle": None if source.startswith(PICKLABLE_PREFIXES) else False}
 
 
 def delete_stale_modules():
@@ -308,14 +290,17 @@ class CythonTranslator:
 
 
 class BuildModules(build_ext):
-    """A build_ext command that reuses cached modules and compiles the rest on all cores.
+    """A build_ext command that reuses cached modules and compiles the rest in parallel.
 
     All modules are installed at the end, so a running server is not disturbed during the build.
     """
 
     def run(self):
         self.directory = Path() if self.inplace else Path(self.build_lib)
+        inputs = hash_inputs(is_pure="SIPHERD_PURE" in os.environ)
         super().run()
+        if self.inplace:
+            write_build_record(inputs)
 
     def copy_extensions_to_source(self):
         """Do nothing, because with --inplace the modules are built beside their sources."""
@@ -432,10 +417,10 @@ class BuildModules(build_ext):
         return header
 
     def compile_all(self, extensions):
-        """Compile with one process per core, sharing the work with concurrent builds."""
+        """Compile in parallel processes, sharing the work with concurrent builds."""
         fork = multiprocessing.get_context("fork")
-        cores = int(self.parallel or len(os.sched_getaffinity(0)))
-        workers = [fork.Process(target=self.compile_unclaimed, args=[extensions]) for _ in range(cores)]
+        jobs = int(self.parallel or default_job_count())
+        workers = [fork.Process(target=self.compile_unclaimed, args=[extensions]) for _ in range(jobs)]
         for worker in workers:
             worker.start()
         try:
@@ -511,6 +496,11 @@ class BuildPy(build_py):
     def _shipped(self):
         return [(path, Path(self.build_lib, "workers", path)) for path in SAMPLE_CONFIG_FILES]
 
+
+if message := unsupported_platform_message(
+    sys.platform, platform.libc_ver(), sys.maxsize, sys.byteorder, bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
+):
+    raise SystemExit(message)
 
 setup(
     version=version(),

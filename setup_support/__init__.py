@@ -1,1 +1,1 @@
-"""Parts of the build script, setup.py, that optimise the C code which Cython generates."""
+"""Parts of the build script, setup.py, and the debug build."""

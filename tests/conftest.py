@@ -7,14 +7,16 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from setup_support.build_record import changed_inputs
 from tests.outcome_log import OutcomeLog
 from workers.system.descriptors import raise_open_file_limit
-from workers.system.pure_python import PurePythonImportFinder
+from workers.system.pure_python import PurePythonImportFinder, is_compiled
 
 pytest.register_assert_rewrite("tests.support")  # detailed assertion messages there too
 
@@ -38,6 +40,18 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     # This must precede option parsing: the conftest.py next to a named test imports modules.
     if "--pure" in pluginmanager.getplugin("pytestconfig").invocation_params.args:
         sys.meta_path.insert(0, PurePythonImportFinder())
+    refuse_stale_modules()
+
+
+def refuse_stale_modules() -> None:
+    """Stop pytest if it would test compiled modules whose sources have changed since the build."""
+    with chdir(Path(__file__).parent.parent):
+        changed = changed_inputs(is_pure=not is_compiled())
+    if changed:
+        raise pytest.UsageError(
+            f"The compiled modules are stale: {len(changed)} of their sources changed, such as {changed[0]}. "
+            "Run `python setup.py -q build_ext --inplace`, or test the Python sources with --pure."
+        )
 
 
 def pytest_configure(config: pytest.Config) -> None:
