@@ -51,6 +51,7 @@ groups:
           summary: "A TLS certificate of {{ $labels.instance }} has {{ $value }} days left. Renew it."
       - alert: SipherdCertificateExpired
         expr: sipherd_certificate_days_left == 0 and sipherd_certificates > 0
+        for: 1m
         labels: { severity: critical }
         annotations:
           summary: "A TLS certificate of {{ $labels.instance }} has expired, or expires within a day."

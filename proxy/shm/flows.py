@@ -19,6 +19,7 @@ FILE_LAYOUT_DESCRIPTION: Final = (
 _MAX_FLOWS_PER_PROCESS: Final = 1 << 17
 STREAMS_PROCESS_STATE_STOPPED: Final = 0  # process state: not running
 STREAMS_PROCESS_STATE_ACCEPTING: Final = 1
+STREAMS_PROCESS_STATE_DRAINING: Final = 2  # replaced in an upgrade; it keeps its connections and gets no new ones
 
 _LAST_FLOW_SERIAL_OFFSET = layout.HEADER_BYTES
 _STREAMS_PROCESS_STATE_OFFSET = layout.HEADER_BYTES + 4
@@ -149,7 +150,7 @@ class FlowTable:
     def owner_process_state(self) -> int:
         """The state of the streams process, which handles the connections in this table.
 
-        It is `STREAMS_PROCESS_STATE_ACCEPTING` or `STREAMS_PROCESS_STATE_STOPPED`.
+        It is one of the `STREAMS_PROCESS_STATE_*` values.
         """
         return self.arena.u32(_STREAMS_PROCESS_STATE_OFFSET)
 

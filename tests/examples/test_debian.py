@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import re
 import subprocess
@@ -74,6 +75,14 @@ def test_upgrade_keeps_previous_version(machine):
     assert os.readlink(machine.directory / "opt/sipherd") == "sipherd-3"
     assert settings.read_text() == "# ours\n"
     assert machine.log.read_text().count("--signal=USR2 sipherd") == 3
+
+
+def test_upgrade_keeps_version_from_which_a_process_runs(machine):
+    machine.install("1")
+    with (machine.directory / "opt/sipherd-1/bin/pip").open("r+b") as file, mmap.mmap(file.fileno(), 0):
+        for version in "234":
+            machine.install(version)
+    assert machine.versions == ["sipherd", "sipherd-1", "sipherd-3", "sipherd-4"]
 
 
 def test_install_fails_if_link_path_is_a_directory(machine):

@@ -25,6 +25,7 @@ from proxy.errors import SipherdError
 from tests.process.cluster_harness import Pair, are_equal, has_binding, register, start_both
 from tests.process.sip_phone import OptionsPhone
 from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, is_alive, wait_for
+from tests.support.servers.stream_phone import StreamPhone
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
@@ -109,21 +110,37 @@ def test_upgrade_succeeds_while_commands_keep_working(running, programs):
     assert running.ctl("get_statistics", "upgrades") == {"sipherd:upgrades": 2}
 
 
-def test_reload_does_not_wait_for_old_streams_process(make_server, programs):
-    listen = f'[listen]\ntcp = ["127.0.0.1:{find_free_port()}"]'
-    server = make_server(SETTINGS.replace("[listen]", listen), "sip")
+def test_new_connections_go_to_new_version_while_old_streams_processes_drain(make_server, programs):
+    address = ("127.0.0.1", find_free_port())
+    server = make_server(SETTINGS.replace("[listen]", f'[listen]\ntcp = ["127.0.0.1:{address[1]}"]'), "sip")
     programs.install("1")
     server.program = programs.current_symlink
     server.start()
-    programs.install("2")
-    upgrade(server, " upgraded version=2 before=1")
-    server.config_path.write_text(server.config_path.read_text().replace('"debug"', '"info"'))
-    server.signal(signal.SIGHUP)
-    wait_for(lambda: " older process keeps its settings what=streams" in server.log, WAIT_TIMEOUT_S)
-    assert " reloaded edition=3 changed=log.level" in server.log
-    editions = {process["Type"]: process["Edition"] for process in server.ctl("ps")["Processes"]}
-    assert (editions["supervisor"], editions["streams"]) == (3, 1)
-    assert 0 not in editions.values()  # including workers that are still draining
+
+    def streams_pids() -> dict[str, int]:
+        return {row["Version"]: row["PID"] for row in server.ctl("ps")["Processes"] if row["Type"] == "streams"}
+
+    def owners() -> list[int]:
+        return [int(row["flow"], 16) >> 56 for row in server.ctl("streams_list")]
+
+    with contextlib.ExitStack() as stack:
+        phones: list[StreamPhone] = []
+        programs.install("broken", {"streams/process": ("    raise_open_file_limit()", "    1 / 0")})
+        upgrade(server, "version broken: streams could not start")
+        for version in "123":
+            if phones:
+                programs.install(version)
+                upgrade(server, f" upgraded version={version} ")
+            phones += [stack.enter_context(StreamPhone("alice", address)) for _ in range(5)]
+            for phone in phones:
+                phone.send(b"\r\n\r\n")
+                assert phone.sock.recv(2) == b"\r\n"
+        assert owners() == [0] * 5 + [1] * 5 + [2] * 5
+        server.signal(signal.SIGHUP)
+        wait_for(lambda: " reloaded " in server.log, WAIT_TIMEOUT_S)
+        os.kill(streams_pids()["2"], signal.SIGKILL)
+        wait_for(lambda: owners() == [0] * 5 + [2] * 5, WAIT_TIMEOUT_S)
+    wait_for(lambda: [*streams_pids()] == ["3"], WAIT_TIMEOUT_S)
     assert server.stop() == 0
 
 

@@ -14,6 +14,7 @@ from proxy.errors import ConfigError
 from proxy.limits import counters
 from workers.settings.config_warnings import find_config_warnings, find_policy_warnings
 from workers.settings.policy_script import run_script
+from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
 if TYPE_CHECKING:
     from workers.control.child_processes import ForkedProcessRunner
@@ -27,6 +28,16 @@ POLICY_CHECK_DELAY_S: Final = 2.0  # keeps the analysis from competing with a st
 def find_node_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:
     """Yield the warnings that can change while the server runs. A changed text is logged as a new warning."""
     yield from find_config_warnings(context.config, now)
+    yield from _outdated_streams_warnings(context, now)
+
+
+def _outdated_streams_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:
+    table = context.tables.process_table
+    versions = {row.program_version for row in table.occupied_rows() if row.role.startswith(STREAMS_PROCESS_ROLE_NAME)}
+    own = table.read_row(context.process_table_row)
+    # an upgrade replaces the streams processes after this one
+    if versions and own.program_version not in versions and now - own.started_at > CHECK_INTERVAL_S:
+        yield 'the streams process still runs the previous version: see "streams process not upgraded" in the log'
 
 
 class WarningMonitor:

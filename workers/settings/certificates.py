@@ -19,6 +19,7 @@ from json import detect_encoding
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.errors import SipherdError
+from workers.system.tls_client import create_client_context
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -368,7 +369,7 @@ class TlsContexts:
 def _client_context(settings: TlsSettings, pairs: list[CertificateKeyPair]) -> ssl.SSLContext:
     """Create the SSL context for outgoing TLS connections."""
     authorities = None if settings.server_ca is None else _read_ca_certificates(settings.server_ca)
-    context = ssl.create_default_context(cadata=authorities)
+    context = create_client_context(authorities)
     _set_ciphers_and_version(context, settings)
     if not settings.verify_servers:
         context.check_hostname = False

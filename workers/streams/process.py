@@ -14,7 +14,11 @@ from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from proxy.limits.source_keys import TrustedNetworks
-from proxy.shm.flows import STREAMS_PROCESS_STATE_STOPPED
+from proxy.shm.flows import (
+    STREAMS_PROCESS_STATE_ACCEPTING,
+    STREAMS_PROCESS_STATE_DRAINING,
+    STREAMS_PROCESS_STATE_STOPPED,
+)
 from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
@@ -32,7 +36,7 @@ HEARTBEAT_INTERVAL_S = 0.1
 # net allocations between GC runs; freed objects leave no cycles
 _ALLOCATIONS_BETWEEN_GC_RUNS = 50_000
 _BAN_CHECK_INTERVAL_S = 1.0
-_CERT_CHECK_INTERVAL_S = 60.0  # interval between checks for renewed certificates
+_CERT_CHECK_INTERVAL_S = 5.0  # a process of a previous version sees renewed certificates only this way
 _IDLE_GRACE_AFTER_MAX_EXPIRES_S = 60.0  # grace beyond the longest registration, for late refreshes
 _MAX_PENDING_REQUEST_BYTES = 8 << 20
 
@@ -70,7 +74,6 @@ class StreamTransportProcess:
             process_context.log,
         )
         self.tls_file_metadata = stat_tls_files(process_context.config)
-        self.update_cert_days_left()
         process_context.reload_prepare_callback = self.prepare_reload
 
     def build_connection_handshaker(self, process_context: ChildProcessContext) -> ConnectionHandshaker:
@@ -120,12 +123,20 @@ class StreamTransportProcess:
         """Update the gauge of days until the first certificate expires, and return that number."""
         certificates = self.loop.connection_handshaker.certificates
         days = 0 if certificates is None else certificates.days_until_expiry
-        if self.process_context.index == 0:
-            self.loop.counters.set(counters.TLS_CERTIFICATE_DAYS_LEFT, days)
-            self.loop.counters.set(
-                counters.TLS_CERTIFICATES, 0 if certificates is None else len(certificates.key_pairs)
-            )
+        count = 0 if certificates is None else len(certificates.key_pairs)
+        # Statistics are sums over all processes, so only one reports. In released versions, the
+        # first process reports the days even while it drains, and never the count.
+        reports_days = self._is_first_in_states(STREAMS_PROCESS_STATE_ACCEPTING, STREAMS_PROCESS_STATE_DRAINING)
+        reports_count = self._is_first_in_states(STREAMS_PROCESS_STATE_ACCEPTING)
+        self.loop.counters.set(counters.TLS_CERTIFICATE_DAYS_LEFT, days if reports_days else 0)
+        self.loop.counters.set(counters.TLS_CERTIFICATES, count if reports_count else 0)
         return days
+
+    def _is_first_in_states(self, *states: int) -> bool:
+        """Return True if this process has the lowest index of the streams processes in these states."""
+        assert self.process_context.stream_tables is not None
+        tables = self.process_context.stream_tables.flow_tables.tables
+        return next((table for table in tables if table.owner_process_state in states), None) is self.flow_table
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
@@ -146,6 +157,7 @@ class StreamTransportProcess:
         for fd in (loop.wake_fd, process_context.stop_fd, process_context.supervisor_liveness_fd):
             loop.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         self.flow_table.reset()
+        self.update_cert_days_left()
         heartbeat_at = 0.0
         certs_checked_at = bans_checked_at = loop.now
         events: list[int] = []

@@ -33,6 +33,7 @@ from workers.supervisor.restarts import (
 from workers.supervisor.slots import ChildProcesses, ChildProcessSlot, ProcessExit
 from workers.supervisor.sockets import is_any_listen_address_local
 from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
+from workers.supervisor.streams_upgrade import StreamsUpgrade
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, SystemCalls, describe_error
 from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import ReloadOrUpgradeValidator
@@ -69,12 +70,14 @@ class ReloadAndUpgradeQueue:
         self._worker_generations = generations
         self._validation_process = ReloadOrUpgradeValidator(system)
         self._reload_procedure = ReloadProcedure(resources, generations, slots, self._validation_process).run_steps
+        self._streams_upgrade = StreamsUpgrade(resources, system, slots)
         self._upgrade_procedure = LiveUpgradeProcedure(
             resources,
             generations,
             slots,
             self._validation_process,
             lambda: self._reload_procedure in self._queued_reloads_and_upgrades,
+            self._streams_upgrade,
         )
         self._queued_reloads_and_upgrades: list[Callable[[], ReloadOrUpgradeSteps[None]]] = []
         # None: must be started or restarted
@@ -115,6 +118,7 @@ class ReloadAndUpgradeQueue:
     def tick(self, now: float) -> None:
         """Move any running worker replacement, reload or upgrade on to its next step."""
         self._worker_generations.tick(now)
+        self._streams_upgrade.tick(now)
         if self._running_reload_or_upgrade is None:
             self._resume_reload_or_upgrade(None, now)
         while (condition_met := self._condition_for_next_step.condition()) or now >= self._deadline_for_next_step:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from workers.runtime.child import ChildProcessSpec, ExitCode
+from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
 from workers.settings.value_types import Endpoint
 
 
@@ -52,6 +53,11 @@ class ChildProcessSlot:
     def process_title(self) -> str:
         """The process title, as shown by `ps`."""
         return self.spec.process_title(self.index)
+
+
+def free_process_rows(slots: list[ChildProcessSlot]) -> list[int]:
+    """Return the unused rows of the process table for children other than workers."""
+    return sorted({*range(1, FIRST_WORKER_PROCESS_TABLE_ROW)} - {slot.row for slot in slots})
 
 
 @dataclass(frozen=True, slots=True)

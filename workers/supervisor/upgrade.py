@@ -35,6 +35,7 @@ from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 if TYPE_CHECKING:
     from workers.supervisor.generations import RollingWorkerRestart
     from workers.supervisor.resources import SupervisorResources
+    from workers.supervisor.streams_upgrade import StreamsUpgrade
 
 _DRY_RUN_TIMEOUT_S: Final = 120.0  # dry run timeout; it can be slow on a busy machine
 # generous, because there is no alternative to the rollback
@@ -55,6 +56,7 @@ class LiveUpgradeProcedure:
     child_slots: list[ChildProcessSlot]
     dry_run_process: ReloadOrUpgradeValidator
     is_reload_pending: Callable[[], bool]
+    streams_upgrade: StreamsUpgrade
 
     # -- the old version ---------------------------------------------------------------------------
 
@@ -129,7 +131,8 @@ class LiveUpgradeProcedure:
         """Replace all children with processes of this version.
 
         Roles that are new in this version start first, because they replace nothing. Then come the
-        workers, as one generation, and then the other children one at a time.
+        workers, as one generation, and then the other children one at a time. The streams processes
+        come last, because their replacement cannot be rolled back once it has succeeded.
         """
         while remaining := [slot for slot in self.child_slots if not self._is_child_upgrade_done(slot)]:
             slot = min(remaining, key=lambda slot: (not self._child_runs_current_version(slot), not slot.generation))
@@ -137,6 +140,7 @@ class LiveUpgradeProcedure:
                 yield from self._replace_workers()
             else:
                 yield from self._replace_child(slot)
+        yield from self.streams_upgrade.replace_processes()
 
     def _child_runs_current_version(self, slot: ChildProcessSlot) -> bool:
         return slot.program_number == self.supervisor_resources.live_upgrade_history.exec_sequence_number
@@ -145,8 +149,7 @@ class LiveUpgradeProcedure:
         """Return True if a live upgrade has nothing left to do for this child process.
 
         That is the case if the child is ready and runs the new version, or if it is exiting. It is
-        also the case for a process that holds TCP, TLS and WebSocket connections (a streams
-        process). Those are not replaced, because all phones would have to reconnect.
+        also the case for an old streams process, which `StreamsUpgrade` replaces.
         """
         is_done = (
             slot.ready_at is not None

@@ -22,7 +22,7 @@ from workers.settings.reloadable import restart_only_settings, restart_required_
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint, parse_endpoint
 from workers.supervisor.resources import LogOutput, SupervisorResources
-from workers.supervisor.slots import ChildProcesses, ChildProcessSlot, WorkerGeneration
+from workers.supervisor.slots import ChildProcesses, ChildProcessSlot, WorkerGeneration, free_process_rows
 from workers.supervisor.sockets import ReuseportSocketGroup, adopt_inherited_socket_group
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import (
@@ -218,10 +218,12 @@ def adopt_inherited_children(upgrade_state: UpgradeState, specs: Sequence[ChildP
     if unknown := {child.role for child in upgrade_state.children} - spec_by_role.keys():
         raise SipherdError(f"this version has no {unknown.pop()} process: restart the server instead")
     slots = [_restore_child_slot(child, spec_by_role[child.role]) for child in upgrade_state.children]
-    row = max(slot.row for slot in slots if not slot.generation)
     known_roles = {slot.spec.role for slot in slots}
     added = [(spec, index) for spec in specs if spec.role not in known_roles for index in range(spec.process_count)]
-    for new_row, (spec, index) in enumerate(added, row + 1):
+    rows = free_process_rows(slots)
+    if len(rows) < len(added):
+        raise SipherdError("the limit of processes is reached: restart the server instead")
+    for new_row, (spec, index) in zip(rows, added, strict=False):
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
         slots.append(ChildProcessSlot(spec, index, new_row, was_ever_ready=True, respawn_at=0.0))
     return ChildProcesses(slots, [_restore_worker_generation(saved, slots) for saved in upgrade_state.generations])

@@ -83,11 +83,12 @@ def open_stream_listeners(config: Config) -> list[StreamListener]:
     ]
 
 
-def open_listening_socket(transport: int, endpoint: Endpoint) -> socket.socket:
+def open_listening_socket(transport: int, endpoint: Endpoint, shares_port: bool = False) -> socket.socket:
     """Open a listening socket; raise `SocketError` with the reason on failure."""
     sock = create_freebind_socket(endpoint, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shares_port)
         _set_options(sock)  # accepted sockets inherit them
         # the client sends first, so defer accept() until it has, or TCP_DEFER_ACCEPT_S passes
         if transport != TCP:

@@ -76,8 +76,13 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
     path, key = certificate(tmp_path, "sip.example.com", stem="shown")
     context.config = context.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
     listeners = [SimpleNamespace(transport=TLS)]
-    context.stream_tables = SimpleNamespace(listeners=listeners, tls_ticket_key=bytes(TLS_TICKET_KEY_BYTES))
+    tables = [FlowTable.create(index, 7) for index in (0, 1)]
+    context.stream_tables = SimpleNamespace(
+        listeners=listeners, tls_ticket_key=bytes(TLS_TICKET_KEY_BYTES), flow_tables=FlowTables(tables)
+    )
     process: Any = StreamTransportProcess.__new__(StreamTransportProcess)
+    process.flow_table = tables[1]
+    tables[1].reset()
     process.process_context, process.tls_file_metadata = context, stat_tls_files(context.config)
     counted = context.tables.process_table.counters(3)
     process.loop = SimpleNamespace(connection_handshaker=process.build_connection_handshaker(context), counters=counted)
@@ -109,14 +114,14 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
     process.loop.connection_limiter = SimpleNamespace()
     process.prepare_reload(context)()
     assert (counted.get(TLS_CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), "loaded by the reload"
-    context.index = 1
-    counted.set(TLS_CERTIFICATE_DAYS_LEFT, 0)
+    tables[0].reset()
     assert process.update_cert_days_left() == 4
     assert counted.get(TLS_CERTIFICATE_DAYS_LEFT) == 0, "only one of several processes reports it"
     later = time.time() + 10 * 86_400
     monkeypatch.setattr(time, "time", lambda: later)
     assert process.update_cert_days_left() == 0, "the certificate has expired"
-    context.index, later = 0, later - 8 * 86_400
+    tables[0].set_owner_process_state(STREAMS_PROCESS_STATE_STOPPED)
+    later -= 8 * 86_400
     assert (renewed(lambda: None), counted.get(TLS_CERTIFICATE_DAYS_LEFT)) == (False, 2), (
         "the gauge follows the time without a renewal"
     )
@@ -144,6 +149,7 @@ def test_streams_process_serves_its_own_socket_of_each_listener(context, tmp_pat
             assert is_readable(sock, 5_000)
         mailboxes = (IpcMailbox.open(4_096), IpcMailbox.open(4_096))
         context.stream_tables = StreamListenersAndQueues((*listeners.values(),), mailboxes, FlowTables(tables))
+        tables[0].reset()
         assert run(context) == 0
         loop, counted = (
             context.reload_prepare_callback.__self__.loop,
@@ -163,7 +169,7 @@ def test_streams_process_serves_its_own_socket_of_each_listener(context, tmp_pat
     assert counted.get(TLS_CERTIFICATE_DAYS_LEFT) == (0 if index else 29)
 
 
-def test_bans_are_checked_each_second_and_certificates_each_minute(context, monkeypatch):
+def test_bans_are_checked_each_second_and_certificates_every_five(context, monkeypatch):
     def tick(events: list[int], now: float) -> list[int]:
         loop.now += 0.5
         return [context.stop_fd] * (loop.now > 1_130)
@@ -176,7 +182,7 @@ def test_bans_are_checked_each_second_and_certificates_each_minute(context, monk
     process.process_context, process.loop, process.flow_table = (context, loop, FlowTable.create(0, 7))
     process.dispatcher_to_workers = WorkerDispatcher(context)
     process.enforce_bans = lambda: done.append("bans")
-    process.reload_certificates = lambda: done.append(loop.now)
+    process.reload_certificates = process.update_cert_days_left = lambda: done.append("certificates")
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: done.append(process.flow_table.owner_process_state))
     assert process.serve() == 0
     watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
@@ -184,8 +190,7 @@ def test_bans_are_checked_each_second_and_certificates_each_minute(context, monk
         STREAMS_PROCESS_STATE_ACCEPTING: 261,
         "rests 0.1": 260,
         "bans": 130,
-        1_060: 1,
-        1_120: 1,
+        "certificates": 27,
     }
 
 

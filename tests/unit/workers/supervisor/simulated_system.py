@@ -126,6 +126,7 @@ class FakeResources:
         self.done: Counter[str] = Counter()
         record = self._log
         self.log = SimpleNamespace(debug=record, info=record, notice=record, warning=record, error=record)
+        self.stream_tables = None
         self.config = SimpleNamespace(
             workers=SimpleNamespace(slow_seconds=3.0, hang_seconds=10.0, udp=2, drain_seconds=drain_s),
             listen=ListenSettings(udp=(Endpoint("127.0.0.1", 5060),), tcp=(Endpoint("::1", 5060),)),
