@@ -3,7 +3,7 @@ from proxy.registrar.domains cimport Domains
 from proxy.sip.address cimport Address
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef int _URI_CACHE_SIZE, _MAX_CACHED_URI_BYTES, SIP_PORT, FIRST_STREAM_LISTENER_ID, UDP
+cdef int _MAX_TRANSPORTS, _URI_CACHE_SIZE, _MAX_CACHED_URI_BYTES, SIP_PORT, FIRST_STREAM_LISTENER_ID, UDP
 
 @cython.final
 cdef class ServerIdentity:
@@ -23,8 +23,7 @@ cdef class ServerIdentity:
     cdef readonly tuple transports
     cdef dict _uri_cache
     cdef frozenset _domains_of_uri_cache
-    cdef readonly int ipv4_listener
-    cdef readonly int ipv6_listener
+    cdef dict _similar_listeners
     cpdef bint is_listening_address(self, bytes host, int port) except *
     cpdef bint serves_domain(self, bytes host) except *
     cpdef bint is_ours(self, Uri uri) except *
@@ -50,5 +49,5 @@ cdef class ServerIdentity:
         listener=Address,
     )
     cpdef int find_listener_with_ip_route(self, Address address, int preferred_listener) except -2
-    @cython.locals(listener=Address, stream_listener=Address, index=int)
+    @cython.locals(listener=Address, key=int)
     cpdef int find_compatible_listener(self, Address address, int preferred_listener) except -2

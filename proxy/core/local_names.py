@@ -9,6 +9,7 @@ from proxy.registrar.domains import Domains
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri, parse_uri
 
+_MAX_TRANSPORTS = len(TRANSPORT_NAMES)
 _URI_CACHE_SIZE = 64  # maximum number of cached local URIs
 _MAX_CACHED_URI_BYTES = 128  # maximum length of a cached URI
 
@@ -68,6 +69,8 @@ class ServerIdentity:
         self.advertised_name_by_hostport: dict[tuple[bytes, int], bytes] = {}
         self.listening_ports = {address.port for _, address in numbered}
         self.listener_by_socket = {address.hostport_with_uri_params: i for i, address in numbered}
+        for index, listener in numbered:  # a gateway's `listener` names no transport
+            self.listener_by_socket.setdefault(listener.hostport, index)
         self.via_prefixes = tuple(
             b"Via: SIP/2.0/%b %b%b;branch="
             % (
@@ -81,8 +84,7 @@ class ServerIdentity:
         self._uri_cache: dict[bytes, Uri] = {}
         self._domains_of_uri_cache = self.domains.served
         self.transports = (TRANSPORT_NAMES[UDP], *{TRANSPORT_NAMES[address.transport] for address in stream_listeners})
-        self.ipv4_listener = next((i for i, address in enumerate(listeners) if not address.is_v6), -1)
-        self.ipv6_listener = next((i for i, address in enumerate(listeners) if address.is_v6), -1)
+        self._similar_listeners: dict[int, int] = {}  # cache of `find_compatible_listener`
 
     def add_host_names(self, names: Iterable[bytes]) -> None:
         """Add host names by which gateways address this server.
@@ -230,14 +232,23 @@ class ServerIdentity:
     def find_compatible_listener(self, address: Address, preferred_listener: int) -> int:
         """Return the index of a listener with the same transport and IP version as `address`.
 
-        The listener `preferred_listener` is tried first. The result is -1 if none matches.
+        This is `preferred_listener` if possible, or else the listener that is most like it, so that a peer on a
+        private network sees the private address on every transport. The result is -1 if none matches.
         """
         listener: Address = self.listeners[preferred_listener]
         if listener.is_v6 == address.is_v6 and listener.transport == address.transport:
             return preferred_listener
-        if address.transport == UDP:
-            return self.ipv6_listener if address.is_v6 else self.ipv4_listener
-        for index, stream_listener in enumerate(self.stream_listeners, FIRST_STREAM_LISTENER_ID):
-            if stream_listener.is_v6 == address.is_v6 and stream_listener.transport == address.transport:
-                return index
-        return -1
+        key = (preferred_listener * _MAX_TRANSPORTS + address.transport) * 2 + address.is_v6
+        if key not in self._similar_listeners:
+            self._similar_listeners[key] = self._find_similar_listener(address, preferred_listener)
+        return self._similar_listeners[key]
+
+    def _find_similar_listener(self, address: Address, model_listener: int) -> int:
+        """Return the listener for `address` whose hosts and port agree best with those of `model_listener`, or -1."""
+        model, public_host = self.listeners[model_listener], self.advertised_addresses[model_listener].host
+        ranks = [
+            (local.host != model.host, public.host != public_host, local.port != model.port, index)
+            for index, (local, public) in enumerate(zip(self.listeners, self.advertised_addresses, strict=True))
+            if local.is_v6 == address.is_v6 and local.transport == address.transport
+        ]
+        return min(ranks)[-1] if ranks else -1

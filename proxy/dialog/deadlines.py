@@ -50,6 +50,7 @@ class DialogTimerSettings:
     reinvite_ping_interval_s: int = 300
     cancel_2xx_race_timeout_s: int = 5
     ended_dialog_retention_s: int = 5
+    reconnect_grace_s: int = 60
 
 
 @dataclass(frozen=True, slots=True)

@@ -317,7 +317,7 @@ FAILED_DIALOGS: Final = declare_counter("dialog:failed_dialogs")
 
 # sipherd: dialogs
 DIALOGS_NOT_CREATED_TABLE_FULL: Final = declare_counter("sipherd:dialogs_untracked")
-"""Calls not tracked because the dialog table was full. Raise `[dialog] capacity`."""
+"""Calls rejected or not tracked because the dialog table was full. Raise `[dialog] capacity`."""
 DIALOG_UPDATES_LOST: Final = declare_counter("sipherd:dialog_commits_refused")
 """Dialog updates lost because the dialog table was full. Raise `[dialog] capacity`."""
 DIALOG_PROFILE_TABLE_FULL_ERRORS: Final = declare_counter("sipherd:profiles_full")
@@ -572,6 +572,11 @@ CURRENT_WARNINGS: Final = declare_counter("sipherd:warnings")
 """Current warnings, such as an expiring certificate. `sipherd ctl warnings` lists them."""
 TLS_CERTIFICATES: Final = declare_counter("sipherd:certificates")
 """`[tls]` certificates in use. If there is none, `certificate_days_left` is 0 too."""
+
+UNCONFIRMED_CALL_ENDS: Final = declare_counter("sipherd:unconfirmed_ends")
+"""Calls whose gateway confirmed none of the server's BYEs. The carrier may still be billing them."""
+LATE_ANSWERS: Final = declare_counter("sipherd:late_answers")
+"""Answers from a gateway that came after the call had failed or been answered, and were hung up."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

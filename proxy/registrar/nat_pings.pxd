@@ -30,6 +30,7 @@ cdef class NatPingScheduler:
     cdef readonly SharedHashTable table
     cdef readonly object location_editor
     cdef public dict listeners
+    cdef public tuple advertised_addresses
     cdef public bytes via_node_parameter
     cdef readonly SharedClusterState cluster
     cdef readonly long long next_table_bucket, last_run_at_ms, ping_cycle_number

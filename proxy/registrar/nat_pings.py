@@ -110,6 +110,7 @@ class NatPingScheduler:
         self.table = table
         self.location_editor = location_editor
         self.listeners = listeners
+        self.advertised_addresses: tuple[Address, ...] = ()  # by listener; without them, pings show the local ones
         self.cluster = cluster
         # `;node=` and this node's ID, if other nodes share our addresses
         self.via_node_parameter = b""
@@ -224,6 +225,8 @@ class NatPingScheduler:
             self.unresponsive_contacts[ping_id] = (aor, contact, received)
             if self._on_unresponsive(aor, contact, payload, offset, missed, now):
                 return
+        if self.advertised_addresses:
+            socket = self.advertised_addresses[listener].hostport
         pings.append((self._build_options(contact, socket, ping_id, call_id), address, listener))
 
     def _on_unresponsive(

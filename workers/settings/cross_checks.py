@@ -32,7 +32,7 @@ def find_cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
 def _check_gateways(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in the `[gateways]` sections."""
     first_definitions: dict[str, tuple[str, GatewaySettings]] = {}
-    listeners = {str(endpoint) for endpoint in config.listen.udp}
+    listeners = {str(endpoint) for endpoints in config.listen.by_transport.values() for endpoint in endpoints}
     path: tuple[str, ...]
     gateway_names = {name for members in config.gateways.values() for name in members.members}
     count = len(gateway_names) + len(config.media.rtpengine)
@@ -53,7 +53,7 @@ def _check_gateways(config: Config) -> Iterator[SettingProblem]:
             if member.needs_dialog_tracking and not config.dialog.enabled:
                 yield path, f"{title} sets calls or username, which need [dialog] enabled = true"
             if member.listener is not None and str(member.listener) not in listeners:
-                yield path, f"{title} has a listener that is not in [listen] udp"
+                yield path, f"{title} has a listener that is not in [listen]"
             first_group, first_member = first_definitions.setdefault(name, (group, member))
             normalized = member.model_copy(update={"weight": first_member.weight, "priority": first_member.priority})
             if normalized != first_member:

@@ -130,7 +130,7 @@ class DialogSettings(SettingsSection):
 
     when_full: Annotated[Literal["relay", "refuse"], RELOADABLE] = "relay"
     """What happens to a new call when the table is full: `relay` forwards it untracked, `refuse`
-    responds with 503. Profile limits are guaranteed only with `refuse`.
+    responds with 503. A call to a gateway always gets 503, and an emergency call is always forwarded.
     """
 
     default_timeout: Annotated[WholeSeconds, Field(ge=1, le=31_536_000), RELOADABLE] = 43_200
@@ -162,6 +162,11 @@ class DialogSettings(SettingsSection):
 
     reinvite_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 300
     """Interval between re-INVITE pings (dialog flag `R` for the caller, `r` for the callee)."""
+
+    reconnect_grace: Annotated[WholeSeconds, Field(ge=0, le=86_400), RELOADABLE] = 60
+    """How long a call continues while its pings cannot be delivered, for example because a party's TCP or TLS
+    connection has closed.
+    """
 
     race_condition_timeout: Annotated[WholeSeconds, Field(ge=1, le=3_600), RELOADABLE] = 5
     """Delay before a call is ended whose 2xx crossed a CANCEL (dialog flag `E`)."""

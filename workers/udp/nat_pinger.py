@@ -99,6 +99,7 @@ class NatPinger:
         """Apply the current configuration to the NAT pings."""
         self.ping_scheduler.location_editor.registrar_rules = self.worker.registrar.rules
         self.ping_scheduler.listeners = self.worker.server_identity.listener_by_socket
+        self.ping_scheduler.advertised_addresses = self.worker.server_identity.advertised_addresses
         config = self.process_context.config
         self.ping_scheduler.via_node_parameter = b";node=%d" % config.node.id if config.cluster.anycast else b""
 

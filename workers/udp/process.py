@@ -600,7 +600,7 @@ def create_resolver(
     return DnsResolver(
         map(str, settings.nameservers),
         timeout=settings.timeout_seconds,
-        families=sorted({6 if listener.is_v6 else 4 for listener in process_context.listeners}),
+        families=sorted({6 if listener.is_v6 else 4 for listener in (*process_context.listeners, *streams)}),
         transports=sorted({UDP, *(stream.transport for stream in streams)}),
         on_socket=register_socket_with_poller,
     )

@@ -129,7 +129,10 @@ class TrunkRegistration:
         request = _RegisterRequest(self.worker, "REGISTER", branch_seed, self.build_register, noop_status_callback)
         request.registration = self
         request.addresses, request.address_index = (addresses, self.timekeeper_request.attempt_number - 1)
-        request.send_to(self.gateway.uri.encode(), self.gateway.socket.encode())
+        gateways = self.worker.features.get(Gateways)
+        configured = None if gateways is None else gateways.gateway(self.gateway.name)
+        our_name = b"" if configured is None else configured.advertised_hostport
+        request.send_to(self.gateway.uri.encode(), self.gateway.socket.encode(), our_name)
 
     @property
     def current_cseq(self) -> int:
