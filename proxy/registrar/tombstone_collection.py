@@ -32,8 +32,9 @@ def _count_excess_tombstones(table: SharedHashTable) -> int:
     free space.
     """
     tombstone_count = table.total_item_count // COUNT_INCREMENT_PER_UNREGISTERED_AOR
-    max_tombstones = table.capacity // _TABLE_RECORDS_PER_ALLOWED_TOMBSTONE
-    free_records = table.capacity - table.capacity // _TABLE_RECORDS_PER_RECORD_KEPT_FREE - table.count
+    capacity = table.usable_capacity
+    max_tombstones = capacity // _TABLE_RECORDS_PER_ALLOWED_TOMBSTONE
+    free_records = capacity - capacity // _TABLE_RECORDS_PER_RECORD_KEPT_FREE - table.count
     return max(tombstone_count - max_tombstones, -free_records)
 
 

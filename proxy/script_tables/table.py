@@ -31,6 +31,10 @@ from proxy.versions.hlc import HybridClock, version_timestamp_ms
 MAX_COMMIT_ATTEMPTS: Final = 64  # retries when another process changes the record concurrently
 _MAX_EVICTIONS_PER_WRITE: Final = 16  # maximum evictions to make a large record fit
 _SWEEP_BATCH_SIZE: Final = 64
+_BUCKETS_PER_TOMBSTONE_BATCH: Final = 256
+_MAX_TOMBSTONE_SHARE: Final = 0.25  # of a table's capacity
+_MAX_FILL_LEVEL_WITH_TOMBSTONES: Final = 0.75
+_ANY_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 # delay before checking whether a permanent value's tombstone can be dropped
 _TOMBSTONE_PURGE_CHECK_DELAY_MS: Final = 600_000
 _MAX_TTL_S: Final = 10**16  # maximum TTL, so that the expiry fits in 64 bits of milliseconds
@@ -223,8 +227,8 @@ def write_record_evicting_if_full(
     """Write or delete one record of a policy's key-value table (script table).
 
     Return False if another process has changed the record since it was read. If the table is full,
-    a few records are sampled and the one that expires first is evicted. If several evictions make
-    no room, the new record is dropped and the result is still True.
+    the tombstone of a removed key is evicted, or else the record of a sample that expires first. If several
+    evictions make no room, the new record is dropped and the result is still True.
 
     Args:
         table: The table in shared memory.
@@ -261,9 +265,44 @@ def _commit_decoded_record(
         try:
             return records.commit(name, cas_token, body, due_ms, int(len(record.node_values) > 0))
         except TableFull:
-            counters.add(SCRIPT_TABLE_EVICTIONS, 1)
-            records.evict_soonest_expiring(name)
+            bucket = records.find_tombstone_bucket(name)
+            if bucket >= 0:
+                _delete_tombstones(records, bucket, _ANY_VERSION)
+            else:
+                counters.add(SCRIPT_TABLE_EVICTIONS, 1)
+                records.evict_soonest_expiring(name)
+    if bucket >= 0:  # no eviction has counted this loss
+        counters.add(SCRIPT_TABLE_EVICTIONS, 1)
     return True  # drop the new record, which would have been evicted next
+
+
+def _delete_tombstones(records: SharedKeyValueStore, bucket: int, below_version: int) -> None:
+    for name, _ in records.scan_bucket(bucket):
+        body, cas_token = records.read_with_cas_token(name)
+        record = decode_record_or_default(body)
+        if not record.node_values and record.newest_version < below_version:
+            records.commit(name, cas_token, None, 0, 0)
+
+
+def delete_excess_tombstones(
+    records: SharedKeyValueStore, replicated_version: int, on_batch_done: Callable[[], object]
+) -> None:
+    """Delete the tombstones of removed keys before they expire, if they take space that values may need.
+
+    Only those below `replicated_version` are deleted, because every node has them.
+    """
+    tombstone_count, capacity = records.count - records.live_record_count, records.usable_capacity
+    is_crowded = records.count > _MAX_FILL_LEVEL_WITH_TOMBSTONES * capacity
+    if tombstone_count <= (0 if is_crowded else _MAX_TOMBSTONE_SHARE * capacity):
+        return
+    bucket_count = records.bucket_mask + 1
+    for start in range(0, bucket_count, _BUCKETS_PER_TOMBSTONE_BATCH):
+        end = min(start + _BUCKETS_PER_TOMBSTONE_BATCH, bucket_count)
+        bucket = records.next_tombstone_bucket(start, end - start)
+        while bucket >= 0:
+            _delete_tombstones(records, bucket, replicated_version)
+            bucket = records.next_tombstone_bucket(bucket + 1, end - bucket - 1)
+        on_batch_done()
 
 
 def delete_expired_records(

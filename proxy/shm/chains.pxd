@@ -38,6 +38,10 @@ cdef class HashChains:
     cdef size_t _find_slot(self, bytes key, uint32_t hash32) except? 2
     @cython.locals(offset="size_t")
     cdef size_t _find_slot_locked(self, bytes key, uint32_t hash32) except? 2
+    @cython.locals(link_offset="size_t", linked_slot="size_t", _step="uint32_t")
+    cdef size_t find_link_to_slot(self, size_t offset, uint32_t hash32) except? 1
+    @cython.locals(epoch_at="size_t")
+    cdef int advance_epoch(self, uint32_t hash32) except -1
     @cython.locals(cas_token="uint64_t")
     cdef uint64_t _cas_token_of_record(self, size_t offset) except? 0
     cpdef bytes read_slot_key(self, size_t offset)

@@ -135,6 +135,24 @@ class HashChains:
                 raise ShmError(f"{self.arena.path}: a bucket is damaged beyond repair")
         return offset
 
+    def find_link_to_slot(self, offset: int, hash32: int) -> int:
+        """Return the offset of the link that leads to a slot in the chain of `hash32`, or 0 if there is none."""
+        link_offset = self.bucket_head_offset(hash32)
+        for _step in range(_MAX_CHAIN_LENGTH + 1):
+            linked_slot = self.slabs.read_slot_pointer(link_offset)
+            if linked_slot == offset:
+                return link_offset
+            if self.slabs.slot_size_at_offset(linked_slot) == 0:
+                break
+            link_offset = linked_slot + _SLOT_NEXT_LINK_OFFSET
+        return 0
+
+    def advance_epoch(self, hash32: int) -> int:
+        """Make the lock-free readers of a stripe retry, before one of its slots is freed. Needs the stripe's lock."""
+        epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_CHANGE_COUNT_OFFSET
+        self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _MASK32)
+        return 0
+
     def _cas_token_of_record(self, offset: int) -> int:
         cas_token = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
         return cas_token << 32 | offset >> 5
@@ -177,10 +195,7 @@ class HashChains:
         stripe_offset = self.lock_stripes_offset + stripe * _CACHE_LINE_BYTES
         records = 0
         gauge_sum = 0
-        self.arena.put_u32(
-            stripe_offset + _STRIPE_CHANGE_COUNT_OFFSET,
-            (self.arena.u32(stripe_offset + _STRIPE_CHANGE_COUNT_OFFSET) + 1) & _MASK32,
-        )
+        self.advance_epoch(stripe)
         for bucket in range(stripe, self.bucket_mask + 1, self.lock_stripe_mask + 1):
             if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
                 continue  # most buckets of a sparse table are empty

@@ -52,6 +52,11 @@ _TIMES_OPENED_OFFSET: Final = 516
 _BOOT_ID_OFFSET: Final = 528
 _BOOT_ID_BYTES: Final = 48
 FILE_SPECIFIC_HEADER_OFFSET: Final = 576  # start of the header words specific to the kind of file
+# Header words of every hash table. Those from `TABLE_STATE_OFFSET` on do not depend on where the records are stored,
+# so a resize or a backup copies them all.
+TABLE_STATE_OFFSET: Final = FILE_SPECIFIC_HEADER_OFFSET + 16
+REJECTED_WRITES_OFFSET: Final = FILE_SPECIFIC_HEADER_OFFSET + 1_024
+IS_COMPACTING_OFFSET: Final = FILE_SPECIFIC_HEADER_OFFSET + 1_032
 
 # Offset of the words that follow a lock in its cache line.
 LOCK_BYTES: Final = 48

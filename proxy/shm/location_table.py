@@ -21,6 +21,11 @@ class LocationTable(FileBackedHashTable):
     FILE_TYPE_TAG = b"location"
     EXPECTED_BYTES_PER_RECORD = 600
 
+    @property
+    def live_record_count(self) -> int:
+        """The number of AoRs with a live binding."""
+        return self.count_aors_and_bindings()[0]
+
     def count_aors_and_bindings(self) -> tuple[int, int]:
         """Return the number of AoRs with a live binding and the number of live bindings."""
         users = self.count

@@ -26,8 +26,6 @@ cpdef Py_ssize_t reclaim_leaked_slots(
 cpdef int recover_abandoned_locks(SharedHashTable table) except -1
 @cython.locals(hash32="uint32_t", stripe="uint32_t", stripe_at="size_t")
 cdef bint _free_if_leaked(SharedHashTable table, size_t offset) except -1
-@cython.locals(slot_offset="size_t", steps="uint32_t")
-cdef bint _is_in_hash_chain(SharedHashTable table, size_t offset, uint32_t hash32) except -1
 @cython.locals(
     arena=Arena, stripe="uint32_t", stripe_offset="size_t", bucket="uint32_t", records="uint64_t",
     gauge_sum="uint64_t", all_records="uint64_t", gauge_total="uint64_t",

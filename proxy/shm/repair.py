@@ -34,11 +34,9 @@ _LOCK_WAIT_DURING_CHECK_NS = 2_000_000_000  # a check can afford to wait for loc
 def reclaim_leaked_slots(table: SharedHashTable, max_scanned_slots: int = 1000) -> int:
     """Free the table slots that crashed writers have leaked, and return their number.
 
-    One call scans about `max_scanned_slots` slots and also recovers abandoned locks. If the table
-    has no free page left, pages that have become empty are released too.
+    One call scans about `max_scanned_slots` slots and also recovers abandoned locks.
     """
     recover_abandoned_locks(table)
-    table.slabs.release_empty_pages()
     slabs = table.slabs
     arena = table.arena
     page = table.leaked_slot_scan_cursor
@@ -95,7 +93,7 @@ def _free_if_leaked(table: SharedHashTable, offset: int) -> bool:
     lock of the slot's bucket.
     """
     hash32 = table.arena.u32(offset + _SLOT_HASH_OFFSET)
-    if _is_in_hash_chain(table, offset, hash32):
+    if table.find_link_to_slot(offset, hash32) != 0:
         return False
     stripe = hash32 & table.lock_stripe_mask
     try:
@@ -106,26 +104,12 @@ def _free_if_leaked(table: SharedHashTable, offset: int) -> bool:
         if (
             table.arena.u32(offset + _SLOT_STATE_OFFSET) == _SLOT_FREE
             or table.arena.u32(offset + _SLOT_HASH_OFFSET) != hash32
-            or _is_in_hash_chain(table, offset, hash32)
+            or table.find_link_to_slot(offset, hash32) != 0
         ):
             return False
         return table.free_unlinked_slot(offset, hash32)
     finally:
         table.arena.unlock(table.stripe_lock_offset(hash32))
-
-
-def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
-    slot_offset = table.slabs.read_slot_pointer(table.bucket_head_offset(hash32))
-    steps = 0
-    while (
-        slot_offset != 0
-        and slot_offset != offset
-        and steps < _MAX_CHAIN_LENGTH
-        and table.slabs.slot_size_at_offset(slot_offset)
-    ):
-        slot_offset = table.slabs.read_slot_pointer(slot_offset + _SLOT_NEXT_LINK_OFFSET)
-        steps += 1
-    return slot_offset == offset
 
 
 def _is_slot_free_or_in_use(table: SharedHashTable, offset: int) -> bool:
@@ -135,7 +119,7 @@ def _is_slot_free_or_in_use(table: SharedHashTable, offset: int) -> bool:
         return (
             table.arena.u32(offset + _SLOT_STATE_OFFSET) == _SLOT_FREE
             or table.arena.u32(offset + _SLOT_HASH_OFFSET) != hash32
-            or _is_in_hash_chain(table, offset, hash32)
+            or table.find_link_to_slot(offset, hash32) != 0
         )
     finally:
         table.arena.unlock(table.stripe_lock_offset(hash32))

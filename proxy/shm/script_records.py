@@ -4,12 +4,15 @@ a zero byte and the policy's key.
 
 from __future__ import annotations
 
-from typing import Final
-
+from proxy.shm import layout
 from proxy.shm.attach import FileBackedHashTable
 
-_EVICTION_SAMPLE_SIZE: Final = 8  # records sampled to choose one for eviction
-MAX_TIMESTAMP: Final = 0xFFFF_FFFF_FFFF_FFFF
+_EVICTION_SAMPLE_SIZE = 8  # records sampled to choose one for eviction
+_MAX_BUCKETS_SEARCHED = 32_768  # for one tombstone to evict
+MAX_TIMESTAMP = 0xFFFF_FFFF_FFFF_FFFF
+_MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
+_SLOT_NEXT_LINK_OFFSET = layout.SLOT_NEXT_LINK_OFFSET
+_SLOT_STATISTICS_VALUE_OFFSET = layout.SLOT_STATISTICS_VALUE_OFFSET
 
 
 class SharedKeyValueStore(FileBackedHashTable):
@@ -21,6 +24,33 @@ class SharedKeyValueStore(FileBackedHashTable):
 
     FILE_TYPE_TAG = b"script"
     EXPECTED_BYTES_PER_RECORD = 300  # larger records reduce the capacity
+
+    @property
+    def live_record_count(self) -> int:
+        """The number of keys that have a value."""
+        return self.total_item_count
+
+    def next_tombstone_bucket(self, start: int, count: int) -> int:
+        """Return the first of `count` buckets from `start` on that seems to hold a tombstone, or -1.
+
+        The search wraps around at the last bucket, and takes no lock.
+        """
+        for bucket in range(start, start + count):
+            offset = self.slabs.read_slot_pointer(self.bucket_head_offset(bucket))
+            for _step in range(_MAX_CHAIN_LENGTH):
+                if self.slabs.slot_size_at_offset(offset) == 0:
+                    break
+                if self.arena.u32(offset + _SLOT_STATISTICS_VALUE_OFFSET) == 0:
+                    return bucket & self.bucket_mask
+                offset = self.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
+        return -1
+
+    def find_tombstone_bucket(self, key_to_insert: bytes) -> int:
+        """Return a bucket with a tombstone that could make room for `key_to_insert`, or -1 if none is near."""
+        if self.count == self.total_item_count:
+            return -1
+        start = self.hash_key(key_to_insert) & self.bucket_mask
+        return self.next_tombstone_bucket(start, min(self.bucket_mask + 1, _MAX_BUCKETS_SEARCHED))
 
     def evict_soonest_expiring(self, key_to_insert: bytes) -> bool:
         """Make room for `key_to_insert` in a full table by evicting a record that expires soon.

@@ -9,9 +9,9 @@ cdef uint32_t _SLOT_STATE_FREE, _SLOT_STATE_CLAIMED
 cdef int _FREE_LISTS_PER_CLASS, _SIZE_CLASS_COUNT, _LOCK_RESULT_ACQUIRED, _LOCK_RESULT_OWNER_DIED
 cdef int _LOCK_RESULT_BUSY
 cdef int _MAX_FREE_LIST_LOCK_ATTEMPTS, _ALLOC_WAIT_FOR_LOCK, _ALLOC_MAY_ADD_PAGE
-cdef int _ALLOC_MAY_TAKE_LAST_SLOT
+cdef int _ALLOC_MAY_TAKE_LAST_SLOT, _ALLOC_MAY_TAKE_LAST_PAGE
 cdef size_t _PAGE_BYTES, _CACHE_LINE_BYTES, _LOCK_BYTES, _MAX_SLOT_SIZE_IN_32_BYTE_UNITS
-cdef size_t _FREE_LIST_LOCKED_SENTINEL
+cdef size_t _FREE_LIST_LOCKED_SENTINEL, _REJECTED_WRITES_OFFSET
 
 
 @cython.locals(checksum="uint32_t")
@@ -53,15 +53,17 @@ cdef class SlabAllocator:
         int alloc_flags) except? 1
     @cython.locals(
         page="size_t", size="size_t", slots="size_t", first_slot="size_t", index="size_t",
-        offset="size_t", head_at="size_t", next_link="uint32_t", generation="uint32_t",
+        offset="size_t", head_at="size_t", next_link="uint32_t", generation="uint32_t", spare_page="size_t",
     )
-    cdef bint _add_page_to_free_list(self, int size_class, int free_list) except -1
-    @cython.locals(size_class="int", free_list="int", page="size_t")
-    cpdef int release_empty_pages(self) except -1
-    @cython.locals(
-        entry="uint32_t", lock_at="size_t", released="int", lock_result="int", page="size_t"
-    )
-    cdef int _release_empty_pages_of_free_list(self, int size_class, int free_list) except -1
+    cdef bint _add_page_to_free_list(self, int size_class, int free_list, int alloc_flags) except -1
+    cdef size_t _next_unassigned_page(self, size_t page) except? 0
+    @cython.locals(page="size_t")
+    cpdef int reset_page_hint(self) except -1
+    cpdef int page_free_list(self, size_t page) except -1
+    @cython.locals(count="Py_ssize_t", page="size_t")
+    cpdef Py_ssize_t count_assigned_pages(self) except -1
+    @cython.locals(free_list="int", offset="size_t")
+    cpdef size_t allocate_for_move(self, int size_class, uint32_t hash32, bint may_add_page) except? 1
     @cython.locals(size="size_t", first_slot="size_t", offset="size_t", generation="uint32_t",
                    slot_generation="uint32_t")
     cpdef bint release_page_if_empty(self, size_t page) except -1

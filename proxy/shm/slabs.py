@@ -7,8 +7,8 @@ FREE. If a process dies holding a list's lock, the list is rebuilt from the stat
 leaked or allocated twice. A claimed slot carries its record's hash, which identifies its stripe.
 
 The last free slot of a list is reserved for a record that replaces one of the same size, so
-existing records can be updated in a full table. When no free page is left, empty pages are released
-for use by other sizes.
+existing records can be updated in a full table. The last unassigned page is reserved for compaction
+(`compaction.py`), which makes the free slots of one size available to the others.
 
 File layout: header (4096 bytes), stripes (64 bytes each), free lists (64 bytes each), buckets (4
 bytes each), page table (4 bytes per page), pages (64 KiB each).
@@ -73,6 +73,8 @@ _FREE_LIST_LOCKED_SENTINEL = 2  # sentinel: never a valid slot offset
 _ALLOC_WAIT_FOR_LOCK = 1
 _ALLOC_MAY_ADD_PAGE = 2
 _ALLOC_MAY_TAKE_LAST_SLOT = 4  # flag: may take the last slot of a list
+_ALLOC_MAY_TAKE_LAST_PAGE = 8
+_REJECTED_WRITES_OFFSET = layout.REJECTED_WRITES_OFFSET
 _LOCK_RESULT_ACQUIRED = LOCKED
 _LOCK_RESULT_OWNER_DIED = OWNER_DIED
 _LOCK_RESULT_BUSY = BUSY
@@ -117,6 +119,18 @@ class SlabAllocator:
         if size_class >= _SIZE_CLASS_COUNT or free_list >= _FREE_LISTS_PER_CLASS:
             return -1
         return size_class if entry == _encode_page_table_entry(size_class, free_list) else -1
+
+    def page_free_list(self, page: int) -> int:
+        """Return which of its size class's free lists an assigned page belongs to."""
+        return self.arena.u32(self.page_table_offset + 4 * page) >> 8 & 0xFF
+
+    def count_assigned_pages(self) -> int:
+        """Return the number of pages that belong to a size class."""
+        count = 0
+        for page in range(self.page_count):
+            if self.arena.u32(self.page_table_offset + 4 * page) != 0:
+                count += 1
+        return count
 
     def slot_bytes_for_size_class(self, size_class: int) -> int:
         """Return the size in bytes of the slots of a size class. The result equals `SLOT_SIZES[size_class]`."""
@@ -163,7 +177,21 @@ class SlabAllocator:
             if offset != 0:
                 return offset
             size_class += 1
+        self.arena.add_u64(_REJECTED_WRITES_OFFSET, 1)
         raise TableFull(f"{self.arena.path} has no room for a record of {size} bytes")
+
+    def allocate_for_move(self, size_class: int, hash32: int, may_add_page: bool) -> int:
+        """Allocate a slot of exactly this class for compaction; return its offset, or 0 if there is none."""
+        for free_list in range(_FREE_LISTS_PER_CLASS):
+            offset = self._allocate_from_list(size_class, free_list, hash32, _ALLOC_WAIT_FOR_LOCK)
+            if offset != 0:
+                return offset
+        if not may_add_page:
+            return 0
+        self.arena.put_u32(self.free_page_hint_offset, 0)
+        return self._allocate_from_list(
+            size_class, 0, hash32, _ALLOC_WAIT_FOR_LOCK | _ALLOC_MAY_ADD_PAGE | _ALLOC_MAY_TAKE_LAST_PAGE
+        )
 
     def _allocate_from_class(self, size_class: int, hash32: int, alloc_flags: int) -> int:
         home_list = hash32 & (_FREE_LISTS_PER_CLASS - 1)
@@ -211,7 +239,9 @@ class SlabAllocator:
                 self._recover_free_list(size_class, free_list)
             offset = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
             while (
-                offset == 0 and alloc_flags & _ALLOC_MAY_ADD_PAGE and self._add_page_to_free_list(size_class, free_list)
+                offset == 0
+                and alloc_flags & _ALLOC_MAY_ADD_PAGE
+                and self._add_page_to_free_list(size_class, free_list, alloc_flags)
             ):
                 offset = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
         finally:
@@ -241,19 +271,35 @@ class SlabAllocator:
         self.arena.put_u32(head_at, self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET))
         return offset
 
-    def _add_page_to_free_list(self, size_class: int, free_list: int) -> bool:
+    def _next_unassigned_page(self, page: int) -> int:
+        """Return the first unassigned page from `page` on, or `page_count` if there is none."""
+        while page < self.page_count and self.arena.u32(self.page_table_offset + 4 * page) != 0:
+            page += 1
+        return min(page, self.page_count)
+
+    def reset_page_hint(self) -> int:
+        """Let writers find all unassigned pages. A writer that raced with a release may have skipped some."""
+        page = self._next_unassigned_page(0)
+        if page < self.arena.u32(self.free_page_hint_offset):
+            self.arena.put_u32(self.free_page_hint_offset, page)
+        return 0
+
+    def _add_page_to_free_list(self, size_class: int, free_list: int, alloc_flags: int) -> bool:
         """Assign an unused memory page to a free list, whose lock must be held.
 
         Return False if no unused page is left.
         """
         page = self.arena.u32(self.free_page_hint_offset)
-        while page < self.page_count and not self.arena.compare_swap_u32(
-            self.page_table_offset + 4 * page, 0, _encode_page_table_entry(size_class, free_list)
-        ):
-            page += 1
-        if page >= self.page_count:
-            self.arena.put_u32(self.free_page_hint_offset, page)
-            return False
+        while True:
+            page = self._next_unassigned_page(page)
+            spare_page = page if alloc_flags & _ALLOC_MAY_TAKE_LAST_PAGE else self._next_unassigned_page(page + 1)
+            if spare_page == self.page_count:
+                self.arena.put_u32(self.free_page_hint_offset, spare_page)
+                return False
+            if self.arena.compare_swap_u32(
+                self.page_table_offset + 4 * page, 0, _encode_page_table_entry(size_class, free_list)
+            ):
+                break
         self.arena.put_u32(self.free_page_hint_offset, page + 1)
         size = self.slot_bytes_for_size_class(size_class)
         slots = _PAGE_BYTES // size
@@ -269,50 +315,12 @@ class SlabAllocator:
         self.arena.put_u32(head_at, first_slot >> 5)
         return True
 
-    def release_empty_pages(self) -> int:
-        """Make completely empty pages available for any slot size, and return their number.
-
-        Nothing is done while the table still has unused pages. Only one process may call this at a
-        time. A free list whose lock is busy is skipped.
-        """
-        if self.arena.u32(self.free_page_hint_offset) < self.page_count:
-            return 0
-        released = 0
-        for size_class in range(_SIZE_CLASS_COUNT):
-            for free_list in range(_FREE_LISTS_PER_CLASS):
-                released += self._release_empty_pages_of_free_list(size_class, free_list)
-        # A concurrent allocation may have moved the hint past unassigned pages.
-        for page in range(self.page_count):
-            if self.arena.u32(self.page_table_offset + 4 * page) == 0:
-                self.arena.put_u32(self.free_page_hint_offset, page)
-                break
-        return released
-
-    def _release_empty_pages_of_free_list(self, size_class: int, free_list: int) -> int:
-        entry = _encode_page_table_entry(size_class, free_list)
-        lock_at = self.free_list_lock_offset(size_class, free_list)
-        released = 0
-        lock_result = self.arena.try_lock(lock_at)
-        if lock_result == _LOCK_RESULT_BUSY:
-            return 0
-        try:
-            if lock_result == _LOCK_RESULT_OWNER_DIED:
-                self._recover_free_list(size_class, free_list)
-            for page in range(self.page_count):
-                if self.arena.u32(self.page_table_offset + 4 * page) == entry and self.release_page_if_empty(page):
-                    released += 1
-            if released:
-                self.rebuild_free_list(size_class, free_list)
-        finally:
-            self.arena.unlock(lock_at)
-        return released
-
     def release_page_if_empty(self, page: int) -> bool:
         """Release a memory page for reuse by any slot size if all its slots are free.
 
         Return True if it was released. The calling code must hold the lock of the page's free list
-        and rebuild that list afterwards. After a crash in between, the list is rebuilt from the
-        slot states and the page is intact.
+        and leave none of the page's slots on that list. After a crash in between, the list is rebuilt
+        from the slot states and the page is intact.
         """
         size = self.slot_bytes_for_size_class(self.page_size_class(page))
         first_slot = self.pages_offset + page * _PAGE_BYTES

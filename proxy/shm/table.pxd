@@ -62,7 +62,6 @@ cdef class SharedHashTable(HashChains):
                        uint32_t gauge_value, size_t replaced_slot_size) except 0
     @cython.locals(stripe_offset="size_t", count="uint32_t")
     cdef int _update_counts(self, uint32_t hash32, int record_delta, int64_t gauge_delta) except -1
-    @cython.locals(epoch_at="size_t")
     cpdef bint free_unlinked_slot(self, size_t offset, uint32_t hash32) except -1
     @cython.locals(epoch_at="size_t", epoch="uint32_t", attempt="int", rows="list")
     cdef list _read_bucket(self, uint32_t bucket, bint only_expired, uint64_t now)

@@ -36,10 +36,8 @@ slot states.
 
 The last slot of a list is reserved for a record that replaces one of the same size, so a full table
 still accepts every refresh. A record takes a larger slot if its own size has no slot or page left.
-When no page is unassigned, the scavenger releases the pages whose slots are all free. Under the
-list's lock, it raises header word 580 to the page's highest generation, zeroes the page, clears its
-page word and rebuilds the list. `FileBackedHashTable.open_and_recover` does the same. Otherwise a
-past burst of large records would keep all pages from small ones.
+Compaction (`compaction.py`) moves records together and releases the pages that become empty. Otherwise
+the sizes of past records would keep the pages from today's. A moved record gets a new CAS token.
 
 The state word is authoritative: a slot belongs on its page's free list if and only if it is free,
 so a list can always be rebuilt exactly. A slot that is neither free nor in the chain of its hash,
@@ -84,6 +82,7 @@ _LEGACY_NO_LOSS_UNTIL_TIME_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 32
 _CORRUPT_CHAIN = 1  # sentinel: never a valid slot offset
 _MAX_LOCK_FREE_READ_ATTEMPTS = 100
 _PREFETCH_BYTES_PER_RECORD = 7 * _CACHE_LINE_BYTES  # bytes prefetched per record; enough for most
+_MIN_FILL_LEVEL_FOR_ESTIMATE = 0.7  # below it, the pages may be mostly empty, because compaction is rare
 _BUCKETS_PER_PREFETCH = 96  # buckets prefetched together
 
 
@@ -287,8 +286,35 @@ class SharedHashTable(HashChains):
     @property
     def used_bytes(self) -> int:
         """The number of bytes in use: the file size minus the memory pages not yet allocated."""
-        used_pages = sum(self.slabs.page_size_class(page) >= 0 for page in range(self.slabs.page_count))
-        return self.slabs.pages_offset + used_pages * layout.PAGE_BYTES
+        return self.slabs.pages_offset + self.slabs.count_assigned_pages() * layout.PAGE_BYTES
+
+    @property
+    def live_record_count(self) -> int:
+        """The number of records, without the tombstones that give way to new records."""
+        return self.count
+
+    @property
+    def page_fill_level(self) -> float:
+        """The fraction of the table's pages that are in use."""
+        return min(1.0, float(self.slabs.count_assigned_pages()) / (self.slabs.page_count - 1))
+
+    @property
+    def fill_level(self) -> float:
+        """The used fraction of whichever runs out first, records or pages. At 1, new records do not fit."""
+        return max(float(self.live_record_count) / self.capacity, self.page_fill_level)
+
+    @property
+    def usable_capacity(self) -> int:
+        """The number of records that fit, which is less than `capacity` if they are larger than expected."""
+        page_fill_level = self.page_fill_level
+        if page_fill_level < _MIN_FILL_LEVEL_FOR_ESTIMATE:
+            return self.capacity
+        return min(self.capacity, int(self.count / page_fill_level))
+
+    @property
+    def rejected_write_count(self) -> int:
+        """The number of writes that have found the table full."""
+        return self.arena.u64(layout.REJECTED_WRITES_OFFSET)
 
     @property
     def file_size_bytes(self) -> int:
@@ -398,6 +424,7 @@ class SharedHashTable(HashChains):
         if self.arena.u64(_RECORD_COUNT_OFFSET) >= self.capacity:
             self.recount_records()
             if self.arena.u64(_RECORD_COUNT_OFFSET) >= self.capacity:
+                self.arena.add_u64(layout.REJECTED_WRITES_OFFSET, 1)
                 raise TableFull(f"{self.arena.path} holds its {self.capacity} records")
         if self._chain_steps_walked >= _MAX_CHAIN_LENGTH - 1:
             raise TableFull(f"{self.arena.path} has a bucket of {_MAX_CHAIN_LENGTH} records")
@@ -441,8 +468,7 @@ class SharedHashTable(HashChains):
         The stripe's change counter (epoch) is incremented first, so that a lock-free reader that
         was copying the record retries. The stripe lock must be held.
         """
-        epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_CHANGE_COUNT_OFFSET
-        self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _MASK32)
+        self.advance_epoch(hash32)
         return self.slabs.free_slot(offset)
 
     def _read_bucket(self, bucket: int, only_expired: bool, now: int) -> list[tuple[bytes, bytes, int]]:

@@ -49,24 +49,20 @@ def init_intact_since_timestamp(table: SharedHashTable, now: float) -> None:
     If records were lost through a power cut or corruption, the time is set to `now`. Otherwise the
     stored time is kept.
     """
-    if not _all_records_survived_restart(table):
-        table.arena.put_u64(_NO_LOSS_SINCE_SECONDS_OFFSET, 0)
+    mark_loss_found_by_recovery(table)
     set_intact_since_timestamp_if_unset(table, now)
 
 
-def copy_data_loss_detection_fields(old_table: SharedHashTable, larger_table: SharedHashTable) -> None:
-    """Copy the data for detecting lost records to the larger table that replaces `old_table`.
+def mark_records_lost(table: SharedHashTable) -> None:
+    """Record that a table may lack records, so that no missing one counts as removed on purpose."""
+    table.arena.put_u64(_NO_LOSS_SINCE_SECONDS_OFFSET, 0)
+    write_clean_shutdown_marker(table, 0, 0)
 
-    Two things are copied from the file header: the time since which the table has lost no records,
-    and the token stored at the last clean shutdown.
-    """
-    write_clean_shutdown_marker(larger_table, *read_clean_shutdown_marker(old_table))
-    for offset in (
-        (_NO_LOSS_SINCE_SECONDS_OFFSET, _NO_LOSS_SINCE_MILLISECONDS_OFFSET)
-        if _all_records_survived_restart(old_table)
-        else ()
-    ):
-        larger_table.arena.put_u64(offset, old_table.arena.u64(offset))
+
+def mark_loss_found_by_recovery(table: SharedHashTable) -> None:
+    """Call `mark_records_lost` if the table was opened after a power cut, or had corrupt records."""
+    if not _all_records_survived_restart(table):
+        mark_records_lost(table)
 
 
 def write_clean_shutdown_marker(table: SharedHashTable, random_id: int, now: int) -> None:

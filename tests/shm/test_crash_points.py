@@ -7,17 +7,19 @@ gives a few thousand crashes.
 
 from __future__ import annotations
 
+import os
 import shutil
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from proxy.errors import ShmError, TableFull
+from proxy.errors import ShmError
 from proxy.shm.batch_scan import iter_batches
+from proxy.shm.compaction import compact_table
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.location_table import LocationTable
+from proxy.shm.maintenance import TableMaintenance
 from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from proxy.shm.shards import CallIdToWorkerMap
 from tests.support.shm.processes import colliding_keys, crash_points, killed_at, run
@@ -144,30 +146,30 @@ def test_crash_during_crash_repair_is_repaired_too(make_table):
             assert contents(table) == seen
 
 
-def test_crash_while_releasing_empty_pages_is_repaired(make_table):
-    store, survived = 0, False
-    while not survived:
-        store += 7
+@pytest.mark.parametrize("is_slot_oversized", [False, True])
+def test_crash_while_compacting_loses_neither_records_nor_space(make_table, is_slot_oversized):
+    for kill in crash_points(20):
         table = make_table(1_000)
-        put(table, b"kept", (b"kept", 1))
-        fat = 0
-        with suppress(TableFull):
-            for fat in range(1_000):
-                put(table, b"fat%d" % fat, (bytes(9_000), 1))
-        for number in range(fat):
-            put(table, b"fat%d" % number, None)
-        survived = not killed_at(store, table.slabs.release_empty_pages)
-        for number in range(50):  # another process writes before the next scavenger runs
-            put(table, b"early%d" % number, (bytes(3_000), 1))
-        reclaim_leaked_slots(table, 1_000_000)
-        for number in range(800):
-            if number % 100 == 0:
-                reclaim_leaked_slots(table, 1_000_000)
-            put(table, b"n%d" % number, (bytes(100), 1))
+        table.slabs.preferred_free_list = 0
+        keys = colliding_keys(table, 20)
+        for key in keys:
+            put(table, key, (key.ljust(16_000), 1))
+        if is_slot_oversized:  # while no page is free
+            table.arena.put_u32(table.slabs.free_page_hint_offset, table.slabs.page_count)
+            for key in keys[:8]:
+                put(table, key, (key.ljust(5_000), 1))
+        for key in set(keys) - set(keys[:8] if is_slot_oversized else keys[::5]):
+            put(table, key, None)
+        before = contents(table)
+        kill(compact_table, table, lambda: None)
+        assert contents(table) == before
+        put(table, keys[0], (before[keys[0]], 1))
+        TableMaintenance(table, lambda: None).tick(0.0)
         report = check_hash_table_consistency(table)
-        assert (report.errors, report.leaked_slots, report.record_count) == ([], 0, 851)
-        assert contents(table)[b"kept"] == b"kept"
-    assert store > 7
+        assert (report.errors, report.free_slots + len(before), contents(table)) == ([], report.total_slots, before)
+        assert table.slabs.count_assigned_pages() <= (4 if is_slot_oversized else 2)
+        table.close()
+        os.unlink(table.arena.path)
 
 
 def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):

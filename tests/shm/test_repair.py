@@ -16,7 +16,7 @@ from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from proxy.shm.script_records import SharedKeyValueStore
 from proxy.shm.shards import CallIdToWorkerMap
-from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
+from tests.support.shm.processes import colliding_keys, end, spawn_stopped
 from tests.support.shm.table_records import fill, put, restarted, slot_of
 
 pytestmark = pytest.mark.usefixtures("small_files")
@@ -123,32 +123,6 @@ def test_scavenger_corrects_a_cached_record_count_that_is_too_low(make_table):
     table.arena.put_u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 8, 0)
     reclaim_leaked_slots(table, 1_000_000)
     assert fill(table, b"record") == 2
-
-
-def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
-    table = make_table(1_000)
-    slabs = table.slabs
-    for payload in (bytes(65_000), None):
-        put(table, b"0", payload)
-    assert slabs.release_empty_pages() == 0
-    for number in range(fill(table, bytes(65_000))):
-        put(table, b"%d" % number, None)
-    assert run(lambda: slabs.acquire_free_list_lock(LARGEST, 0)) == 0
-    pid = spawn_stopped(lambda: slabs.acquire_free_list_lock(LARGEST, 1))
-    try:
-        released = slabs.release_empty_pages()
-    finally:
-        end(pid)
-    used_pages = (table.used_bytes - slabs.pages_offset) // layout.PAGE_BYTES
-    descriptors = {table.arena.u32(slabs.page_table_offset + 4 * page) for page in range(slabs.page_count)}
-    assert ({word >> 8 & 0xFF for word in descriptors if word}, table.lock_recovery_count) == ({1}, 1)
-    assert released == slabs.page_count - used_pages
-    # simulate a concurrent search for a free page
-    table.arena.put_u32(slabs.free_page_hint_offset, slabs.page_count)
-    assert slabs.release_empty_pages() == used_pages
-    table.arena.put_u32(slabs.free_page_hint_offset, slabs.page_count)
-    assert slabs.release_empty_pages() == 0
-    put(table, b"alice", b"finds a page")
 
 
 def test_growing_record_does_not_take_the_last_slot_of_a_larger_class(make_table):

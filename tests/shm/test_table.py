@@ -16,6 +16,7 @@ from proxy.shm.arena import Arena
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import TableChangeLogReader, make_change_log_entry
 from proxy.shm.changes import ChangeLogRingBuffer
+from proxy.shm.compaction import compact_table
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.earliest_expiry import scan_for_earliest_record_expiry
 from proxy.shm.location_table import LocationTable
@@ -109,7 +110,7 @@ def test_empty_pages_are_reused_for_other_slot_sizes(make_table, restarts):
         table.close(is_clean_shutdown=True)
         table = LocationTable.open_and_recover(table.arena.path)
     else:
-        reclaim_leaked_slots(table)
+        compact_table(table, lambda: None)
     for number in range(900):
         put(table, b"n%d" % number, bytes(100))
     assert table.read_with_cas_token(b"meanwhile")[0] == b"a larger slot rather than none"
@@ -129,7 +130,7 @@ def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
         assert len(fresh) == stored
         for number in range(stored):
             put(table, b"%d" % number, None)
-        reclaim_leaked_slots(table)
+        compact_table(table, lambda: None)
         assert table.slabs.page_size_class(0) < 0
     assert len(cas_tokens) == 5 * (stored + 20)
 
@@ -138,7 +139,8 @@ def test_running_out_of_pages_keeps_existing_records(make_table):
     table = make_table(1000, bytes_per_record=1)
     stored = fill(table, bytes(30_000))
     assert stored >= 64 - layout.FREE_LISTS_PER_SIZE_CLASS
-    assert table.used_bytes == table.file_size_bytes, "every page has been used"
+    assert table.file_size_bytes - table.used_bytes == layout.PAGE_BYTES, "only the page for compaction is left"
+    assert (table.fill_level, table.rejected_write_count) == (1, 1)
     for number in range(stored):
         assert table.read_with_cas_token(b"%d" % number)[0] == bytes(30_000)
     for name, size in ((b"0", 29_000), (b"1", 28_000), (b"2", 10)):  # a larger slot will do

@@ -14,9 +14,8 @@ from typing import Final
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
-from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import packed_early_and_active_count, read_dialog_id
+from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord, TableFull
 from proxy.limits.bounds import MAX_GATEWAYS, MAX_PROFILES_PER_DIALOG
@@ -52,7 +51,7 @@ def _open_dialogs(context: TableSetupContext) -> DialogTable | None:
     settings = context.config.dialog
     if not settings.enabled:
         return None
-    table = open_persistent_table(context, _DIALOGS_FILE, DialogTable, settings.capacity, _dialog_count_increment)
+    table = open_persistent_table(context, _DIALOGS_FILE, DialogTable, settings.capacity)
     table.arena.cache_as_single_pages()
     table.reseed_dialog_id_generator(int(time.time()))
     table.set_opensips_hash_size(opensips_hash_size(settings))
@@ -63,15 +62,6 @@ def _open_dialogs(context: TableSetupContext) -> DialogTable | None:
 def opensips_hash_size(settings: DialogSettings) -> int:
     """Return `hash_size` rounded down to a power of two, as OpenSIPS does."""
     return 1 << settings.hash_size.bit_length() - 1
-
-
-def _dialog_count_increment(payload: bytes) -> int:
-    """Return a serialized dialog's contribution to the counts of early and active dialogs.
-
-    Both contributions are packed into one integer, because the dialog table keeps a single running
-    total over its records.
-    """
-    return packed_early_and_active_count(payload[STATE_OFFSET])
 
 
 def _create_dialog_profile_table(context: TableSetupContext) -> DialogProfileTable | None:

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.registrar.record import binding_count, count_bindings_without_tombstones
 from proxy.shm import table_ids
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
@@ -18,11 +17,6 @@ _TABLE_SLOTS_PER_PENDING_SIP_REQUEST: Final = 4
 # ringing calls stored for worker recovery if push is not used
 _DEFAULT_MAX_RINGING_CALLS: Final = 2_500
 _PRIVATE_LOCATION_TABLE_CAPACITY: Final = 4_096
-
-
-def _count_contacts(payload: bytes) -> int:
-    """Return the number of registered contacts in the serialized record of an AoR."""
-    return count_bindings_without_tombstones(payload, binding_count(payload))
 
 
 def create_process_local_location_table(config: Config, name: str) -> LocationTable:
@@ -55,21 +49,16 @@ def _pending_sip_request_table_capacity(config: Config) -> int:
 
 SHARED_FILE_SPECS: Final = (
     make_persistent_file_spec(
-        *("location", LOCATION_FILE, LocationTable, lambda config: config.location.capacity),
-        *(_count_contacts, table_ids.LOCATION_TABLE_ID),
+        "location", LOCATION_FILE, LocationTable, lambda config: config.location.capacity, table_ids.LOCATION_TABLE_ID
     ),
     make_persistent_file_spec(
-        *("subscriptions", "subscriptions.table", LocationTable, _subscription_capacity),
-        *(_count_contacts, table_ids.SUBSCRIPTIONS_TABLE_ID),
+        "subscriptions", "subscriptions.table", LocationTable, _subscription_capacity, table_ids.SUBSCRIPTIONS_TABLE_ID
     ),
     make_persistent_file_spec(
-        *(
-            "requests_awaiting_phones",
-            "waking.table",
-            LocationTable,
-            _pending_sip_request_table_capacity,
-            _count_contacts,
-            table_ids.STORED_REQUESTS_TABLE_ID,
-        )
+        "requests_awaiting_phones",
+        "waking.table",
+        LocationTable,
+        _pending_sip_request_table_capacity,
+        table_ids.STORED_REQUESTS_TABLE_ID,
     ),
 )

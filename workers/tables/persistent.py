@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import time
 from collections.abc import Callable
@@ -11,16 +12,14 @@ from typing import Final, TypeVar
 
 from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileBackedHashTable
-from proxy.shm.batch_scan import iter_batches
-from proxy.shm.table_integrity import copy_data_loss_detection_fields, init_intact_since_timestamp
+from proxy.shm.table_copy import export_table, import_table
+from proxy.shm.table_integrity import init_intact_since_timestamp, mark_loss_found_by_recovery
 from workers.settings.sections import Config
 from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 
 _MAX_QUARANTINED_FILES: Final = 3
-_RECORDS_PER_COPY_BATCH: Final = 1_000
 FileT = TypeVar("FileT")
 TableType = TypeVar("TableType", bound=FileBackedHashTable)
-UnitsPerRecordFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
 
 
 def make_persistent_file_spec(
@@ -28,7 +27,6 @@ def make_persistent_file_spec(
     file_name: str,
     table_class: type[TableType],
     capacity: int | Callable[[Config], int],
-    count_items_in_record: UnitsPerRecordFunction,
     change_table_id: int,
 ) -> SharedFileSpec:
     """Declare a shared-memory table whose file survives a restart.
@@ -39,18 +37,12 @@ def make_persistent_file_spec(
         table_class: The class as which the file is opened.
         capacity: The number of records, or a function that reads it from the configuration. With 0
             the table is not opened.
-        count_items_in_record: Returns what a record adds to the table's running total, such as its
-            number of contacts.
         change_table_id: The table's ID in the shared log of table writes.
     """
 
     def open_table(context: TableSetupContext) -> TableType | None:
         table_capacity = capacity if isinstance(capacity, int) else capacity(context.config)
-        return (
-            open_persistent_table(context, file_name, table_class, table_capacity, count_items_in_record)
-            if table_capacity
-            else None
-        )
+        return open_persistent_table(context, file_name, table_class, table_capacity) if table_capacity else None
 
     return SharedFileSpec(
         shared_tables_field,
@@ -67,15 +59,13 @@ def open_persistent_table(
     name: str,
     table_class: type[TableType],
     capacity: int,
-    count_items_in_record: UnitsPerRecordFunction,
 ) -> TableType:
     """Open or create a shared table that survives a server restart.
 
     The table stores the time since which it has lost no records. An intact file keeps that time,
-    and a new or damaged file gets the current time. `count_items_in_record` returns what a record
-    adds to the table's running total.
+    and a new or damaged file gets the current time.
     """
-    table = open_and_resize_table(context, name, table_class, capacity, count_items_in_record)
+    table = open_and_resize_table(context, name, table_class, capacity)
     init_intact_since_timestamp(table, time.time())
     return table
 
@@ -85,12 +75,10 @@ def open_and_resize_table(
     name: str,
     table_class: type[TableType],
     capacity: int,
-    count_items_in_record: UnitsPerRecordFunction,
 ) -> TableType:
     """Open or create a persistent table, and resize it to `capacity` records.
 
-    The table keeps its size if its records would not fit. `count_items_in_record` returns what a
-    record adds to the table's running total, such as its number of contacts.
+    The table keeps its size if its records would not fit.
     """
     path, log = context.directory / name, context.log
     table = open_shared_file_or_quarantine(
@@ -102,27 +90,32 @@ def open_and_resize_table(
     log.info("table attached", file=path, **({} if recovery is None else recovery._asdict()))
     if table.capacity == capacity:
         return table
-    if table.count > capacity:
-        reason, record_count = "more records than the new capacity", table.count
-        log.warning("table not resized", reason=reason, file=path, have=record_count, want=capacity)
-        return table
+    reason = "more records than the new capacity"
+    if table.count <= capacity:
+        try:
+            return _resize_table(context, table, capacity, path)
+        except (ShmError, OSError) as error:
+            reason = "the records are too large" if isinstance(error, TableFull) else str(error)
+    log.warning("table not resized", reason=reason, file=path, have=table.count, want=capacity)
+    return table
+
+
+def _resize_table(context: TableSetupContext, table: TableType, capacity: int, path: Path) -> TableType:
+    """Replace a table by a copy with another capacity. After an error or a crash, the old file is still there."""
     new_path = Path(f"{path}.new")
     new_path.unlink(missing_ok=True)
-    resized = create_table_file(context, table_class, capacity, str(new_path))
+    resized = create_table_file(context, type(table), capacity, str(new_path))
     try:
-        for records in iter_batches(table.scan, _RECORDS_PER_COPY_BATCH):
-            for key, payload in records:
-                resized.commit(key, 0, payload, table.expires_at(key), count_items_in_record(payload))
-    except TableFull:
+        mark_loss_found_by_recovery(table)
+        import_table(resized, export_table(table))
+        os.fsync(resized.arena.descriptor)
+        new_path.rename(path)
+    except (ShmError, OSError):
         resized.close()
         new_path.unlink()
-        reason, record_count = "the records are too large", table.count
-        log.warning("table not resized", reason=reason, file=path, have=record_count, want=capacity)
-        return table
-    copy_data_loss_detection_fields(table, resized)
-    log.info("table resized", file=path, records=resized.count, capacity=capacity)
+        raise
+    context.log.info("table resized", file=path, records=resized.count, capacity=capacity)
     table.close()
-    new_path.rename(path)
     return resized
 
 

@@ -12,7 +12,6 @@ from typing import Final
 from proxy.limits.bounds import MAX_BANNED_ADDRESSES
 from proxy.limits.source_keys import TrustedNetworks
 from proxy.script_tables.bans import apply_ban_record
-from proxy.script_tables.table import decode_record_or_default
 from proxy.shm import table_ids
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.flood_sources import FloodSourceTable
@@ -39,7 +38,6 @@ def build_script_table_file_specs(config: Config) -> list[SharedFileSpec]:
             script_table_file_name(name),
             SharedKeyValueStore,
             item,
-            _count_unless_tombstone,
             table_ids.SCRIPT_TABLES_TABLE_ID,
         )
         for name, item in capacities.items()
@@ -65,8 +63,3 @@ def restore_bans(
         for name, body in records:
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000
             apply_ban_record(source_table, trusted, name, body, *times)
-
-
-def _count_unless_tombstone(body: bytes) -> int:
-    """Return 1 if a stored script record has a value, or 0 if it is a tombstone."""
-    return int(len(decode_record_or_default(body).node_values) > 0)

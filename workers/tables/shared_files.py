@@ -19,6 +19,7 @@ from typing import Any, Final
 from proxy.errors import ShmError
 from proxy.limits import measures
 from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_POLICY_METRICS
+from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.destination_table import DestinationHealthTable
@@ -50,7 +51,7 @@ from workers.tables.file_specs import (
     make_non_persistent_file_spec,
     make_reopen_function_for_upgrade,
 )
-from workers.tables.script_tables import build_script_table_file_specs, restore_bans
+from workers.tables.script_tables import build_script_table_file_specs, restore_bans, script_table_file_name
 from workers.tables.users import AccessControlTables
 
 CHANGE_RING_CAPACITY_UNITS: Final = 65_536
@@ -169,6 +170,15 @@ class SharedTables:
             return None
         return AccessControlTables(self.query_cache, self.domain_and_address_rows, self.dialplan_rows, self.nonces)
 
+    @property
+    def hash_tables(self) -> dict[str, FileBackedHashTable]:
+        """All open hash tables, by the name of their file without `.table`."""
+        files = {spec.file_name: getattr(self, spec.shared_tables_field_name) for spec in SHARED_FILE_SPECS}
+        files |= {script_table_file_name(name): table for name, table in self.script_tables.items()}
+        return {
+            name.removesuffix(".table"): file for name, file in files.items() if isinstance(file, FileBackedHashTable)
+        }
+
     def prepare_worker_slot(self, worker_index: int, directory: Path, inbox_bytes: int) -> None:
         """Create or reset the per-worker shared files for a new worker with the index `worker_index`.
 
@@ -200,13 +210,8 @@ class SharedTables:
         `is_clean_shutdown` marks their files as cleanly closed. It must be False if a process was
         killed while using a table, because that table may be inconsistent.
         """
-        persistent = (
-            *(self.location, self.dialogs, self.subscriptions, self.gateway_states),
-            *(self.query_cache, self.requests_awaiting_phones, *self.script_tables.values()),
-        )
-        for table in persistent:
-            if table is not None:
-                table.close(is_clean_shutdown=is_clean_shutdown)
+        for table in self.hash_tables.values():
+            table.close(is_clean_shutdown=is_clean_shutdown)
         for page in (self.domain_and_address_rows, self.dialplan_rows, self.nonces):
             if page is not None:
                 page.close()

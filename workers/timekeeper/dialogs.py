@@ -8,8 +8,6 @@ from typing import Final
 
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE
-from proxy.limits.counters import LEAKED_SHM_SLOTS_RECLAIMED
-from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
 from proxy.storage.status import persisted_deletions_watermark
@@ -25,7 +23,6 @@ from workers.timekeeper.webhook import AnsweredCallReporter
 # sweep rate: a large table is swept less often than a small one
 _DIALOGS_SCANNED_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 5.0
-_SHM_SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
 _MAX_CLEANUP_BATCHES_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
 # time for changes begun by the previously active node to replicate
 _REPLICATION_WAIT_AFTER_FAILOVER_S: Final = 1.0
@@ -91,10 +88,7 @@ class DialogMaintenance:
         store = self._dialog_tracker.store
         store.set_time(wall_ms, now)
         SteadyClock(store.table).save_system_clock_adjustment(wall_ms, int(now * 1_000))
-        recovered = reclaim_leaked_slots(store.table, _SHM_SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
         self._process_context.heartbeat_and_yield_cpu()
-        if recovered:
-            store.counters.add(LEAKED_SHM_SLOTS_RECLAIMED, recovered)
         self._check_sharing_tags(now)
         is_sweep_due = self._sweep_schedule.is_sweep_needed(store.wall)
         chunk_count = _MAX_CLEANUP_BATCHES_PER_SECOND if is_sweep_due else 1

@@ -25,8 +25,8 @@ from proxy.registrar.tombstone_collection import TombstoneCollector
 from proxy.script_tables import table as script_table
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
+from proxy.shm.maintenance import TableMaintenance
 from proxy.shm.query_cache_table import QueryCacheTable
-from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage.modes import MIRRORED_TO_DB_MODES
 from proxy.storage.status import persisted_deletions_watermark
@@ -47,7 +47,6 @@ _RECORDS_PER_TOMBSTONE_SCAN_BATCH: Final = 200
 # sweep rate: a large table is swept less often than a small one
 _SWEEP_RECORDS_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 10.0
-SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
 # version horizon when nothing has to be replicated
 _MAX_RECORD_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 _ERROR_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines about the same condition
@@ -78,7 +77,13 @@ def run(process_context: ChildProcessContext) -> int:
             dialogs.tick(now, wall_ms)
             cdr_probe.tick(now)
         has_gateways = process_context.config.gateways or process_context.tables.gateways.db_gateway_list_version
-        if load_sampler.has_load_based_rate_limits or has_gateways or dialogs.is_answered_call_webhook_enabled:
+        is_table_growing = sweeper.compact_growing_tables(now)
+        if (
+            is_table_growing
+            or load_sampler.has_load_based_rate_limits
+            or has_gateways
+            or dialogs.is_answered_call_webhook_enabled
+        ):
             return int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)
         return max(1, ceil(1_000 * (next_tick_at - time.monotonic())))
 
@@ -98,10 +103,21 @@ class TableSweeper:
         self._sweep_schedule = ExpirySweepSchedule(process_context, self._location_table)
         self._next_sweep_at = self._next_tombstone_sweep_at = 0.0
         self._error_logger = ErrorCounterLogger(process_context)
+        self._maintenance = [
+            TableMaintenance(table, process_context.heartbeat_and_yield_cpu)
+            for table in process_context.tables.hash_tables.values()
+        ]
+
+    def compact_growing_tables(self, now: float) -> bool:
+        """Compact the tables that could fill up before the next tick; return True if there are any."""
+        growing = [maintenance for maintenance in self._maintenance if maintenance.is_growing(now)]
+        for maintenance in growing:
+            maintenance.compact_if_due(now)
+        return bool(growing)
 
     def tick(self, now: float, now_wall: int) -> None:
         """Remove expired records from the shared tables and log errors; runs once a second."""
-        recovered = reclaim_leaked_slots(self._location_table, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
+        recovered = sum(maintenance.tick(now) for maintenance in self._maintenance)
         self._process_context.heartbeat_and_yield_cpu()
         if recovered:
             self._counters.add(counters.LEAKED_SHM_SLOTS_RECLAIMED, recovered)
@@ -163,9 +179,11 @@ class TableSweeper:
                 script_table.delete_expired_records(
                     records, cutoffs, time.time_ns() // 1_000_000, self._process_context.heartbeat_and_yield_cpu
                 )
+                script_table.delete_excess_tombstones(
+                    records, cutoffs[2], self._process_context.heartbeat_and_yield_cpu
+                )
             except LockTimeout:  # the next sweep finds them again
                 self._counters.add(counters.LOCK_TIMEOUTS)
-            reclaim_leaked_slots(records, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
 
     def _version_received_by_all_nodes(self, data_kind: str) -> int:
         """Return the record version up to which all cluster nodes have received a table's changes.
@@ -187,7 +205,6 @@ class TableSweeper:
             for key in keys:
                 self._expire_cache_entry(access_tables.query_cache, key, now_wall)
             self._process_context.heartbeat_and_yield_cpu()
-        reclaim_leaked_slots(access_tables.query_cache, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
 
     def _expire_cache_entry(self, cache: QueryCacheTable, key: bytes, now_wall: int) -> None:
         cas_token = cache.read_with_cas_token(key)[1]

@@ -137,8 +137,8 @@ def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
         dialog_files: {"MAX_GATEWAYS": 16},
         shared_files: {"SHARED_FILE_SPECS": tuple(files.values())},
         persistent: {
-            "open_and_resize_table": lambda opening, name, kind, _capacity, units: open_table(
-                opening, name, kind, TABLE_CAPACITY, units
+            "open_and_resize_table": lambda opening, name, kind, _capacity: open_table(
+                opening, name, kind, TABLE_CAPACITY
             )
         },
     }

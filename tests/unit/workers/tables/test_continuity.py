@@ -25,7 +25,7 @@ def open_table(tmp_path, log):
 
     def opened(capacity=64, boot=BOOT, now=100.0):
         opening = TableSetupContext(tmp_path, Config(), log, boot)
-        table = open_and_resize_table(opening, "location.table", LocationTable, capacity, lambda payload: 1)
+        table = open_and_resize_table(opening, "location.table", LocationTable, capacity)
         init_intact_since_timestamp(table, now)
         return table
 

@@ -260,7 +260,7 @@ def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
     node.tick(1), TableSweeper(node.context).tick(1.0, NOW)
     assert [(table.reclaimed_leaked_slot_count, table.lock_recovery_count) for table in written] == [(1, 1)] * 3
     columns = (counters.LEAKED_SHM_SLOTS_RECLAIMED, counters.LOCKS_RECOVERED_AFTER_CRASH)
-    assert [tables.process_table.counter_total(column) for column in columns] == [2, 2]
+    assert [tables.process_table.counter_total(column) for column in columns] == [3, 2]
 
 
 def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
