@@ -55,6 +55,10 @@ class ConfigError(SipherdError):
         self.errors = errors
 
 
+class OutOfMemory(SipherdError):
+    """A process has reached its memory limit, and exits so that it is replaced."""
+
+
 class ShmError(SipherdError):
     """A shared memory file cannot be created or mapped, or its contents are invalid."""
 

@@ -18,12 +18,14 @@ class PolicyErrorCounter:
 
     def __init__(self) -> None:
         self.count_by_signature: dict[tuple[object, ...], int] = {}
+        self.memory_error_count = 0
 
     def record_error(self, error: BaseException) -> tuple[int, str]:
         """Count an exception; return its count and, only the first time, its traceback.
 
         Once the limit of distinct errors is reached, all new ones share a single count.
         """
+        self.memory_error_count += isinstance(error, MemoryError)
         clear_frames(error.__traceback__)  # frees memory for logging after a MemoryError
         key = _error_signature(error)
         if key not in self.count_by_signature and len(self.count_by_signature) >= MAX_DISTINCT_POLICY_ERRORS:

@@ -65,6 +65,6 @@ class SharedKeyValueStore(FileBackedHashTable):
             keys, _ = self.scan_expired(MAX_TIMESTAMP, 0, _EVICTION_SAMPLE_SIZE)
         if not keys:
             return False
-        soonest = min(keys, key=self.expires_at)
+        soonest = min([(self.expires_at(key), key) for key in keys])[1]
         cas_token = self.read_with_cas_token(soonest)[1]
         return cas_token != 0 and self.commit(soonest, cas_token, None, 0, 0)

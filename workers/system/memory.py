@@ -29,7 +29,16 @@ def set_memory_limit(megabytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
 
 
-def _release_free_memory(padding: int) -> int:
+def private_bytes(pid: int | str = "self") -> int:
+    """Return how much of its memory limit a process uses, or 0 if it has exited."""
+    try:
+        with open(f"/proc/{pid}/statm", "rb", buffering=0) as file:
+            return int(file.read(256).split()[5]) * resource.getpagesize()
+    except OSError:
+        return 0
+
+
+def release_free_memory(padding: int = 0) -> int:
     """Return unused memory from the Python object allocator and from malloc to the operating system.
 
     `padding` is the number of free bytes that malloc keeps at the top of the heap. The result is
@@ -45,7 +54,7 @@ class MemoryTrimmer:
     It tracks the number of transactions and trims the heap once when a flood is over.
     """
 
-    def __init__(self, trim: Callable[[int], int] = _release_free_memory) -> None:
+    def __init__(self, trim: Callable[[int], int] = release_free_memory) -> None:
         self._trim_function = trim
         self._peak_transaction_count = 0
 

@@ -57,6 +57,7 @@ from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallToWorkerDispatcher, DrainingWorker
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
+from workers.udp.garbage import CycleCollector, MemoryGuard
 from workers.udp.gateways import GatewayConfigUpdater
 from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.loop_io import Poller
@@ -120,6 +121,7 @@ class UdpWorker:
         self._setup_http_lookups()
         self.policy_script = revision.policy_script
         self.replaced_policy_scripts: list[RoutingScript] = []
+        self.unloaded_policy_count = 0
         self.loop = WorkerEventLoop(
             ProxyCore(self.worker_context, self.policy_script.on_request),
             sockets,
@@ -305,12 +307,19 @@ class UdpWorker:
 
     def _release_old_policies(self) -> None:
         """Free replaced policies that no request is using any more."""
-        if self.replaced_policy_scripts:
-            self.replaced_policy_scripts = [
-                old_script
-                for old_script in self.replaced_policy_scripts
-                if not old_script.unload_if_no_handler_running()
-            ]
+        in_use = [script for script in self.replaced_policy_scripts if not script.unload_if_no_handler_running()]
+        self.unloaded_policy_count += len(self.replaced_policy_scripts) - len(in_use)
+        self.replaced_policy_scripts = in_use
+
+    def schedule_garbage_collection(self, collector: CycleCollector) -> None:
+        """Let the event loop collect reference cycles and watch the memory limit."""
+        gc.collect()  # so that the first tick does not examine everything that the policy has loaded
+        guard = MemoryGuard(self.process_context.config.workers.memory_mb, collector.is_incremental)
+        layer, errors = self.transaction_layer, self.worker_context.policy_error_counter
+        self.loop.timeout_check_callbacks.append(collector.tick)
+        self.loop.once_per_second_tasks.append(
+            lambda: guard.check(layer.capacity_slots_used, errors.memory_error_count, self.unloaded_policy_count)
+        )
 
     def serve(self) -> int:
         """Run the main loop until told to exit; return the exit code 0."""
@@ -621,8 +630,8 @@ def run(process_context: ChildProcessContext) -> int:
     """Run a UDP worker process and return its exit code."""
     memory.set_memory_limit(process_context.config.workers.memory_mb)
     allocator.install_object_allocator()
+    collector = CycleCollector()  # before the policy is loaded, which a reload turns into garbage
     worker = UdpWorker(process_context, SystemPoller)
-    gc.freeze()
-    gc.disable()  # the core's objects form reference cycles only while a transaction exists
+    worker.schedule_garbage_collection(collector)
     wait_for_storage_ready(process_context)
     return worker.serve()

@@ -136,7 +136,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     )
 
 
-def test_worker_is_ready_after_storage_and_runs_without_gc(harness, monkeypatch):
+def test_worker_is_ready_after_storage_and_collects_garbage(harness, monkeypatch):
     context, steps = harness.context, []
     context.config = with_setting(context.config, "workers", "memory_mb", 16_000)
     monkeypatch.setattr("workers.udp.process.wait_for_storage_ready", steps.append)
@@ -144,8 +144,8 @@ def test_worker_is_ready_after_storage_and_runs_without_gc(harness, monkeypatch)
     harness.worker_table.set_command(0, WorkerCommand.EXIT)
 
     def action() -> None:
-        gc.unfreeze(), gc.enable()
-        assert (run(context), steps) == (0, [context, (False, True)])
+        gc.unfreeze(), gc.disable()
+        assert (run(context), steps) == (0, [context, (True, True)])
 
     with forked_process(action) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_OTHER

@@ -1,0 +1,96 @@
+"""Collects the reference cycles that a policy leaves behind, and ends a worker that is out of memory.
+
+Python's own schedule does not suit a worker. It counts allocations minus deallocations, so under steady load the young
+generation grows to hold every transaction. And a full collection stops the worker for as long as it visits them.
+"""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections.abc import Callable
+from typing import Final
+
+from proxy.errors import OutOfMemory
+from workers.system import heap_slices, memory
+
+_MIB: Final = 1 << 20
+# Python itself collects only inside a handler that creates this many objects, and never the old ones.
+_AUTOMATIC_THRESHOLDS: Final = (100_000, 1 << 30, 1 << 30)
+_SLICE_CPU_SHARE: Final = 0.005  # while slices find little garbage
+_REWARDING_GARBAGE_SHARE: Final = 0.05  # of a slice; above it, the next slice follows at once
+_MAX_SLICE_TIME_S: Final = 0.003  # per tick
+
+_MAX_TRANSACTIONS_WHEN_QUIET: Final = 1_000
+_GROWTH_BETWEEN_FULL_COLLECTIONS: Final = 1.25
+_MIN_FREE_BYTES: Final = 6 * _MIB  # the allocators request up to 2 MiB at a time
+
+
+class CycleCollector:
+    """Collects garbage in short steps. Objects that exist at its creation are never collected."""
+
+    def __init__(self, cpu_time: Callable[[], float] = time.thread_time) -> None:
+        self._cpu_time = cpu_time
+        self._next_slice_at = 0.0  # in CPU time
+        gc.freeze()
+        self.is_incremental = heap_slices.locate_old_generation()
+        gc.set_threshold(*_AUTOMATIC_THRESHOLDS)
+        gc.enable()
+
+    def tick(self, _now: float) -> None:
+        """Collect the young objects, and some of the old ones. Call this many times a second."""
+        gc.collect(1)
+        started_at = self._cpu_time()
+        if started_at < self._next_slice_at:
+            return
+        slice_started_at = started_at
+        while slice_started_at - started_at < _MAX_SLICE_TIME_S:
+            object_count = heap_slices.rejuvenate_oldest_objects()
+            freed, now = gc.collect(1), self._cpu_time()
+            if freed <= object_count * _REWARDING_GARBAGE_SHARE:
+                self._next_slice_at = now + (now - slice_started_at) / _SLICE_CPU_SHARE
+                return
+            slice_started_at = now
+
+
+class MemoryGuard:
+    """Runs full collections, for cycles that fit into no slice, and detects that the memory is exhausted."""
+
+    def __init__(
+        self, limit_mb: int, is_incremental: bool, used_bytes: Callable[[], int] = memory.private_bytes
+    ) -> None:
+        self._limit = limit_mb * _MIB
+        self._is_incremental = is_incremental
+        self._used_bytes = used_bytes
+        self._used_at_start = self._used_after_collection = used_bytes()
+        self._memory_error_count = 0
+        self._unloaded_policy_count = 0
+
+    def check(self, transaction_count: int, memory_error_count: int, unloaded_policy_count: int) -> None:
+        """Collect all garbage if that is cheap or urgent. Raise OutOfMemory if only a new worker would help.
+
+        The last two arguments are totals: the policy's MemoryErrors, and the policies that reloads have replaced.
+        """
+        has_failed, self._memory_error_count = memory_error_count > self._memory_error_count, memory_error_count
+        used = self._used_bytes()
+        baseline = self._used_after_collection = min(used, self._used_after_collection)
+        is_urgent = used > (baseline + self._limit) / 2 or self._is_exhausted(used, has_failed)
+        has_old_policy = unloaded_policy_count > self._unloaded_policy_count
+        is_useful = has_old_policy or used > baseline * _GROWTH_BETWEEN_FULL_COLLECTIONS
+        can_wait = self._is_incremental and transaction_count > _MAX_TRANSACTIONS_WHEN_QUIET
+        if not is_urgent and (can_wait or not is_useful):
+            return
+        gc.collect()
+        memory.release_free_memory()
+        self._unloaded_policy_count = unloaded_policy_count
+        used = self._used_after_collection = self._used_bytes()
+        if self._is_exhausted(used, has_failed):
+            raise OutOfMemory(
+                f"the worker is out of memory at {used // _MIB} MiB and is replaced: check what the policy stores, "
+                "or raise [workers] memory_mb"
+            )
+
+    def _is_exhausted(self, used: int, has_failed: bool) -> bool:
+        # If most of the memory is free, one request has asked for too much, and a new worker would fail too.
+        has_grown = used - self._used_at_start > max(0, self._limit - self._used_at_start) / 3
+        return has_grown and (has_failed or self._limit - used < _MIN_FREE_BYTES)
