@@ -9,6 +9,7 @@ import tables
 from pydantic.fields import FieldInfo
 from reference_markdown import code_block, page, paragraph
 
+from workers.settings.dependencies import POLICY_REQUIREMENTS, REQUIREMENTS
 from workers.settings.gateways import GatewaySettings
 from workers.settings.reloadable import RELOADABLE_SETTINGS, SCRIPT_TABLES_SECTION_NAME
 from workers.settings.value_types import SettingsSection
@@ -42,12 +43,20 @@ def _section(title: str, model: type[SettingsSection]) -> Iterator[str]:
         yield f"### `[{title}] {name}`"
         yield paragraph(texts[name])
         when = "reload" if _is_reloadable(title, name) else "restart"
-        facts = (_default(field), f"Values: {tables.describe_values(field)}")
+        facts = (_default(field), f"Values: {tables.describe_values(field)}", *_requirements(title, name))
         yield "\n".join(paragraph(fact, "- ") for fact in (*facts, f"Takes effect on {when}"))
         if field.examples:
             lines = (f"{name} = {tables.format_toml_value(each)}" for each in field.examples)
             yield "Example:"
             yield code_block("\n".join(lines), "toml")
+
+
+def _requirements(title: str, name: str) -> Iterator[str]:
+    for requirement, names in REQUIREMENTS.get(title, {}).items():
+        if requirement.text and name in names.split():
+            yield f"No effect without {requirement.text}"
+    if methods := POLICY_REQUIREMENTS.get((title, name)):
+        yield f"Used by the policy, as with `{methods.split()[0]}()`"
 
 
 def _is_reloadable(title: str, name: str) -> bool:

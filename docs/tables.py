@@ -32,8 +32,8 @@ SAMPLE_OVERRIDES = {
     ("routing", "script"): "routing.py",
 }
 FILE_HEADER = """\
-# All sipherd settings with their defaults. Only `domains` and `runtime_dir` differ: they are set
-# for a local test. You can omit any setting that you do not change.
+# All sipherd settings with their defaults. Only `domains`, `runtime_dir` and `script` differ, so
+# keep these three. You can omit any other setting that you do not change.
 # Relative paths are resolved from the directory of this file. `sipherd check -c FILE` reports
 # every error with its line number.
 # Settings marked ↻ take effect on reload. The others need a restart, which preserves registrations

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 from workers.settings.cluster_rules import find_cluster_config_warnings
 from workers.settings.file_access import missing_hold_music_warnings
+from workers.settings.ineffective import find_ineffective_settings, find_settings_unused_by_policy
+from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
 from workers.settings.node import guessable_secret_warnings
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.stir import find_stir_config_warnings
@@ -24,6 +26,8 @@ def find_config_warnings(config: Config, now: float) -> Iterator[str]:
     """Yield the warnings about the settings and the files that they name, at the Unix time `now`."""
     yield from _tls_certificate_warnings(config, now)
     yield from _ignored_policy_warnings(config)
+    yield from find_likely_mistakes(config)
+    yield from find_ineffective_settings(config)
     yield from guessable_secret_warnings(config.node)
     yield from find_cluster_config_warnings(config)
     yield from missing_hold_music_warnings(config)
@@ -35,6 +39,8 @@ def find_policy_warnings(config: Config, script: RoutingScript) -> Iterator[str]
     from workers.settings.script_lint import script_config_warnings  # imports the whole policy API
 
     yield from script_config_warnings(script, config.routing.script, config)
+    yield from find_settings_unused_by_policy(config, script.referenced_identifiers)
+    yield from find_likely_policy_mistakes(config, script.referenced_identifiers)
 
 
 def describe_policy(config: Config) -> str:

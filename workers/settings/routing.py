@@ -36,7 +36,9 @@ class RoutingSettings(SettingsSection):
     """Settings for the policy (routing script)."""
 
     script: Annotated[FilePath, AfterValidator(require_readable_file), RELOADABLE] = DEFAULT_SCRIPT
-    """The routing policy, a Python file; see docs/policy.md."""
+    """The routing policy, a Python file; see docs/policy.md. If omitted, the policy bundled with sipherd runs, even
+    if there is a `routing.py` next to this file.
+    """
 
     answer_seconds: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 0
     """Ring timeout for calls for which the policy sets no `timeout`; the caller then gets 408. 0:

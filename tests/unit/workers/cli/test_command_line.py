@@ -479,7 +479,7 @@ def test_keygen_writes_secret_key_with_mode_600(tmp_path, capsys, monkeypatch):
 def test_check_warns_about_expiring_certificate(tmp_path, capsys, monkeypatch):
     path, key = certificate(tmp_path, "sip.example.com", days=5)
     file = tmp_path / "s.toml"
-    file.write_text(f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n')
+    file.write_text(f'[listen]\ntls = ["127.0.0.1"]\n[tls]\ncertificate = "{path}"\nkey = "{key}"\n')
     status, out, _ = run_cli(capsys, monkeypatch, "check", "-c", str(file))
     first, _, second = out.splitlines()
     assert (status, first) == (0, f"{file}: no errors.")

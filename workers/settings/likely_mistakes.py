@@ -1,0 +1,67 @@
+"""Warnings about settings that have an effect, but hardly the intended one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Final
+
+from proxy.constants import SIP_PORT
+from proxy.sip.uri import parse_uri
+from workers.settings.node import ListenSettings
+
+if TYPE_CHECKING:
+    from workers.settings.gateways import GatewaySettings
+    from workers.settings.sections import Config
+
+_TLS_PORT: Final = 5061
+_DIALOG_EVENTS: Final = frozenset(("call_started", "call_ended"))
+
+
+def find_likely_mistakes(config: Config) -> Iterator[str]:
+    """Yield a warning for each combination of settings that is a common mistake."""
+    for set_name, gateway_set in config.gateways.items():
+        if not gateway_set.members and not gateway_set.table:
+            yield f"[gateways.{set_name}] has no gateways: add [gateways.{set_name}.members] or table"
+        for name, gateway in gateway_set.members.items():
+            for problem in (*_credential_mistakes(gateway), *_address_mistakes(config, gateway)):
+                yield f"[gateways.{set_name}] {name}: {problem}"
+    domains = [name for name in config.node.domains if not name.startswith(("localhost", "127."))]
+    if domains and config.listen.by_transport == ListenSettings.model_construct().by_transport:
+        yield f"[listen] udp is the default, 127.0.0.1, so phones on other hosts cannot reach {domains[0]}"
+    if config.webhook.url and not config.dialog.enabled and _DIALOG_EVENTS.intersection(config.webhook.events):
+        yield "[webhook] gets no call_started or call_ended without [dialog] enabled = true: enable it, or set events"
+
+
+def find_likely_policy_mistakes(config: Config, identifiers: frozenset[str]) -> Iterator[str]:
+    """Yield the warnings that depend on the `identifiers` which the policy mentions."""
+    hosts = ((item.advertised or item).host for items in config.listen.by_transport.values() for item in items)
+    is_public = any(ip_address(host).is_global for host in hosts)
+    if is_public and "must_authenticate" in identifiers and not config.auth.enabled:
+        yield "anyone on the Internet can register as any user: set [auth] enabled = true"
+    if config.dialog.cdr_file and not config.dialog.automatic and "create_dialog" not in identifiers:
+        yield "[dialog] cdr_file misses calls, because automatic is false and the policy never calls create_dialog()"
+
+
+def _credential_mistakes(gateway: GatewaySettings) -> Iterator[str]:
+    if gateway.user and gateway.password and gateway.username in ("", gateway.user):
+        yield f'user sends every call to "{gateway.user}" instead of the dialled number; the account name is username'
+    if gateway.username and not gateway.password:
+        yield "username has no password, so the gateway will reject the credentials"
+    if gateway.register_seconds and not gateway.username and not gateway.aor:
+        yield "register_seconds has no account to register: set username or aor"
+
+
+def _address_mistakes(config: Config, gateway: GatewaySettings) -> Iterator[str]:
+    uri = parse_uri(gateway.uri.encode())
+    host = uri.host.decode().strip("[]")
+    transport = "tls" if uri.scheme == b"sips" else uri.transport.decode().lower() or "udp"
+    listeners = config.listen.by_transport.get(transport, ())
+    if not listeners:
+        yield f"uri cannot be reached without a [listen] {transport} address to send from"
+    elif ":" in host and not any(":" in listener.host for listener in listeners):
+        yield f"uri cannot be reached without an IPv6 address in [listen] {transport}"
+    elif transport == "udp" and any((host, uri.port or SIP_PORT) == (item.host, item.port) for item in listeners):
+        yield "uri is this server's own address, so its calls loop"
+    elif uri.port == _TLS_PORT and transport == "udp" and not uri.transport:
+        yield "uri has the port of TLS, but is reached over UDP: add ;transport=tls, or ;transport=udp if that is right"
