@@ -172,6 +172,7 @@ class TransferState(SerializableDialogData):
     sdp_renegotiation_count: int = 0  # times that a party has changed its SDP during this transfer
     # CSeq of the re-INVITE with an offer to a transferor who rejected one without
     transferor_offer_cseq: int = 0
+    first_party_ack_cseq: int = 0  # click-to-dial: CSeq of the ACK to a first party that got an offer
 
     STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {
         "refer_request": "refer",

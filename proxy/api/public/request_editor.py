@@ -280,7 +280,7 @@ class RequestEditor(RequestFields):
         """Route the call's media through a relay (rtpengine) of `[media]`.
 
         Args:
-            caller: The caller's media profile, such as "rtp", "srtp" or "webrtc".
+            caller: The caller's media profile until its own SDP shows it: "rtp", "srtp", "dtls" or "webrtc".
             callee: The callee's media profile.
             networks: The relay's interfaces towards the caller and towards the callee.
             record: Record the call.

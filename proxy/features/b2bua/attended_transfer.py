@@ -8,7 +8,6 @@ either worker crashes.
 
 from __future__ import annotations
 
-import re
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -27,21 +26,20 @@ from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.bridged_calls import BridgedCalls
-from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
+from proxy.features.b2bua.bridged_media import has_media_relay, sdp_after_relay
 from proxy.features.b2bua.reinvite import Reinvite, noop_sdp_callback
+from proxy.features.media.profiles import profile_of_sdp
 from proxy.features.topology_hiding.b2bua_tags import decrypt_and_parse_replaces_header
 from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.sip.message import Message
-from proxy.sip.sdp import NULL_ADDRESSES, copy_message_with_sdp, extract_sdp, parse_sdp
+from proxy.sip.sdp import NULL_ADDRESSES, parse_sdp
+from proxy.sip.sdp_streams import without_direction
 from proxy.subscriptions.user_calls import normalize_contact
 
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 _OFFER_WAIT_AS_MULTIPLE_OF_64_T1: Final = 2  # in units of 64*T1
-SDP_DIRECTION_PATTERN: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
-# an m= section up to its attributes
-_SDP_MEDIA_SECTION_START_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
 
 
 def find_consultation_call(
@@ -190,24 +188,16 @@ class TransferTargetSdpFetcher(Reinvite):
         The SDP, as rewritten by any media relay, or the failure is passed to the worker that runs
         the transfer.
         """
-        dialog, response, self.on_sdp = (self.transfer.load_dialog(), self.final_response, noop_sdp_callback)
+        response, self.on_sdp = self.final_response, noop_sdp_callback
         if self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key) is not self:
             if raw_sdp and not self.offer:  # the transfer has been abandoned
-                self.send_ack(copy_sdp_with_streams_inactive(raw_sdp))
+                self.answer_offer(b"", lambda: None)
         elif self.offer and offer:
             self._report_to_transfer(offer, b"")
         elif (self.response_lacks_offer or self._is_target_still_on_hold(raw_sdp)) and self._retry_with_offer():
             return
-        elif offer and dialog is not None and response is not None:
-            if self._is_target_still_on_hold(raw_sdp):
-                response = copy_message_with_sdp(response, SDP_DIRECTION_PATTERN.sub(b"", raw_sdp))
-            report_to_transfer = self._report_to_transfer
-            rewrite_sdp_for_leg(
-                self.transfer.worker,
-                dialog,
-                response,
-                lambda rewritten: report_to_transfer(extract_sdp(rewritten), b""),
-            )
+        elif offer:
+            self._report_to_transfer(offer, b"")
         elif response is None:
             self._report_to_transfer(b"", b"408 Refused")
         else:
@@ -223,18 +213,42 @@ class TransferTargetSdpFetcher(Reinvite):
     def _retry_with_offer(self) -> bool:
         """Send the transfer target a second re-INVITE, this time with the transferee's SDP as the offer.
 
-        Return False if that SDP is not known.
+        If that SDP is not known or not usable, a target on hold is only taken off hold, and then asked
+        for an offer again. Return False if neither is possible.
         """
-        _, transfer_state = self.transfer.load_dialog_and_state()
-        party = self.bridged_calls.find_party(self.recipient)
-        if transfer_state is None or party is None or not transfer_state.transferee_updated_sdp:
+        dialog, state = self.transfer.load_dialog_and_state()
+        if dialog is None or state is None:
+            return False
+        profile = None if has_media_relay(dialog) else profile_of_sdp(self.received_sdp)
+        if state.transferee_updated_sdp and not (profile and profile.is_encrypted):
+            retry = partial(self._restart, sends_offer_to_target=1)
+        elif self.received_sdp and not state.target_reinvite_cseq:
+            retry = partial(self._take_off_hold, sdp_after_relay(dialog, self.recipient) or self.received_sdp)
+        else:
             return False
         if self.received_sdp:
-            self.send_ack(copy_sdp_with_streams_inactive(self.received_sdp))
-        transfer_state.sends_offer_to_target = 1
-        self.transfer.set_transfer_state_fields(sends_offer_to_target=1)
-        TransferTargetSdpFetcher(self.transfer, transfer_state).send_reinvite()
+            self.answer_offer(b"", retry)
+        else:
+            retry()
         return True
+
+    def _take_off_hold(self, target_sdp: bytes) -> None:
+        """End the target's hold with an offer of this server, because an answer cannot (RFC 3264 §6.1)."""
+        offer = without_direction(self.bridged_calls.hold_sdp(target_sdp))
+        Reinvite(
+            self.transfer,
+            self.recipient,
+            "target_reinvite_cseq",
+            offer,
+            lambda *_: self._restart(transferee_reinvite_cseq=0),
+        ).send_reinvite()
+
+    def _restart(self, **state_fields: int) -> None:
+        """Change the stored state, and send the re-INVITE that it then calls for."""
+        self.transfer.set_transfer_state_fields(**state_fields)
+        _, state = self.transfer.load_dialog_and_state()
+        if state is not None:
+            TransferTargetSdpFetcher(self.transfer, state).send_reinvite()
 
     def clean_up_after_failed_transfer(self, transfer_state: TransferState) -> None:
         """Clean up the consultation call (transferor to transfer target) after the attended transfer has failed.
@@ -244,14 +258,14 @@ class TransferTargetSdpFetcher(Reinvite):
         self.bridged_calls.reinvites_for_target_sdp_offer.pop(self.recipient.dialog_key, None)
         dialog = self.transfer.load_dialog()
         if transfer_state.sends_offer_to_target:  # the target must stop sending to the transferee
-            hold_sdp = copy_sdp_with_streams_inactive(transfer_state.transferee_updated_sdp)
+            hold_sdp = self.bridged_calls.hold_sdp(transfer_state.transferee_updated_sdp)
             if transfer_state.transferee_sdp:
                 Reinvite(
                     self.transfer, self.recipient, "transferor_hold_cseq", hold_sdp, noop_sdp_callback
                 ).send_reinvite()
         elif transfer_state.transferee_sdp:
             self.cseq = transfer_state.transferee_reinvite_cseq
-            self.send_ack(transfer_state.transferee_sdp)
+            self.answer_offer(transfer_state.transferee_sdp, lambda: None)
         if dialog is not None:
             dialog.modify_record(partial(self.bridged_calls.store_transfer_and_update_timers, transfer_state=None))
             _release_transfer_target(self.bridged_calls, dialog)
@@ -298,7 +312,7 @@ def restore_consultation_call(bridged_calls: BridgedCalls, transfer_state: Trans
         stored_state = TransferState.decode(record.transfer_state) if record.transfer_state else TransferState()
         stored_state.failure_reason, stored_state.transferee_sdp = (
             status,
-            copy_sdp_with_streams_inactive(transfer_state.target_sdp),
+            bridged_calls.hold_sdp(transfer_state.target_sdp),
         )
         return stored_state.step == STEP_REQUESTING_SDP_OFFER and bridged_calls.store_transfer_and_update_timers(
             record, stored_state
@@ -331,8 +345,3 @@ def is_hold_offer(offer: bytes) -> bool:
     return bool(audio) and all(
         item.direction in ("recvonly", "inactive") or item.address in NULL_ADDRESSES for item in audio
     )
-
-
-def copy_sdp_with_streams_inactive(sdp: bytes) -> bytes:
-    """Return a copy of an SDP with all streams inactive, usable as a hold answer."""
-    return _SDP_MEDIA_SECTION_START_PATTERN.sub(rb"\1\r\na=inactive", SDP_DIRECTION_PATTERN.sub(b"", sdp))

@@ -28,14 +28,15 @@ from proxy.dialog.record import read_leg_field
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
+from proxy.features.b2bua.leg_sdp import PARTY_RESPONSE, sdp_for_leg
 from proxy.features.b2bua.local_leg import CallParkingUas
 from proxy.features.b2bua.loopback import InternalRequestInjector
 from proxy.features.b2bua.messages import AckRequest
-from proxy.features.b2bua.sdp_origin import rewrite_sdp_origin
 from proxy.features.toll_fraud.destinations import may_send_generated_in_dialog_request
 from proxy.features.topology_hiding.b2bua_tags import rewrite_tag_and_cseq_for_recipient
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.features.uac.dialog_requests import InDialogSender, current_in_dialog_destination
+from proxy.sip.placeholder_sdp import build_hold_sdp
 
 
 class DialogAndCalleeLeg(NamedTuple):
@@ -134,12 +135,12 @@ class BridgedCalls:
             self.in_dialog_sender.end_call(dialog, reason)
 
     def rewrite_sdp_origin(self, party: CallPartyReference, sdp: bytes) -> bytes:
-        """Return `sdp` with its o= line adapted to the SDP session that `party` already knows.
+        """Return the offer `sdp` as a new version of the SDP session that `party` knows (RFC 3264 §8)."""
+        return sdp_for_leg(self.dialog_tracker, party, sdp)
 
-        The party then sees a new version of the same session, even if the SDP comes from another
-        user agent (RFC 3264 §8).
-        """
-        return rewrite_sdp_origin(self.dialog_tracker, party, sdp)
+    def hold_sdp(self, party_sdp: bytes) -> bytes:
+        """Return this server's own offer or answer that puts the sender of `party_sdp` on hold."""
+        return build_hold_sdp(party_sdp, self.worker.server_identity.advertised_addresses[0])
 
     # -- the transfer target ----------------------------------------------------------------------
 
@@ -161,7 +162,7 @@ class BridgedCalls:
         if not to_caller and is_leg_answered_locally(record, leg):
             self.uas_for_call_parking.on_server_generated_request(record, leg, "ACK", cseq, body)
             return None
-        body = self.rewrite_sdp_origin(call_party, body)
+        body = sdp_for_leg(self.dialog_tracker, call_party, body, PARTY_RESPONSE)
         try:
             dialog_routing = current_in_dialog_destination(self.worker, record, leg, to_caller)
         except BadMessage:

@@ -1,8 +1,8 @@
 """SDP handling across two bridged calls, each of which may have its own media relay or none.
 
 If both calls have a relay, the two relays are chained. In each call, the other call's relay takes
-the place of the party that the transfer has removed. The remaining parties thus keep their
-encryption, codecs and network.
+the place of the party that the transfer has removed; that leg is the `Link`.
+The remaining parties thus keep their encryption, codecs and network.
 
 A relay normally learns the address of a phone behind NAT from incoming RTP. This learning is turned
 off on the side that faces another relay. The removed party may send RTP a moment longer, and the
@@ -12,6 +12,7 @@ relay would otherwise learn that party's address and send the audio there.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from proxy.core.context import WorkerContext
@@ -19,60 +20,108 @@ from proxy.dialog.bridge import (
     STEP_REINVITING_TARGET,
     STEP_REINVITING_TRANSFEREE,
     STEP_REQUESTING_SDP_OFFER,
+    STEP_TRANSFER_FAILED,
+    CallPartyReference,
+    is_party_still_in_call,
+    read_bridge_state,
     read_transfer_state,
 )
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_field
+from proxy.features.b2bua.leg_sdp import party_of, party_tag
+from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
+from proxy.features.b2bua.stored_transfer import find_transferee
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import (
     MediaAnchor,
     SdpRewriteCallback,
-    dialog_caller_tag,
     is_media_anchored,
     load_media_session,
 )
+from proxy.features.media.commands import ReceivingLeg, dialog_caller_tag
+from proxy.features.media.profiles import MEDIA_PROFILES, MediaProfile, is_websocket, profile_of_sdp
+from proxy.features.media.session import Link, PartySdp
 from proxy.sip.address import Address, parse_address, parse_hostport_with_uri_params
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
+from proxy.sip.sdp_streams import fit_streams
 
-# steps that send one party the other's SDP
-_TRANSFER_STEPS_THAT_EXCHANGE_SDP: Final = (
-    STEP_REQUESTING_SDP_OFFER,
-    STEP_REINVITING_TRANSFEREE,
-    STEP_REINVITING_TARGET,
-)
+# steps in which the transferee exchanges SDP with the transfer target
+_STEPS_WITH_TARGET_SDP: Final = (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET)
 RewrittenMessageCallback = Callable[[Message], None]
 
 
-def rewrite_sdp_for_leg(
-    worker: WorkerContext, dialog: Dialog, message: Message, callback: RewrittenMessageCallback
+def pass_through_relay(
+    worker: WorkerContext, dialog: Dialog, message: Message, callback: RewrittenMessageCallback, uses_link: bool = True
 ) -> None:
-    """Rewrite a message's SDP at the media relay of `dialog`, and pass the resulting message to `callback`.
+    """Rewrite the SDP of this server's request to a party of `dialog`, or of the response, at that call's relay.
 
-    Without a media relay, `callback` gets the message unchanged.
-
-    Use this for a response, or for a request that this server has generated. The SDP of such a
-    request is taken to come from the call that a transfer is about to bridge with `dialog`, if any.
+    Without a media relay, `callback` gets the message unchanged. With `uses_link` False, the SDP is
+    exchanged with the other original party of the same call.
     """
+    if not has_media_relay(dialog):
+        callback(message)
+        return
     store_media_relay_sdp_origins(dialog)
-    if message.is_request:
-        source_dialog = _find_dialog_about_to_be_bridged(worker, dialog)
-        receiver = _receiver_address(dialog, message)
-        _rewrite_sdp_at_media_relay(worker, dialog, message, callback, source_dialog, receiver)
-    else:
-        _rewrite_sdp_at_media_relay(worker, dialog, message, callback, None)
+    link = _build_link(worker, dialog, message.from_tag, _find_future_peer(worker, dialog)) if uses_link else None
+    destination = _party_address(dialog, message.to_tag) if message.is_request else None
+    _rewrite_sdp_at_media_relay(worker, dialog, message, callback, destination, link)
 
 
-def _receiver_address(dialog: Dialog, request: Message) -> Address | None:
-    """Return the address of the party that a server-generated in-dialog request is for.
+def sdp_after_relay(dialog: Dialog, party: CallPartyReference) -> bytes:
+    """Return a party's latest SDP as its call's media relay has rewritten it; empty without a relay."""
+    return load_media_session(dialog).sdp_by_tag.get(party_tag(dialog, party), PartySdp()).rewritten_sdp
 
-    Its transport tells the media relay whether that party is a WebRTC client.
+
+def move_link(
+    worker: WorkerContext, dialog: Dialog, party: CallPartyReference, sdp: bytes, on_done: Callable[[bool], None]
+) -> None:
+    """Make a call's relay send the media of `party` to the address in `sdp`, without a re-INVITE.
+
+    `on_done` gets False if that is not possible.
     """
+    media, session = worker.features.get(MediaAnchor), load_media_session(dialog)
+    tag, link_tag = party_tag(dialog, party), party_tag(dialog, party.opposite_party)
+    if media is None or not session.has_sdp_of_both_parties(tag, link_tag):
+        on_done(False)
+        return
+    session.sdp_by_tag[link_tag].received_sdp = fit_streams(sdp, session.sdp_from(tag), is_answer=False)
+    answerer = ReceivingLeg(
+        tag, link_tag, None, _build_link(worker, dialog, link_tag, _find_future_peer(worker, dialog))
+    )
+    media.replay_exchange(dialog, session, answerer, lambda response: on_done(b"sdp" in (response or ())))
+
+
+def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPartyReference | None) -> Link:
+    """Describe the leg `tag` of a call, which leads to `peer` in another call; None means music or hold."""
+    peer_call = peer and worker.features[CallTracker].bridged_calls.load_dialog(peer.dialog_key)
+    is_separate = False
+    if is_party_still_in_call(dialog.record(), tag == dialog_caller_tag(dialog)):
+        profile, state = (
+            profile_of_sdp(load_media_session(dialog).sdp_from(tag)),
+            read_transfer_state(dialog.encoded_record),
+        )
+        # on shared ports, the transferor's audio would mix with the music
+        is_separate = bool((profile and profile.is_encrypted) or (state and state.moh_call_key))
+    if peer is None or peer_call is None or has_media_relay(peer_call):
+        return Link(tag, peer_call is not None, None, is_separate)
+    return Link(tag, False, _profile_without_relay(peer_call, peer), is_separate)
+
+
+def _profile_without_relay(dialog: Dialog, party: CallPartyReference) -> MediaProfile | None:
+    """Return the media profile of a party whose own call has no media relay; None if it is unknown."""
+    leg, address = find_leg_of_party(dialog.record(), party), _party_address(dialog, party_tag(dialog, party))
+    by_transport = MEDIA_PROFILES["webrtc"] if address is not None and is_websocket(address.transport) else None
+    return (None if leg is None else profile_of_sdp(leg.sdp)) or by_transport
+
+
+def _party_address(dialog: Dialog, tag: bytes) -> Address | None:
+    """Return the signalling address of the party with this tag."""
     record = dialog.record()
-    leg = record.find_callee(request.to_tag)
+    leg = record.find_callee(tag)
     return parse_stored_address(record.source if leg is None else leg.destination)
 
 
@@ -85,18 +134,22 @@ def parse_stored_address(stored_address: bytes) -> Address | None:
         return None
 
 
-def _find_dialog_about_to_be_bridged(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
-    """Return the dialog that a transfer in progress is about to bridge with `dialog`.
-
-    The result is None unless a transfer is currently exchanging SDP between the two calls.
-    """
+def _find_future_peer(worker: WorkerContext, dialog: Dialog) -> CallPartyReference | None:
+    """Return the party in another call with which a transfer is connecting the party of `dialog`, if any."""
     bridged_calls = worker.features[CallTracker].bridged_calls
-    for item in (dialog, bridged_calls.find_dialog_bridged_to(dialog)):
-        transfer_state = None if item is None else read_transfer_state(item.encoded_record)
-        if transfer_state is not None and transfer_state.step in _TRANSFER_STEPS_THAT_EXCHANGE_SDP:
-            target_call: Dialog | None = bridged_calls.load_dialog(transfer_state.target_call_key)
-            return target_call and (bridged_calls.find_dialog_bridged_to(target_call) or target_call)
-    return None
+    partner, bridge = bridged_calls.find_dialog_bridged_to(dialog), read_bridge_state(dialog.encoded_record)
+    transfer_key = b"" if bridge is None else bridge.transfer_dialog_key  # set if this is the target's call
+    for item in (dialog, partner):
+        state = None if item is None else read_transfer_state(item.encoded_record)
+        if state is not None and state.step in _STEPS_WITH_TARGET_SDP:
+            return state.target_endpoint
+        if state is not None and state.step == STEP_REQUESTING_SDP_OFFER:
+            transfer_key = state.target_call_key
+        elif state is not None and state.step == STEP_TRANSFER_FAILED and partner is not None:
+            return party_of(partner, not partner.from_caller)
+    transfer_call = bridged_calls.load_dialog(transfer_key) if transfer_key else None
+    state = None if transfer_call is None else read_transfer_state(transfer_call.encoded_record)
+    return None if transfer_call is None or state is None else find_transferee(transfer_call, state)
 
 
 def _rewrite_sdp_at_media_relay(
@@ -104,19 +157,13 @@ def _rewrite_sdp_at_media_relay(
     dialog: Dialog,
     message: Message,
     callback: RewrittenMessageCallback,
-    source_dialog: Dialog | None,
-    receiver: Address | None = None,
+    destination: Address | None,
+    link: Link | None,
 ) -> None:
-    """Rewrite a message's SDP at the media relay of `dialog`, and pass the resulting message to `callback`.
-
-    Without a media relay, `callback` gets the message unchanged. If the SDP comes from a party in
-    another call, `source_dialog` is that call's dialog. `receiver` is the address of the message's
-    recipient, if known.
-    """
-    media = worker.features.get(MediaAnchor) if has_media_relay(dialog) else None
-    is_exact = source_dialog is not None and has_media_relay(source_dialog)
+    """Rewrite a message's SDP at the media relay of `dialog`. If that fails, `callback` gets it unchanged."""
+    media = worker.features.get(MediaAnchor)
     if media is None or not media.rewrite_sdp(
-        dialog, message, lambda rewritten: callback(rewritten or message), receiver, is_exact=is_exact
+        dialog, message, lambda rewritten: callback(rewritten or message), destination, b"", link
     ):
         callback(message)
 
@@ -147,7 +194,7 @@ class BridgedSdpRewriter:
         dialog: Dialog,
         message: Message,
         callback: SdpRewriteCallback,
-        receiver: Address | None = None,
+        destination: Address | None,
         branch: bytes = b"",
     ) -> bool:
         """Pass a message's SDP through the media relay of each of the two bridged calls, starting
@@ -158,29 +205,37 @@ class BridgedSdpRewriter:
             # the response will carry the offer
             if message.is_request and message.method == "INVITE":
                 for item in filter(has_media_relay, (self.sender_dialog, self.receiver_dialog)):
-                    self.media_anchor.rewrite_sdp(item, _with_dialog_tags(item, message), callback)
+                    self.media_anchor.rewrite_sdp(item, _with_dialog_tags(item, message), callback, None)
             return False
-        worker = self.media_anchor.worker
-        first_dialog, last_dialog = (
-            (self.sender_dialog, self.receiver_dialog)
-            if message.is_request
-            else (self.receiver_dialog, self.sender_dialog)
-        )
+        sender = party_of(self.sender_dialog, self.sender_dialog.from_caller)
+        receiver = party_of(self.receiver_dialog, not self.receiver_dialog.from_caller)
+        first = partial(self._rewrite_in_call, self.sender_dialog, sender, receiver)
+        last = partial(self._rewrite_in_call, self.receiver_dialog, receiver, sender)
+        if not message.is_request:
+            first, last = last, first
 
         def finish(rewritten: Message) -> None:
             callback(copy_message_with_sdp(message, extract_sdp(rewritten)))
 
-        def pass_to_last_relay(rewritten: Message) -> None:
-            _rewrite_sdp_at_media_relay(
-                worker, last_dialog, _with_dialog_tags(last_dialog, rewritten), finish, first_dialog, receiver
-            )
-
-        # only the last relay faces the receiver
-        first_receiver = None if has_media_relay(last_dialog) else receiver
-        _rewrite_sdp_at_media_relay(
-            worker, first_dialog, _with_dialog_tags(first_dialog, message), pass_to_last_relay, None, first_receiver
-        )
+        first(message, None, lambda rewritten: last(rewritten, destination, finish))
         return True
+
+    def _rewrite_in_call(
+        self,
+        dialog: Dialog,
+        party: CallPartyReference,
+        peer: CallPartyReference,
+        message: Message,
+        destination: Address | None,
+        callback: RewrittenMessageCallback,
+    ) -> None:
+        """Pass a message between `party` and its `peer` through the relay of the party's own call, if it has one."""
+        if not has_media_relay(dialog):
+            callback(message)
+            return
+        worker = self.media_anchor.worker
+        link = _build_link(worker, dialog, party_tag(dialog, party.opposite_party), peer)
+        _rewrite_sdp_at_media_relay(worker, dialog, _with_dialog_tags(dialog, message), callback, destination, link)
 
     def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
         """Roll back a rejected offer at both media relays; see `MediaAnchor.roll_back_offer`."""

@@ -46,11 +46,12 @@ from proxy.dialog.validation import remote_target_and_route_set
 from proxy.features.b2bua.attended_transfer import TransferTargetSdpFetcher
 from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
 from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, copy_message_with_header_values
+from proxy.features.b2bua.leg_sdp import LegSdpRewriter
 from proxy.features.b2bua.local_leg import has_local_callee
 from proxy.features.b2bua.parking import retrieve_or_recall_if_due, start_parking_recall
 from proxy.features.b2bua.recall import may_recall_transferor
 from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, update_dialog_from_reinvite_2xx
-from proxy.features.b2bua.sdp_origin import SdpOriginRewriter, has_stored_sdp_origins
+from proxy.features.b2bua.sdp_origin import has_stored_sdp_origins
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.b2bua.transferor import bye_end_reason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -130,7 +131,7 @@ class BridgeManager(BridgedCalls):
         partner = self.find_dialog_bridged_to(dialog)
         if partner is None:
             is_renegotiating = transfer_state is not None and (
-                transfer_state.step in _SDP_RENEGOTIATION_STEPS
+                transfer_state.step in (STEP_REQUESTING_SDP_OFFER, *_SDP_RENEGOTIATION_STEPS)
                 or transfer_state.moh_reinvite_cseq > 0
                 or transfer_state.interim_ack_cseq > 0
             )
@@ -335,13 +336,13 @@ class BridgeManager(BridgedCalls):
             return media
         bridge, partner = (read_bridge_state(dialog.encoded_record), self.find_dialog_bridged_to(dialog))
         if bridge is None or partner is None:
-            return SdpOriginRewriter(self.dialog_tracker, media, dialog, dialog)
+            return LegSdpRewriter(self.dialog_tracker, media, dialog, dialog)
         sender, receiver = dialog, partner
         if bool(bridge.has_caller_left) == dialog.from_caller:
             partner.from_caller = not partner.from_caller
             sender, receiver = partner, dialog
         rewriter: Any = None if media is None else BridgedSdpRewriter(media, sender, receiver)
-        return SdpOriginRewriter(self.dialog_tracker, rewriter, sender, receiver)
+        return LegSdpRewriter(self.dialog_tracker, rewriter, sender, receiver)
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, nat_address: bytes) -> None:
         """Store the new Contact of a party that has sent a re-INVITE or UPDATE in a bridged call.

@@ -1,6 +1,6 @@
 """Click-to-call (third-party call control): the call to the first of the two parties.
 
-In `STEP_TRANSFEREE_NOT_YET_CALLED`, the first party gets an INVITE without SDP. In
+In `STEP_TRANSFEREE_NOT_YET_CALLED`, the first party gets an INVITE (see `initial_offer`). In
 `STEP_CALLING_TARGET`, the first party has answered and is on hold. From there on, the call is an
 ordinary transfer to the second party. With `renegotiate`, the first party is not put on hold, and
 the second party answers its SDP offer instead.
@@ -28,17 +28,18 @@ from proxy.dialog.bridge import (
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.transitions import extract_sdp_to_store
-from proxy.features.b2bua.attended_transfer import copy_sdp_with_streams_inactive
-from proxy.features.b2bua.bridged_media import copy_message_with_header_values, rewrite_sdp_for_leg
+from proxy.features.b2bua.bridged_media import copy_message_with_header_values, pass_through_relay
 from proxy.features.b2bua.bridges import BridgeManager
+from proxy.features.b2bua.initial_offer import offer_for_first_party
 from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
 from proxy.features.b2bua.transfer import WATCHDOG_TIMER_ID, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.address import parse_address
+from proxy.sip.body import with_body
 from proxy.sip.header_ids import VIA
 from proxy.sip.message import Message, parse
-from proxy.sip.sdp import extract_sdp
+from proxy.sip.sdp import SDP_CONTENT_TYPE, extract_sdp
 from proxy.sip.uri import parse_uri, unescape_user
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class _ClickToCall(Transfer):
     """
 
     transfer_to_second_party: Transfer | None = None  # the transfer that calls the second party
+    own_offer = b""  # the SDP in the INVITE to the first party
 
     def on_response(self, response: Message) -> None:
         """Handle a response to the first party's INVITE."""
@@ -105,19 +107,19 @@ class _ClickToCall(Transfer):
         self.target_to_tag = tag
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(tag)
-        if dialog is None or record is None or leg is None or not extract_sdp(response):
+        if dialog is None or record is None or leg is None or not (extract_sdp(response) or self.own_offer):
             self.ack_request = self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(self.dialog_key, tag)
             self.close()
             return
         cseq, offer = last_sent_cseq(leg, False), extract_sdp_to_store(response)
         transfer_state = read_transfer_state(dialog.encoded_record)
-        if transfer_state is not None and transfer_state.needs_transferee_offer and offer:
+        if self.own_offer or (transfer_state is not None and transfer_state.needs_transferee_offer and offer):
             self._call_second_party(cseq, b"", offer)
             return
         ack = wrap_sdp_in_synthetic_request(
-            record, leg, False, "ACK", cseq, copy_sdp_with_streams_inactive(extract_sdp(response))
+            record, leg, False, "ACK", cseq, self.bridged_calls.hold_sdp(extract_sdp(response))
         )
-        rewrite_sdp_for_leg(
+        pass_through_relay(
             self.worker, dialog, ack, lambda rewritten: self._call_second_party(cseq, extract_sdp(rewritten), offer)
         )
 
@@ -137,8 +139,10 @@ class _ClickToCall(Transfer):
                 return False
             transfer_state = TransferState.decode(TransferState.decode(record.transfer_state).follow_up_transfer)
             transfer_state.callee_tag = tag
-            transfer_state.interim_answer_sdp = sdp_answer
-            transfer_state.interim_ack_cseq = cseq
+            if self.own_offer:
+                transfer_state.first_party_ack_cseq = cseq
+            else:
+                transfer_state.interim_answer_sdp, transfer_state.interim_ack_cseq = sdp_answer, cseq
             leg.sdp = offer
             confirm_leg(leg, record)
             mark_party_as_having_left(record, CallPartyReference(record.key, b"", tag, True))
@@ -147,7 +151,7 @@ class _ClickToCall(Transfer):
             return True
 
         if dialog.modify_record(begin_transfer):
-            if sdp_answer:
+            if sdp_answer or self.own_offer:
                 end = CallPartyReference(self.dialog_key, b"", tag, False)
                 self.ack_request = self.bridged_calls.build_ack(end, cseq, sdp_answer)
             self.remove_from_running_transfers()
@@ -168,6 +172,11 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     )
     user, address = _local_user_in_ruri_or_from(worker, message), parse_address(b"127.0.0.1", 0)
     click_to_call = _ClickToCall(bridged_calls, dialog.key)
+    click_to_call.own_offer = offer_for_first_party(
+        worker, message.request_uri, bool(transfer_state.needs_transferee_offer)
+    )
+    if click_to_call.own_offer:
+        invite = with_body(invite, click_to_call.own_offer, SDP_CONTENT_TYPE)
     click_to_call.add_to_running_transfers()
     call = create_invite_on_behalf_of_user(worker, invite, address, 0, user)
     AcceptedTransfer(click_to_call, transfer_state, invite, user, address).prepare_invite_to_target(call)

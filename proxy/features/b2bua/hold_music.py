@@ -23,15 +23,18 @@ from typing import TYPE_CHECKING, Final
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState, confirm_leg, last_sent_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.attended_transfer import SDP_DIRECTION_PATTERN, copy_sdp_with_streams_inactive
+from proxy.features.b2bua.attended_transfer import is_hold_offer
+from proxy.features.b2bua.bridged_media import has_media_relay
+from proxy.features.b2bua.leg_sdp import on_message_from_leg, party_tag
 from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.offer_answer import is_new_sdp_usable_without_reinvite, reusable_sdp_offer
-from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, noop_sdp_callback
 from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
+from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.music_on_hold import start_music
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
+from proxy.sip.sdp_streams import without_direction
 from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
@@ -56,6 +59,8 @@ class MusicOnHold(TimerOwner):
         self.bridged_calls = transfer.bridged_calls
         self.worker = transfer.worker
         self.transferee = transferee
+        # after an earlier transfer, transferor and transferee are in two bridged calls
+        self.is_bridged = transferee.dialog_key != transfer.dialog_key
         self.media_server_dialog_key = media_server_dialog_key
         self.media_server_invite: ServerRequest | None = None  # the INVITE to the media server
         self.media_server_tag = b""  # the media server's tag
@@ -158,8 +163,9 @@ class MusicOnHold(TimerOwner):
 
         if dialog.modify_record(confirm_server_leg):
             end = CallPartyReference(self.media_server_dialog_key, b"", self.media_server_tag, False)
+            on_message_from_leg(self.bridged_calls.dialog_tracker, end, response)
             self.media_server_ack = self.bridged_calls.send_ack(end, cseq[0], sdp_answer)
-            self.transferee_sdp = raw_sdp
+            self.transferee_sdp = sdp_answer or raw_sdp
             self.worker.transaction_layer.timers.start(self.worker.now, _TRANSFEROR_HOLD_DELAY_S, self, 0)
 
     def continue_without_music_server(self) -> None:
@@ -222,13 +228,13 @@ class MusicOnHold(TimerOwner):
                 self._pause_transfer_during_reinvite(noop_sdp_callback),
             ).send_reinvite()
 
-    def _reinvite_transferee(self, cseq_field: str, offer: bytes, on_sdp: SdpCallback) -> None:
+    def _reinvite_transferee(self, cseq_field: str, offer: bytes, on_sdp: SdpCallback, uses_link: bool = True) -> None:
         """Send the transferee a re-INVITE with the SDP `offer`.
 
         `cseq_field` names the `TransferState` field in which the re-INVITE's CSeq is stored.
         """
         Reinvite(
-            self.transfer, self.transferee, cseq_field, offer, self._pause_transfer_during_reinvite(on_sdp)
+            self.transfer, self.transferee, cseq_field, offer, self._pause_transfer_during_reinvite(on_sdp), uses_link
         ).send_reinvite()
 
     def _pause_transfer_during_reinvite(self, on_sdp: SdpCallback) -> SdpCallback:
@@ -256,14 +262,16 @@ class MusicOnHold(TimerOwner):
         music. Nothing is sent if the transferor or the transferee has hung up, or if the transfer
         target is no longer being called.
         """
-        _, transfer_state = self.transfer.load_dialog_and_state()
+        dialog, transfer_state = self.transfer.load_dialog_and_state()
+        if dialog is None or (has_media_relay(dialog) and not self.is_bridged):
+            return  # the relay has disconnected the transferor's audio
         if (
             transfer_state is not None
             and transfer_state.step == STEP_CALLING_TARGET
             and transfer_state.has_transferor_and_transferee
         ):
             call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
-            hold_sdp = copy_sdp_with_streams_inactive(self.transferee_sdp)
+            hold_sdp = self.bridged_calls.hold_sdp(self.transferee_sdp)
             self.transfer.is_hold_reinvite_pending = True
             Reinvite(
                 self.transfer, call_party, "transferor_hold_cseq", hold_sdp, self._on_transferor_held
@@ -279,7 +287,7 @@ class MusicOnHold(TimerOwner):
             return
         call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
         self.transferor_reinvite = Reinvite(
-            self.transfer, call_party, "transferor_reinvite_cseq", b"", self._on_transferor_offer
+            self.transfer, call_party, "transferor_reinvite_cseq", b"", self._on_transferor_offer, self.is_bridged
         )
         self.transferor_reinvite.send_reinvite()
 
@@ -289,10 +297,22 @@ class MusicOnHold(TimerOwner):
         This reconnects the two. The call is ended if no SDP can be had from the transferor.
         """
         request = self.transferor_reinvite
-        if offer:
-            self._reinvite_transferee("transferee_reconnect_cseq", offer, self._on_transferee_sdp_answer)
+        if request is not None and self._repeats_our_hold(offer):
+            request.answer_offer(b"", self._offer_sdp_to_transferor)
+        elif offer:
+            self._reinvite_transferee(
+                "transferee_reconnect_cseq", offer, self._on_transferee_sdp_answer, self.is_bridged
+            )
         elif request is None or not request.response_lacks_offer or not self._offer_sdp_to_transferor():
             self.transfer.close(EndReason.UPSTREAM_BYE)
+
+    def _repeats_our_hold(self, offer: bytes) -> bool:
+        """Return True if the transferor's offer only continues this server's hold, and it can get an offer instead."""
+        _, state = self.transfer.load_dialog_and_state()
+        dialog = self.bridged_calls.load_dialog(self.transferee.dialog_key)
+        if state is None or dialog is None or not state.transferor_hold_cseq:
+            return False
+        return is_hold_offer(offer) and reusable_sdp_offer(dialog, self.transferee) != b""
 
     def _offer_sdp_to_transferor(self) -> bool:
         """Send the transferor a re-INVITE with the transferee's SDP, after a failed transfer.
@@ -305,16 +325,16 @@ class MusicOnHold(TimerOwner):
         if transfer_state is None or party is None:
             return False
         offer = reusable_sdp_offer(party.dialog, self.transferee)
-        party_leg = find_leg_of_party(party.record, self.transferee)
-        if offer and party_leg is not None and self.transferee.dialog_key == self.transfer.dialog_key:
-            # the stored SDP has not passed this call's media relay yet
-            offer = SDP_DIRECTION_PATTERN.sub(b"", party_leg.sdp)
+        if offer and has_media_relay(party.dialog) and not self.is_bridged:  # it has yet to pass this relay
+            offer = without_direction(
+                load_media_session(party.dialog).negotiated_sdp_from(party_tag(party.dialog, self.transferee))
+            )
         if not offer:
             return False
         call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
         self.transferor_reinvite = None
         Reinvite(
-            self.transfer, call_party, "transferor_offer_cseq", offer, self._on_transferor_sdp_answer
+            self.transfer, call_party, "transferor_offer_cseq", offer, self._on_transferor_sdp_answer, self.is_bridged
         ).send_reinvite()
         return True
 
@@ -325,17 +345,17 @@ class MusicOnHold(TimerOwner):
 
         The call is ended if the transferor gave no answer.
         """
-        self._on_transferor_offer(
-            raw_sdp, raw_sdp if self.transferee.dialog_key == self.transfer.dialog_key else sdp_answer
-        )
+        self._on_transferor_offer(raw_sdp, sdp_answer if self.is_bridged else raw_sdp)
 
     def _on_transferee_sdp_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
         """Finish reconnecting transferor and transferee after a failed transfer.
 
         The transferee's SDP answer goes into the ACK to the transferor, and the transfer is closed.
         """
-        if self.transferor_reinvite is not None:
-            self.transferor_reinvite.send_ack(
-                sdp_answer or copy_sdp_with_streams_inactive(self.transferor_reinvite.received_sdp)
-            )
+        request = self.transferor_reinvite
+        if request is not None and self.is_bridged:
+            request.answer_offer(sdp_answer, self.transfer.close)
+            return
+        if request is not None:
+            request.send_ack(sdp_answer or self.bridged_calls.hold_sdp(request.received_sdp))
         self.transfer.close()

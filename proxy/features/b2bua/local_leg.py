@@ -26,9 +26,10 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.record import read_leg_field
-from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
-from proxy.features.b2bua.sdp_origin import update_sdp_origin_version
-from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag, is_media_anchored
+from proxy.features.b2bua.leg_sdp import message_for_leg
+from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, wrap_sdp_in_synthetic_request
+from proxy.features.media.anchoring import MediaAnchor, is_media_anchored
+from proxy.features.media.commands import dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music, stop_music
 from proxy.features.media.session import MediaSession
 from proxy.features.media.stateless_sdp import get_sdp_rewriter
@@ -131,24 +132,26 @@ class CallParkingUas:
 
         def build_response(rewritten: Message) -> None:
             response = self._build_200(forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener)
-            _pass_through_media_relay(media, dialog, restore_topology_in_response(self.worker, response), send_response)
+            _pass_through_media_relay(
+                media, dialog, restore_topology_in_response(self.worker, response), request.source, send_response
+            )
 
         def send_response(response: Message) -> None:
             is_caller = response.from_tag == dialog_caller_tag(dialog)
             tag = response.to_tag if is_caller else response.from_tag
             party = CallPartyReference(dialog.key, dialog.did, tag, is_caller)
-            respond(update_sdp_origin_version(self.bridged_calls.dialog_tracker, party, response))
+            respond(message_for_leg(self.bridged_calls.dialog_tracker, party, response))
             if (call := self.bridged_calls.load_dialog(dialog.key)) is not None:
                 store_sent_sdp(call, party, extract_sdp(response))
 
-        _pass_through_media_relay(media, dialog, request.message, build_response)
+        _pass_through_media_relay(media, dialog, request.message, None, build_response)
 
     def _build_200(self, request: Message, offer: bytes, local_dialog: Dialog, listener: int) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
         parking_state = read_parking_state(local_dialog.encoded_record) or ParkingState()
         identity, media = self.worker.server_identity, self.worker.features.get(MediaAnchor)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
-        headers += parking_state.connected_identity_header
+        headers += B2BUA_ALLOW_LINE + parking_state.connected_identity_header
         if offer or request.method == "INVITE":
             has_music = media is not None and bool(media.music_on_hold_path) and is_media_anchored(local_dialog)
             # a retrieving party gets audio soon
@@ -261,10 +264,16 @@ class Invite2xxRetransmitter(TimerOwner):
 
 
 def _pass_through_media_relay(
-    media: MediaAnchor | None, dialog: Dialog, message: Message, callback: SendResponseCallback
+    media: MediaAnchor | None,
+    dialog: Dialog,
+    message: Message,
+    destination: Address | None,
+    callback: SendResponseCallback,
 ) -> None:
     """Pass a message through the call's media relay, if any, then call `callback` with it."""
-    if media is None or not media.rewrite_sdp(dialog, message, lambda rewritten: callback(rewritten or message)):
+    if media is None or not media.rewrite_sdp(
+        dialog, message, lambda rewritten: callback(rewritten or message), destination
+    ):
         callback(message)
 
 

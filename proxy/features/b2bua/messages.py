@@ -16,6 +16,8 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 
 GLARE_BACKOFF_S: Final = 2.1  # delay before retrying a re-INVITE after glare (§14.1)
+# Without UPDATE, because the party's next peer may not support it; a re-INVITE always works.
+B2BUA_ALLOW_LINE: Final = b"Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, PRACK, INFO, NOTIFY, REFER, MESSAGE\r\n"
 _DUMMY_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
 
 

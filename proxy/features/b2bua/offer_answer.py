@@ -6,8 +6,8 @@ has answered. The transferee may then choose another port or other codecs, and t
 re-INVITE with those changes. If the target changes its port too, the transferee is asked for an
 offer, which the target answers. The policy can also request this last method from the start.
 
-SRTP keys and ICE credentials are valid for one answer only. If they are used, or no SDP is known,
-the INVITE has no offer and the target makes one (RFC 3261 §13.2.1).
+SRTP keys and ICE credentials are valid for one answer only. If they are used without a media relay,
+or no SDP is known, the INVITE has no offer and the target makes one (RFC 3261 §13.2.1).
 """
 
 from __future__ import annotations
@@ -19,17 +19,15 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import STEP_REINVITING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.dialog import Dialog
-from proxy.features.b2bua.attended_transfer import SDP_DIRECTION_PATTERN, copy_sdp_with_streams_inactive, is_hold_offer
-from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
+from proxy.features.b2bua.attended_transfer import is_hold_offer
+from proxy.features.b2bua.bridged_media import has_media_relay, move_link, sdp_after_relay
 from proxy.features.b2bua.connected_line import connected_line_header
-from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.b2bua.states import TransferEvent
-from proxy.features.media.anchoring import dialog_caller_tag, load_media_session
-from proxy.features.media.session import PartySdp
 from proxy.sip.message import Message
 from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp
+from proxy.sip.sdp_streams import as_plain_rtp, without_direction
 
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
@@ -45,23 +43,26 @@ def reusable_sdp_offer(dialog: Dialog, call_party: CallPartyReference) -> bytes:
     """Return a party's latest SDP as an offer for another call; empty if it is not reusable."""
     record = dialog.record()
     if has_media_relay(dialog):
-        tag = dialog_caller_tag(dialog) if call_party.is_caller else call_party.callee_tag
-        text = load_media_session(dialog).sdp_by_tag.get(tag, PartySdp()).rewritten_sdp
+        # The relay's ports for an encrypted peer are provisional: the link will get its own.
+        text = as_plain_rtp(sdp_after_relay(dialog, call_party))
     else:
         party_leg = find_leg_of_party(record, call_party)
         text = b"" if party_leg is None else party_leg.sdp
     addresses = parse_sdp(text).addresses
     if not addresses or _SRTP_ICE_ATTRIBUTE_PATTERN.search(text) or not set(addresses).isdisjoint(NULL_ADDRESSES):
         return b""
-    return SDP_DIRECTION_PATTERN.sub(b"", text)  # the party may be on hold
+    return without_direction(text)  # the party may be on hold
 
 
-def is_new_sdp_usable_without_reinvite(new_sdp: bytes, previously_offered_sdp: bytes, peer_answer: bytes) -> bool:
+def is_new_sdp_usable_without_reinvite(
+    new_sdp: bytes, previously_offered_sdp: bytes, peer_answer: bytes, may_move: bool = False
+) -> bool:
     """Return True if a party's new SDP has changed so little that its peer needs no re-INVITE.
 
     `new_sdp` is the party's new SDP. `previously_offered_sdp` is its earlier SDP, which the peer
     was offered, and `peer_answer` is the peer's answer. `new_sdp` must have the same addresses,
-    transport and direction as `previously_offered_sdp`, and all codecs of `peer_answer`.
+    transport and direction as `previously_offered_sdp`, and all codecs of `peer_answer`. With
+    `may_move`, the addresses may differ.
     """
     streams = [parse_sdp(item).streams for item in (new_sdp, previously_offered_sdp, peer_answer)]
     if len({len(item) for item in streams}) > 1:
@@ -69,8 +70,9 @@ def is_new_sdp_usable_without_reinvite(new_sdp: bytes, previously_offered_sdp: b
     for current, previous, other_stream in zip(*streams, strict=True):
         if not current.port and not other_stream.port:
             continue
-        media_endpoint = (current.port, current.address, current.protocol, current.direction)
-        if media_endpoint != (previous.port, previous.address, previous.protocol, previous.direction):
+        if not current.port or (current.protocol, current.direction) != (previous.protocol, previous.direction):
+            return False
+        if not may_move and (current.port, current.address) != (previous.port, previous.address):
             return False
         if not set(other_stream.codecs) <= set(current.codecs):
             return False
@@ -133,18 +135,8 @@ class OfferlessReinviteToTransferee(Reinvite):
         is_rejected = self.final_response is not None and not self.received_sdp
         if party is None or self.has_sdp_answer or is_rejected:
             return False
-        dialog, record, leg = party
         self.has_sdp_answer = True
-
-        def send(message: Message) -> None:
-            self.send_ack(extract_sdp(message))
-            on_done()
-
-        party_sdp = self.received_sdp or (record.caller if self.recipient.is_caller else leg).sdp
-        ack = wrap_sdp_in_synthetic_request(
-            record, leg, self.recipient.is_caller, "ACK", self.cseq, sdp or copy_sdp_with_streams_inactive(party_sdp)
-        )
-        rewrite_sdp_for_leg(self.transfer.worker, dialog, ack, send)
+        self.answer_offer(sdp, on_done)
         return True
 
     def send_ack(self, sdp_answer: bytes) -> None:
@@ -239,7 +231,26 @@ class ReinviteToTransferTarget(Reinvite):
             self.transfer.back_off_after_glare()
 
 
-def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
+def on_transferee_sdp(transfer: Transfer, state: TransferState, target_call: Dialog, message: Message) -> None:
+    """Bridge the calls if the transferee's new SDP suits what the target has answered; else renegotiate."""
+    sdp = extract_sdp(message)
+    is_usable = partial(is_new_sdp_usable_without_reinvite, sdp, state.sdp_offered_to_target, state.target_sdp)
+
+    def finish(is_agreed: bool) -> None:
+        if is_agreed:
+            transfer.start_bridging(state.target_ack_cseq, b"")
+        else:
+            _update_target_sdp(transfer, sdp)
+
+    if state.needs_transferee_offer or not is_usable(may_move=True):
+        finish(False)
+    elif is_usable():
+        finish(True)
+    else:
+        move_link(transfer.worker, target_call, state.target_endpoint, sdp, finish)
+
+
+def _update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
     """Send the transfer target a re-INVITE because the transferee has changed its SDP.
 
     In an attended transfer, the target is asked for a new offer instead. The transfer fails after

@@ -36,7 +36,9 @@ from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.features.auth.sender import authenticate, needs_authentication
+from proxy.features.b2bua.bridged_media import has_media_relay
 from proxy.features.b2bua.connected_line import connected_line_header
+from proxy.features.b2bua.leg_sdp import party_of
 from proxy.features.b2bua.local_leg import store_parking_state
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_offer
 from proxy.features.b2bua.refer import is_sip_uri, make_server_initiated_transfer
@@ -120,7 +122,7 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if dialog is None:
         return True
     parking_state = ParkingState(expires_at=request.worker.wall, retrieved_call_key=parked_call.key)
-    offer, parked_sdp = extract_sdp_to_store(message), _parked_party_sdp(parked_call)
+    offer, parked_sdp = extract_sdp_to_store(message), _parked_party_sdp(bridged_calls, parked_call)
     if not is_media_anchored(dialog) and is_valid_sdp_answer(parked_sdp, offer):
         parking_state.offer_sdp, parking_state.answer_sdp = offer, parked_sdp
     if request.is_from_us:
@@ -194,8 +196,11 @@ def _is_parking_in_progress(bridged_calls: BridgeManager, dialog: Dialog) -> boo
     ) or bridged_calls.is_being_transferred(dialog.key)
 
 
-def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
+def _parked_party_sdp(bridged_calls: BridgeManager, parked_dialog: Dialog) -> bytes:
     """Return the parked party's latest SDP as an offer for another call; empty if it is not reusable."""
+    partner = None if has_media_relay(parked_dialog) else bridged_calls.find_dialog_bridged_to(parked_dialog)
+    if partner is not None:  # the SDP in the call to the slot may be the transferor's
+        return reusable_sdp_offer(partner, party_of(partner, not partner.from_caller))
     parking_state = read_parking_state(parked_dialog.encoded_record) or ParkingState()
     tag = _callee_tag_of_parked_call(parked_dialog.record(), parking_state)
     return reusable_sdp_offer(parked_dialog, CallPartyReference(parked_dialog.key, parked_dialog.did, tag, True))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from proxy.constants import ALLOW_HEADER_LINE
 from proxy.core.header_changes import validate_header_value
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.user import User
@@ -13,6 +12,7 @@ from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, Transfe
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
+from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE
 from proxy.features.dialog_tracking.identity import header_line
 from proxy.features.redirect.call_forwarding import diversion_value
 from proxy.features.topology_hiding.call_ids import new_call_id_with_same_worker_hash
@@ -201,7 +201,7 @@ def build_target_invite(
         b"Call-ID: %b\r\n" % call_id,
         b"CSeq: %d INVITE\r\n" % _TARGET_INVITE_CSEQ,
         b"Contact: <%b>\r\n" % contact,
-        ALLOW_HEADER_LINE,
+        B2BUA_ALLOW_LINE,
         headers,
         b"Replaces: %b\r\n" % refer_target.replaces if refer_target.replaces else b"",
         b"Content-Type: application/sdp\r\n" if offer else b"",

@@ -43,14 +43,13 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.attended_transfer import (
     cancel_ringing_consultation_call,
-    copy_sdp_with_streams_inactive,
     find_consultation_call,
 )
 from proxy.features.b2bua.bridged_calls import current_callee_tag
 from proxy.features.b2bua.bridged_media import has_media_relay, parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.hold_music import MusicOnHold
-from proxy.features.b2bua.offer_answer import reusable_sdp_offer
+from proxy.features.b2bua.initial_offer import anchor_call_to_browser, offer_for_transfer_target
 from proxy.features.b2bua.refer import (
     ReferTarget,
     build_aor_uri,
@@ -144,7 +143,7 @@ class AcceptedTransfer:
         if dialog is not None and transfer_state.sdp_offered_to_target:
             music_on_hold = transfer.music_on_hold = MusicOnHold(transfer, find_transferee(dialog, transfer_state))
             music_on_hold.send_hold_offer(
-                copy_sdp_with_streams_inactive(transfer_state.sdp_offered_to_target),
+                transfer.bridged_calls.hold_sdp(transfer_state.sdp_offered_to_target),
                 lambda raw_sdp, answer: None if answer else music_on_hold.continue_without_music_server(),
             )
 
@@ -404,11 +403,15 @@ def prepare_call_to_transfer_target(
         return None
     if transfer_state.interim_answer_sdp:
         bridged_calls.send_ack(transferee, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp)
+    elif transfer_state.first_party_ack_cseq:
+        bridged_calls.send_ack(transferee, transfer_state.first_party_ack_cseq, b"")
     transfer = Transfer(bridged_calls, dialog.key)
     transfer.add_to_running_transfers()
     # otherwise the INVITE may already have been sent
     if not transfer_state.sdp_offered_to_target and bridged_calls.load_dialog(transfer_state.target_call_key) is None:
-        transfer_state.sdp_offered_to_target = reusable_sdp_offer(transferee_call, transferee)
+        transfer_state.sdp_offered_to_target = offer_for_transfer_target(
+            bridged_calls.worker, transferee_call, transferee, transfer_state.target
+        )
         transfer.set_transfer_state_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
@@ -538,6 +541,7 @@ def _track_transfer_call(call: ServerRequest, transfer_state: TransferState, use
         return True
 
     is_stored = dialog.modify_record(store_transferor)
+    anchor_call_to_browser(call.worker, dialog, call.message)
     if calls.call_setup_takeover is not None:  # the transfer may be resuming after a crash or failover
         calls.call_setup_takeover.attach_recovery_state_to_invite(call, dialog)
     return is_stored

@@ -13,10 +13,12 @@ from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.nat import is_private_address, nat_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
-from proxy.features.b2bua.bridged_media import parse_stored_address, rewrite_sdp_for_leg
+from proxy.features.b2bua.bridged_media import parse_stored_address, pass_through_relay, sdp_after_relay
 from proxy.features.b2bua.connected_line import should_send_connected_line_updates
-from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, wrap_sdp_in_synthetic_request
+from proxy.features.b2bua.leg_sdp import on_message_from_leg
+from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, GLARE_BACKOFF_S, AckRequest, wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.refer import find_leg_of_party
+from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.topology_hiding.session_timers import (
     on_2xx_to_own_reinvite,
     session_timer_headers_for_reinvite,
@@ -44,7 +46,8 @@ class Reinvite(TimerOwner):
     Without SDP it asks the party for an offer, and its ACK is delayed until the answer is known.
     `cseq_field_in_transfer_state` names the `TransferState` field that stores its CSeq. The
     callback `on_sdp` gets the response's SDP in two forms: as received, and as the other party must
-    see it. Both are empty on failure.
+    see it. Both are empty on failure. `uses_link` is False if the SDP is exchanged with the other
+    original party of the same call.
     """
 
     def __init__(
@@ -54,12 +57,14 @@ class Reinvite(TimerOwner):
         cseq_field_in_transfer_state: str,
         offer: bytes,
         on_sdp: SdpCallback,
+        uses_link: bool = True,
     ) -> None:
         self.transfer = transfer
         self.recipient = recipient
         self.cseq_field_in_transfer_state = cseq_field_in_transfer_state
         self.offer = offer
         self.on_sdp = on_sdp
+        self.uses_link = uses_link
         self.cseq = 0
         self.glare_retries = 0
         self.sent_sdp = b""  # the offer after the media relay has rewritten it
@@ -101,7 +106,7 @@ class Reinvite(TimerOwner):
 
         def send(message: Message) -> None:
             self.sent_sdp = extract_sdp(message)
-            headers = session_timer_headers_for_reinvite(record, self.recipient.is_caller)
+            headers = B2BUA_ALLOW_LINE + session_timer_headers_for_reinvite(record, self.recipient.is_caller)
             worker = self.transfer.worker
             if self.connected_line_header and should_send_connected_line_updates(
                 worker, record, leg, self.recipient.is_caller
@@ -118,7 +123,7 @@ class Reinvite(TimerOwner):
         relay_request = wrap_sdp_in_synthetic_request(
             record, leg, self.recipient.is_caller, "INVITE", self.cseq, self.offer
         )
-        rewrite_sdp_for_leg(self.transfer.worker, dialog, relay_request, send)
+        pass_through_relay(self.transfer.worker, dialog, relay_request, send, self.uses_link)
 
     def allocate_cseq(self) -> int:
         """Allocate a new CSeq for this re-INVITE, store it in the transfer state and return it.
@@ -152,6 +157,8 @@ class Reinvite(TimerOwner):
             self.transfer.set_transfer_state_fields(**{self.cseq_field_in_transfer_state: self.cseq})
         awaits_answer = not self.offer and self.received_sdp != b""
         bridged_calls = self.transfer.bridged_calls
+        if is_new:
+            self._update_media_state(response)
         has_new_contact = is_new and update_dialog_from_reinvite_2xx(
             bridged_calls, self.recipient, response, self.sent_sdp
         )
@@ -160,6 +167,41 @@ class Reinvite(TimerOwner):
         if self.ack_request is not None:
             self.ack_request.send()
         return awaits_answer or self.ack_request is not None
+
+    def _update_media_state(self, response: Message) -> None:
+        """Note the party's SDP, or undo a rejected offer at the media relay."""
+        bridged_calls = self.transfer.bridged_calls
+        on_message_from_leg(bridged_calls.dialog_tracker, self.recipient, response)
+        media, dialog = (
+            bridged_calls.worker.features.get(MediaAnchor),
+            bridged_calls.load_dialog(self.recipient.dialog_key),
+        )
+        if response.status >= 300 and response.status not in _STATUSES_UNRELATED_TO_SDP and media and dialog:
+            media.roll_back_offer(dialog, response)
+
+    def answer_offer(self, sdp: bytes, on_done: Callable[[], object]) -> None:
+        """Pass the answer `sdp` through the party's media relay, send it in the ACK, and call `on_done`.
+
+        If `sdp` is empty, the answer puts the party on hold.
+        """
+        bridged_calls, to_caller = self.transfer.bridged_calls, self.recipient.is_caller
+        party = bridged_calls.find_party(self.recipient)
+        if party is None:
+            on_done()
+            return
+        dialog, record, leg = party
+
+        def send(message: Message) -> None:
+            self.send_ack(extract_sdp(message))
+            on_done()
+
+        offer = (
+            sdp_after_relay(dialog, self.recipient) or self.received_sdp or (record.caller if to_caller else leg).sdp
+        )
+        ack = wrap_sdp_in_synthetic_request(
+            record, leg, to_caller, "ACK", self.cseq, sdp or bridged_calls.hold_sdp(offer)
+        )
+        pass_through_relay(self.transfer.worker, dialog, ack, send)
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
@@ -174,12 +216,12 @@ class Reinvite(TimerOwner):
             worker.transaction_layer.timers.start(worker.now, GLARE_BACKOFF_S, self, 0)
         elif dialog is None or self.final_response is None or not 200 <= status < 300:
             self.on_sdp(b"", b"")
-        elif self.offer:
+        elif self.offer or (raw_sdp and self.uses_link):
             response = self.final_response
-            rewrite_sdp_for_leg(
-                worker, dialog, response, lambda rewritten: self.on_sdp(raw_sdp, extract_sdp(rewritten))
+            pass_through_relay(
+                worker, dialog, response, lambda rewritten: self.on_sdp(raw_sdp, extract_sdp(rewritten)), self.uses_link
             )
-        else:
+        else:  # an offer within one call passes the relay on its way to the other party
             self.on_sdp(raw_sdp, raw_sdp)
 
     def on_timer(self, timer: int, now: float) -> None:

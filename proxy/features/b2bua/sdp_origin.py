@@ -17,14 +17,9 @@ from typing import Final, NamedTuple
 
 from proxy.dialog.bridge import CallPartyReference, has_bridge_state, read_optional_field
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.record import read_leg_field
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.media.anchoring import MediaAnchor, SdpRewriteCallback, is_media_anchored, load_media_session
+from proxy.features.media.anchoring import is_media_anchored, load_media_session
 from proxy.shm.named_values import decode_pairs, encode_pairs
-from proxy.sip.address import Address
-from proxy.sip.message import Message
-from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
 
 _SDP_ORIGINS_RECORD_FIELD: Final = b"origins"
 MAX_TAG_BYTES: Final = 64  # how much of the callee's tag is used in an entry's name
@@ -71,6 +66,28 @@ def _party_origin_key(party: CallPartyReference) -> bytes:
 
 def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
     return dict(decode_pairs(read_optional_field(payload, _SDP_ORIGINS_RECORD_FIELD)))
+
+
+def read_stream_outline(dialog: Dialog, party: CallPartyReference, name: bytes) -> bytes:
+    """Return what `store_stream_outline` has stored for a party under `name`; empty if nothing."""
+    return _stored_origins(dialog.encoded_record).get(name + _party_origin_key(party), b"")
+
+
+def store_stream_outline(dialog: Dialog, party: CallPartyReference, name: bytes, outline: bytes) -> None:
+    """Store the m= lines of a party's own SDP next to its o= line."""
+
+    def update(payload: bytes) -> dict[bytes, bytes]:
+        entries = _stored_origins(payload) | {name + _party_origin_key(party): outline}
+        return {_SDP_ORIGINS_RECORD_FIELD: encode_pairs([*entries.items()])}
+
+    if read_stream_outline(dialog, party, name) != outline:
+        dialog.update_optional_fields(update)
+
+
+def has_server_sent_sdp(dialog: Dialog, party: CallPartyReference) -> bool:
+    """Return True if a party's SDP session no longer comes from its original peer alone."""
+    origin = _decode_origin(_stored_origins(dialog.encoded_record).get(_party_origin_key(party), b""))
+    return has_bridge_state(dialog.encoded_record) or (origin is not None and origin.is_rewritten)
 
 
 def has_stored_sdp_origins(dialog: Dialog) -> bool:
@@ -144,69 +161,3 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
         )
 
     dialog.update_optional_fields(update)
-
-
-class SdpOriginRewriter:
-    """Rewrites the SDP o= line of an in-dialog request and its responses, so that each party keeps
-    seeing the same origin with a rising version (RFC 3264 §8).
-
-    It is used in place of `MediaAnchor`. If the call has a media relay, `media_anchor` rewrites the
-    SDP first. `sender_dialog` is the dialog of the request's sender, and `receiver_dialog` is the
-    dialog of its receiver.
-    """
-
-    def __init__(
-        self,
-        dialog_tracker: DialogTracker,
-        media_anchor: MediaAnchor | None,
-        sender_dialog: Dialog,
-        receiver_dialog: Dialog,
-    ) -> None:
-        self.dialog_tracker = dialog_tracker
-        self.media_anchor = media_anchor
-        self.request_sender = _caller_or_callee_endpoint(sender_dialog, sender_dialog.from_caller)
-        self.request_receiver = _caller_or_callee_endpoint(receiver_dialog, not receiver_dialog.from_caller)
-
-    def rewrite_sdp(
-        self,
-        dialog: Dialog,
-        message: Message,
-        callback: SdpRewriteCallback,
-        receiver: Address | None = None,
-        branch: bytes = b"",
-    ) -> bool:
-        """Pass a message's SDP through the call's media relay, if any, adapt its o= line to the
-        recipient, and call `callback` with the result.
-        """
-        media = self.media_anchor
-        if not extract_sdp(message):
-            return media is not None and media.rewrite_sdp(dialog, message, callback, receiver, branch)
-        party = self.request_receiver if message.is_request else self.request_sender
-
-        def finish(rewritten: Message | None) -> None:
-            callback(None if rewritten is None else update_sdp_origin_version(self.dialog_tracker, party, rewritten))
-
-        if media is not None and (current := self.dialog_tracker.get_dialog(party.dialog_key)) is not None:
-            store_media_relay_sdp_origins(current)
-        if media is None or not media.rewrite_sdp(dialog, message, finish, receiver, branch):
-            finish(message)
-        return True
-
-    def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
-        """Undo a rejected SDP offer at the media relay; the o= version number is not rolled back."""
-        if self.media_anchor is not None:
-            self.media_anchor.roll_back_offer(dialog, request)
-
-
-def update_sdp_origin_version(dialog_tracker: DialogTracker, party: CallPartyReference, message: Message) -> Message:
-    """Return a message whose SDP o= line continues the SDP session that `party` has seen so far,
-    with an updated version number.
-    """
-    sdp = extract_sdp(message)
-    new_sdp = rewrite_sdp_origin(dialog_tracker, party, sdp)
-    return message if new_sdp == sdp else copy_message_with_sdp(message, new_sdp)
-
-
-def _caller_or_callee_endpoint(dialog: Dialog, is_caller: bool) -> CallPartyReference:
-    tag = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-    return CallPartyReference(dialog.key, dialog.did, tag, is_caller)

@@ -41,14 +41,14 @@ from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.attended_transfer import (
     ask_transfer_target_for_sdp_offer,
-    copy_sdp_with_streams_inactive,
     restore_consultation_call,
 )
 from proxy.features.b2bua.bridged_calls import BridgedCalls
-from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
+from proxy.features.b2bua.bridged_media import pass_through_relay
 from proxy.features.b2bua.bridging import can_complete_bridging, mark_transferee_and_target_as_bridged
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
+from proxy.features.b2bua.leg_sdp import on_message_from_leg
 from proxy.features.b2bua.local_leg import release_parking_slot
 from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.offer_answer import (
@@ -56,10 +56,9 @@ from proxy.features.b2bua.offer_answer import (
     ReinviteToTransferTarget,
     TransfereeReinvite,
     has_transferee_accepted_target_sdp,
-    is_new_sdp_usable_without_reinvite,
     on_transferee_offer,
+    on_transferee_sdp,
     reusable_sdp_offer,
-    update_target_sdp,
 )
 from proxy.features.b2bua.recall import build_recall_after_failed_transfer, may_recall_transferor
 from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, noop_sdp_callback
@@ -157,6 +156,7 @@ class Transfer(TransferorDialog):
             return
         self.target_to_tag, transfer_state.target_call_callee_tag = response.to_tag, response.to_tag
         transfer_state.target_sdp = extract_sdp(response)
+        on_message_from_leg(self.bridged_calls.dialog_tracker, transfer_state.target_endpoint, response)
         if (
             not transfer_state.target_sdp
             and self.early_sdp_response is not None
@@ -173,14 +173,12 @@ class Transfer(TransferorDialog):
     def reject_late_2xx(self, response: Message, invite: Message | None) -> AckRequest | None:
         """Send ACK and BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
         is_offer = invite is None or not extract_sdp(invite)
-        answer = copy_sdp_with_streams_inactive(extract_sdp(response)) if is_offer else b""
+        answer = self.bridged_calls.hold_sdp(extract_sdp(response)) if is_offer else b""
         return self._ack_and_bye(dialog_key(response.call_id, response.from_tag), response.to_tag, answer)
 
     def _hang_up_target(self, transfer_state: TransferState, tag: bytes) -> None:
         """Send ACK and BYE to the transfer target."""
-        answer = (
-            b"" if transfer_state.sdp_offered_to_target else copy_sdp_with_streams_inactive(transfer_state.target_sdp)
-        )
+        answer = b"" if transfer_state.sdp_offered_to_target else self.bridged_calls.hold_sdp(transfer_state.target_sdp)
         self.ack_request = self._ack_and_bye(transfer_state.target_call_key, tag, answer)
 
     def _ack_and_bye(self, key: bytes, tag: bytes, sdp_answer: bytes) -> AckRequest | None:
@@ -371,26 +369,19 @@ class Transfer(TransferorDialog):
         is_caller = transfer_state.target_endpoint.is_caller
         cseq = last_sent_cseq(leg, is_caller)
 
-        def on_transferee_sdp(message: Message) -> None:
-            sdp = extract_sdp(message)
-            if not transfer_state.needs_transferee_offer and is_new_sdp_usable_without_reinvite(
-                sdp, transfer_state.sdp_offered_to_target, transfer_state.target_sdp
-            ):
-                self.start_bridging(transfer_state.target_ack_cseq, b"")
-            else:
-                update_target_sdp(self, sdp)
-
         def pass_to_target(message: Message) -> None:
             ack = wrap_sdp_in_synthetic_request(record, leg, is_caller, "ACK", cseq, extract_sdp(message))
-            rewrite_sdp_for_leg(
+            pass_through_relay(
                 self.worker, target_call, ack, lambda rewritten: self.start_bridging(cseq, extract_sdp(rewritten))
             )
 
-        rewrite_sdp_for_leg(
+        pass_through_relay(
             self.worker,
             transferee_call,
             response,
-            on_transferee_sdp if transfer_state.sdp_offered_to_target else pass_to_target,
+            partial(on_transferee_sdp, self, transfer_state, target_call)
+            if transfer_state.sdp_offered_to_target
+            else pass_to_target,
         )
 
     def resolve_glare_in_favour_of_target(self, dialog_key: bytes) -> bool:

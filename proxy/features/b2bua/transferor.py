@@ -14,7 +14,8 @@ from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.refer import build_refer_notify_headers_and_body
 from proxy.features.b2bua.stored_transfer import PersistentTransfer, find_transferee
-from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.commands import dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music
 from proxy.features.topology_hiding.session_timers import store_session_timers
 from proxy.features.uac.dialog_requests import OneShotCallback

@@ -3,9 +3,6 @@ from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
-from proxy.features.media.anchoring cimport load_media_session
-from proxy.features.media.profiles cimport is_websocket
-from proxy.features.media.session cimport MediaSession
 from proxy.features.media.stateless_sdp cimport get_sdp_rewriter
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
@@ -21,13 +18,11 @@ cdef class SdpRewritingFork(Fork):
     cdef readonly dict rewritten_offers
     cdef dict branches_awaiting_offer
     cdef Dialog anchored_dialog
-    cdef bint branches_can_share_offer
     cdef list queued_responses
     cdef init_sdp_rewriting(self, object media, Message message, Dialog dialog)
     @cython.locals(message=Message, address=Address, offer_key=bytes, offer=Message, branches=list)
     cpdef send_branch(self, Branch branch, double now)
-    @cython.locals(source=Address, has_no_websocket=bint)
-    cdef bytes _offer_key(self, Branch branch, Address address)
+    cdef bytes _offer_key(self, Branch branch)
     @cython.locals(now=double, branch=Branch)
     cpdef _on_offer_rewritten(self, bytes offer_key, Message offer)
     cpdef discard_failure_responses(self)
@@ -38,5 +33,3 @@ cdef class SdpRewritingFork(Fork):
     cpdef _on_response_rewritten(self, Message response)
     @cython.locals(now=double)
     cdef _process_response(self, Branch branch, Message message)
-
-cdef bint _is_plain_rtp_session(MediaSession session) except -1

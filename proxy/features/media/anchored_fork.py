@@ -15,13 +15,10 @@ from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
-from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor, load_media_session
-from proxy.features.media.profiles import is_websocket
-from proxy.features.media.session import MediaSession
+from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor
 from proxy.features.media.stateless_sdp import get_sdp_rewriter
 from proxy.features.topology_hiding.responses import restore_topology_in_response
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
-from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 
@@ -50,12 +47,11 @@ class SdpRewritingFork(Fork):
         """
         self.media_anchor = media
         self.original_request = message
-        # rewritten requests by Via branch; the key b"" is for an offer that all branches share
+        # rewritten requests by Via branch; the key b"" is for an in-dialog request
         self.rewritten_offers: dict[bytes, Message | None] = {}
         # the branches that wait for each of those requests
         self.branches_awaiting_offer: dict[bytes, list[Branch]] = {}
         self.anchored_dialog = dialog
-        self.branches_can_share_offer = not message.to_tag and _is_plain_rtp_session(load_media_session(dialog))
         # queued responses, in order of arrival
         self.queued_responses: list[tuple[Branch, Message]] = []
 
@@ -68,7 +64,7 @@ class SdpRewritingFork(Fork):
             self.original_request = message  # the policy has replaced the body
             self.rewritten_offers.clear()
         address = branch.address_without_dns_lookup or branch.resolved_addresses[branch.resolved_address_index]
-        offer_key = self._offer_key(branch, address)
+        offer_key = self._offer_key(branch)
         offer = self.rewritten_offers.get(offer_key)
         if offer is not None:
             self.forwarding.message = offer
@@ -83,15 +79,13 @@ class SdpRewritingFork(Fork):
         ):
             on_rewritten(self.original_request)
 
-    def _offer_key(self, branch: Branch, address: Address) -> bytes:
+    def _offer_key(self, branch: Branch) -> bytes:
         """Return the key under which a branch's SDP offer, as rewritten by the media relay, is cached in this fork.
 
-        Branches normally share one offer, with an empty key. A branch whose callee needs its own
-        encryption or network gets its own offer, and the key is its Via branch.
+        Each branch of an initial INVITE has its own offer, under its Via branch, because the callees
+        may differ in encryption and network.
         """
-        source = self.forwarding.source
-        has_no_websocket = not (is_websocket(address.transport) or is_websocket(source.transport))
-        if self.is_in_dialog or (self.branches_can_share_offer and has_no_websocket and address.is_v6 == source.is_v6):
+        if self.is_in_dialog:
             return b""
         attempt = branch.resolved_address_index + MAX_RESOLVED_TARGETS * self.count_earlier_branches_to_target(branch)
         return self.forwarding.make_via_branch(branch.target, attempt)
@@ -137,7 +131,9 @@ class SdpRewritingFork(Fork):
         """Process queued responses in order, until one has to wait for the media relay."""
         while self.queued_responses:
             branch, message = self.queued_responses[0]
-            if 100 < message.status < 300 and self.media_anchor.rewrite_sdp(
+            # After a 2xx, another branch's early media must not take the callee's place at the relay.
+            first_status = 200 if self.final_status or branch.is_timed_out else 101
+            if first_status <= message.status < 300 and self.media_anchor.rewrite_sdp(
                 self.anchored_dialog, message, self._on_response_rewritten, self.server_transaction.address
             ):
                 return
@@ -157,10 +153,3 @@ class SdpRewritingFork(Fork):
             Fork.on_branch_response(self, branch, message, now)
         except BadMessage as error:
             self.on_unusable_response(branch, message, error, now)
-
-
-def _is_plain_rtp_session(session: MediaSession) -> bool:
-    """Return True if a media session uses plain RTP on both sides, with no choice of relay interfaces or codecs."""
-    if session.relay_interface_names or session.codecs:
-        return False
-    return session.caller_media_profile in ("", "rtp") and session.callee_media_profile in ("", "rtp")

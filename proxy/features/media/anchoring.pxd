@@ -3,7 +3,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.fields cimport copy_with_optional_field, read_optional_field_value
 from proxy.dialog.tracker cimport DialogTracker
-from proxy.features.media.profiles cimport rtpengine_options_for_media_profile
+from proxy.features.media.commands cimport ReceivingLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
 from proxy.features.media.relays cimport MediaRelayClient
 from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
@@ -14,7 +14,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.sdp cimport extract_sdp, copy_message_with_sdp
 
 cdef bytes SESSION_FIELD
-cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET, UDP
+cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET
 cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
 
 cpdef bint is_media_anchored(Dialog dialog) except -1
@@ -31,11 +31,13 @@ cdef class MediaAnchor:
     @cython.locals(text=bytes, cached=bytes, current_dialog=Dialog, session=MediaSession,
                    rewrite=PendingSdpRewrite)
     cpdef bint rewrite_sdp(
-        self, Dialog dialog, Message message, object callback, Address destination=*,
+        self, Dialog dialog, Message message, object callback, Address destination,
         bytes branch=*,
-        bint is_exact=*) except -1
+        object link=*) except -1
     cdef bint _on_message_without_sdp(
         self, Dialog dialog, MediaSession session, Message message) except -1
+    cdef _delete_session(
+        self, Dialog dialog, MediaSession session, str relay_name, bytes session_id, object on_deleted)
     @cython.locals(session=MediaSession, session_id=bytes)
     cpdef release_relay_sessions(self, Dialog dialog)
     @cython.locals(current_dialog=Dialog, stats=dict)
@@ -50,32 +52,22 @@ cdef class PendingSdpRewrite:
     cdef MediaSession session
     cdef GatewaySelector relay_selector
     cdef object callback
-    cdef Address message_destination
-    cdef bint disables_endpoint_learning, is_subsequent_offer
+    cdef ReceivingLeg receiver
+    cdef bint is_subsequent_offer
     cdef str relay_name
     cdef int sent_command_count
     @cython.locals(relay_client=MediaRelayClient, is_offer=bint)
     cdef send_sdp_to_relay(self, MediaSession session)
     cdef bint _select_next_relay(self, MediaSession session) except -1
     cdef _assign_relay(self, str relay_name, MediaSession session)
+    @cython.locals(is_answer=bint, command=dict)
     cdef send_command(self, MediaSession session)
-    @cython.locals(
-        sender_tag=bytes, receiver_tag=bytes, caller=bytes, session_id=bytes, command=dict
-    )
-    cdef dict _build_command(self, MediaSession session)
     @cython.locals(current_dialog=Dialog, session=MediaSession, rewritten_sdp=bytes, stored=bytes)
     cpdef _on_relay_response(self, dict ng_response)
     cdef bint _retry_or_fail_over(self, MediaSession session, dict ng_response) except -1
     cdef _store_result(self, MediaSession session, dict ng_response, bytes rewritten_sdp)
     cdef _fail(self)
 
-@cython.locals(session_id=bytes)
-cpdef bytes call_id_at_media_relay(Dialog dialog, str session_number)
-cdef dict _offer_command(bytes session_id, bytes offerer_tag, bytes answerer_tag, bytes sdp)
-cdef dict _answer_command(bytes session_id, bytes offerer_tag, bytes answerer_tag, bytes sdp)
-@cython.locals(fields=dict)
-cdef dict _sdp_command(str command, bytes session_id, bytes offerer, bytes answerer, bytes sdp)
-cpdef bytes dialog_caller_tag(Dialog dialog)
 cpdef MediaSession load_media_session(Dialog dialog)
 cdef _store_media_session(Dialog dialog, MediaSession session)
 @cython.locals(draft=bytearray)

@@ -12,33 +12,26 @@ from typing import Final
 
 import cython
 
-from proxy.constants import UDP
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.layout import ANSWERED_MS_OFFSET, FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
-from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.bypass import MediaBypass
-from proxy.features.media.profiles import (
-    ENDPOINT_LEARNING_OFF_OPTION,
-    callee_codec_options,
-    caller_codec_options,
-    rtpengine_options_for_media_profile,
-    uses_sdes,
-)
+from proxy.features.media.commands import ReceivingLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.quality import (
     CallQualityStatsDict,
     add_packet_counts_of_previous_relays,
     merge_quality_stats,
     parse_media_relay_quality_stats,
 )
-from proxy.features.media.relays import MediaRelayClient, NgResponse, ignore_response
-from proxy.features.media.session import MediaSession, decode_media_session, sender_receiver_tags
+from proxy.features.media.relays import MediaRelayClient, NgCallback, NgResponse, ignore_response
+from proxy.features.media.session import Link, MediaSession, decode_media_session, sender_receiver_tags
 from proxy.gateways.selection import GatewaySelector
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO, SDPS_FAILED_ON_ALL_MEDIA_RELAYS
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
+from proxy.sip.sdp_streams import assign_mids, fit_streams, without_sources
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, get_u64, mutable_copy, put_u32
@@ -86,16 +79,16 @@ class MediaAnchor:
         dialog: Dialog,
         message: Message,
         callback: SdpRewriteCallback,
-        destination: Address | None = None,
+        destination: Address | None,
         branch: bytes = b"",
-        is_exact: bool = False,
+        link: Link | None = None,
     ) -> bool:
         """Rewrite a message's SDP at the media relay; return False if that is not needed.
 
         `callback` receives the rewritten message, possibly before this method returns.
-        `destination` is the message's destination, and `branch` the Via branch of a per-branch
-        offer. With `is_exact`, the relay uses the SDP's address and does not learn another from
-        incoming RTP.
+        `destination` is the receiver's address; it may be None if the receiver has sent SDP before.
+        `branch` is the Via branch of an initial INVITE. `link` is the leg of this call that a
+        transfer has connected to another call, if any.
         """
         text = extract_sdp(message)
         if not text and (message.method != "INVITE" or 0 < message.status < 200):
@@ -106,11 +99,15 @@ class MediaAnchor:
         session = load_media_session(current_dialog)
         if not text:
             return self._on_message_without_sdp(current_dialog, session, message)
+        if link is not None:
+            text = _fit_to_receiver(session, message, text, link)
         cached = session.cached_sdp_answer(message, text)
         if cached:
             callback(copy_message_with_sdp(message, cached))
         else:
-            rewrite = PendingSdpRewrite(self, current_dialog, message, text, callback, destination, branch, is_exact)
+            sender_tag, receiver_tag = sender_receiver_tags(message)
+            receiver = ReceivingLeg(receiver_tag, sender_tag, destination, link)
+            rewrite = PendingSdpRewrite(self, current_dialog, message, text, callback, receiver, branch)
             rewrite.send_sdp_to_relay(session)
         return True
 
@@ -131,12 +128,11 @@ class MediaAnchor:
         elif message.method == "INVITE" and 200 <= message.status < 300:
             party_sdp = session.sdp_by_tag.get(sender_tag)
             if party_sdp is not None and session.offerer_tag == receiver_tag and session.answerer_tag != sender_tag:
-                session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
-                self.relay_client.send_command(
-                    session.relay_name,
-                    _answer_command(session_id, receiver_tag, sender_tag, party_sdp.received_sdp),
-                    ignore_response,
-                )
+                receiver = ReceivingLeg(receiver_tag, sender_tag, None, None)
+                answer = receiver.build_command(dialog, session, party_sdp.received_sdp, True)
+                if message.branch in session.branches.split():
+                    answer["via-branch"] = message.branch
+                self.relay_client.send_command(session.relay_name, answer, ignore_response)
                 session.answerer_tag = sender_tag
                 _store_media_session(dialog, session)
         return False
@@ -152,34 +148,31 @@ class MediaAnchor:
         # these are the same in the request and in its failure response
         sender_tag, receiver_tag = message.from_tag, message.to_tag
         session = MediaSession() if current_dialog is None else load_media_session(current_dialog)
-        if (
-            current_dialog is None
-            or session.offerer_tag != sender_tag
-            or not session.rollback_sdp
-            or receiver_tag not in session.sdp_by_tag
-        ):
+        if current_dialog is None or not session.undo_offer(sender_tag, receiver_tag):
             return
-        previous_sdp = session.rollback_sdp
-        session.rollback_sdp = b""
-        session.answerer_tag = receiver_tag
-        session.sdp_by_tag[sender_tag].received_sdp = previous_sdp
-        session_id = call_id_at_media_relay(current_dialog, session.relay_call_id_suffix)
         if session.previous_relay:
+            session_id = call_id_at_media_relay(current_dialog, session.relay_call_id_suffix)
             self.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
             session.revert_to_previous_relay()
+            _store_media_session(current_dialog, session)
         else:
-            answer = _answer_command(
-                session_id, sender_tag, receiver_tag, session.sdp_by_tag[receiver_tag].received_sdp
-            )
-            resend_answer = partial(self._resend_answer_command, session.relay_name, answer)
-            offer = _offer_command(session_id, sender_tag, receiver_tag, previous_sdp)
-            self.relay_client.send_command(session.relay_name, offer, resend_answer)
-        _store_media_session(current_dialog, session)
+            answerer = ReceivingLeg(receiver_tag, sender_tag, None, None)
+            self.replay_exchange(current_dialog, session, answerer, ignore_response)
 
-    def _resend_answer_command(
-        self, relay_name: str, command: dict[str, BencodeValue], _response: NgResponse | None
+    def replay_exchange(
+        self, dialog: Dialog, session: MediaSession, answerer: ReceivingLeg, on_done: NgCallback
     ) -> None:
-        self.relay_client.send_command(relay_name, command, ignore_response)
+        """Store `session`, and send its two SDPs to the relay as offer and answer, without telling the parties.
+
+        `on_done` gets the relay's response to the answer.
+        """
+        _store_media_session(dialog, session)
+        offerer = ReceivingLeg(answerer.sender_tag, answerer.tag, None, answerer.link)
+        offer = answerer.build_command(dialog, session, session.negotiated_sdp_from(offerer.tag), False)
+        answer = offerer.build_command(dialog, session, session.negotiated_sdp_from(answerer.tag), True)
+        del offer["replace"], answer["replace"]  # the o= versions that the parties see must not skip
+        name = session.relay_name
+        self.relay_client.send_command(name, offer, lambda _: self.relay_client.send_command(name, answer, on_done))
 
     def delete_session_on_previous_relay(self, dialog: Dialog, relay_name: str, session_id: bytes) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
@@ -187,7 +180,26 @@ class MediaAnchor:
         if self.relay_client.is_relay_down(relay_name):
             on_deleted(None)
         else:
-            self.relay_client.delete_session(relay_name, session_id, on_deleted, dialog_caller_tag(dialog))
+            self._delete_session(dialog, load_media_session(dialog), relay_name, session_id, on_deleted)
+
+    def _delete_session(
+        self, dialog: Dialog, session: MediaSession, relay_name: str, session_id: bytes, on_deleted: NgCallback
+    ) -> None:
+        """Delete a session on a relay, and pass the response with its statistics to `on_deleted`."""
+        if session.has_unused_legs():
+            on_deleted = partial(self._delete_unused_legs, relay_name, session_id, on_deleted)
+        caller = session.tag_at_relay(dialog_caller_tag(dialog))
+        self.relay_client.delete_session(relay_name, session_id, on_deleted, caller)
+
+    def _delete_unused_legs(
+        self, relay_name: str, session_id: bytes, on_deleted: NgCallback, ng_response: NgResponse | None
+    ) -> None:
+        """Delete the rest of a session. rtpengine 10.5 reports statistics only for a `delete` with
+        a tag, but then deletes only the two connected legs.
+        """
+        if ng_response is not None:
+            self.relay_client.delete_session(relay_name, session_id, ignore_response)
+        on_deleted(ng_response)
 
     def _on_old_session_deleted(
         self, dialog: Dialog, relay_name: str, session_id: bytes, ng_response: NgResponse | None
@@ -212,7 +224,7 @@ class MediaAnchor:
         elif not (session_id in self.session_ids_being_deleted or self.relay_client.is_relay_down(session.relay_name)):
             self.session_ids_being_deleted.add(session_id)
             on_deleted = partial(self.on_session_deleted, dialog, session_id, session.recording_files)
-            self.relay_client.delete_session(session.relay_name, session_id, on_deleted, dialog_caller_tag(dialog))
+            self._delete_session(dialog, session, session.relay_name, session_id, on_deleted)
             if session.previous_relay:
                 session.revert_to_previous_relay()
                 self.delete_session_on_previous_relay(
@@ -253,18 +265,16 @@ class PendingSdpRewrite:
         message: Message,
         sdp: bytes,
         callback: SdpRewriteCallback,
-        message_destination: Address | None,
+        receiver: ReceivingLeg,
         via_branch: bytes,
-        disables_endpoint_learning: bool,
     ) -> None:
         self.media_anchor = media_anchor
         self.dialog = dialog
         self.message = message
         self.sdp = sdp
         self.callback = callback
-        self.message_destination = message_destination
+        self.receiver = receiver
         self.via_branch = via_branch
-        self.disables_endpoint_learning = disables_endpoint_learning
         self.relay_name = ""  # the relay being queried
         self.sent_command_count = 0  # commands sent so far
         # the session as of the last command, and its stored form at that time
@@ -277,9 +287,12 @@ class PendingSdpRewrite:
         """Send the SDP to the call's media relay, selecting one if it has none or it is down."""
         relay_client = self.media_anchor.relay_client
         self.relay_name = session.relay_name
-        sender_tag, receiver_tag = sender_receiver_tags(self.message)
         is_offer = not session.carries_sdp_answer(self.message)
-        self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(sender_tag, receiver_tag)
+        if is_offer and session.select_link(self.receiver.link):
+            _store_media_session(self.dialog, session)
+        self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(
+            self.receiver.sender_tag, self.receiver.tag
+        )
         if self.is_subsequent_offer or not session.relay_name:
             session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
             self.relay_selector = relay_client.select_relays(session_id, session.relay_set)
@@ -327,47 +340,13 @@ class PendingSdpRewrite:
         self.encoded_stored_session = read_optional_field_value(
             self.dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION
         )
-        self.media_anchor.relay_client.send_command(
-            self.relay_name, self._build_command(session), self._on_relay_response
-        )
-
-    def _build_command(self, session: MediaSession) -> dict[str, BencodeValue]:
-        """Build the rtpengine `offer` or `answer` command for this SDP.
-
-        Every offer repeats all options, because the relay may have restarted.
-        """
-        sender_tag, receiver_tag = sender_receiver_tags(self.message)
-        caller = dialog_caller_tag(self.dialog)
-        session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
-        profile = session.caller_media_profile if receiver_tag == caller else session.callee_media_profile
-        transport = self.message_destination.transport if self.message_destination else UDP
-        # A party that uses SRTP must keep it, even if the other party is a browser.
-        receiver = session.sdp_by_tag.get(receiver_tag)
-        keeps_srtp = receiver is not None and uses_sdes(receiver.received_sdp)
-        command = dict(rtpengine_options_for_media_profile(profile, transport, b"" if keeps_srtp else self.sdp))
-        if self.disables_endpoint_learning:
-            command.update(ENDPOINT_LEARNING_OFF_OPTION)
-        if session.carries_sdp_answer(self.message):
-            command.update(_answer_command(session_id, receiver_tag, sender_tag, self.sdp))
-            if session.branches and self.message.branch in session.branches.split():
-                command["via-branch"] = self.message.branch
-            return command
-        command.update(_offer_command(session_id, sender_tag, receiver_tag, self.sdp))
-        family = session.media_address_family(receiver_tag, self.message_destination)
-        if family:
-            command["address-family"] = family
+        is_answer = session.carries_sdp_answer(self.message)
+        command = self.receiver.build_command(self.dialog, session, self.sdp, is_answer)
         if self.via_branch:
             command["via-branch"] = self.via_branch
-        if session.relay_interface_names:
-            networks = session.relay_interface_names.split()
-            command["direction"] = networks if sender_tag == caller else networks[::-1]
-        if session.codecs and receiver_tag != caller:
-            command |= callee_codec_options(session.codecs)
-        elif session.codecs and receiver_tag in session.sdp_by_tag:
-            command |= caller_codec_options(session.codecs, session.sdp_by_tag[receiver_tag].received_sdp)
-        if session.is_recorded:
-            command["record-call"] = session.is_recorded
-        return command
+        elif is_answer and self.message.branch in session.branches.split():
+            command["via-branch"] = self.message.branch
+        self.media_anchor.relay_client.send_command(self.relay_name, command, self._on_relay_response)
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
@@ -383,6 +362,8 @@ class PendingSdpRewrite:
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and rewritten_sdp:
+                if b"a=ice-ufrag:" in rewritten_sdp:
+                    rewritten_sdp = _adapt_to_browser(rewritten_sdp, session.sdp_from(self.receiver.tag))
                 self._store_result(session, ng_response, rewritten_sdp)
             elif self._retry_or_fail_over(session, ng_response):
                 return
@@ -419,7 +400,7 @@ class PendingSdpRewrite:
         """
         session.update_offer_answer_state(self.message, self.sdp, rewritten_sdp)
         if self.via_branch:
-            session.branches += b" " + self.via_branch
+            session.add_branch(self.via_branch)
         for item in ng_response.get(b"recordings", ()):
             name = item.decode("utf-8", "replace")
             if name not in session.recording_files.split():
@@ -451,59 +432,25 @@ class PendingSdpRewrite:
         self.callback(self.message)
 
 
-# -- ng commands ----------------------------------------------------------------------------------
+def _fit_to_receiver(session: MediaSession, message: Message, sdp: bytes, link: Link) -> bytes:
+    """Return an SDP from a link with the m= lines of this session, which the relay matches by position."""
+    sender_tag, receiver_tag = sender_receiver_tags(message)
+    if sender_tag != link.tag:
+        return sdp
+    return fit_streams(sdp, session.sdp_from(receiver_tag), session.carries_sdp_answer(message))
 
 
-def call_id_at_media_relay(dialog: Dialog, session_number: str) -> bytes:
-    """Return the call ID under which a call's session is known to the media relay.
+def _adapt_to_browser(sdp: bytes, browser_sdp: bytes) -> bytes:
+    """Complete the relay's SDP for a browser whose own latest SDP, if any, is `browser_sdp`.
 
-    It is unique even if the SIP Call-ID is reused, or if the call moves back to a relay that it
-    used before.
+    A browser plays only the SSRC that the SDP names, or any if it names none. The relay copies the
+    sender's, but uses another one for music, for transcoding and after a transfer.
     """
-    session_id = dialog.call_id + b"/" + dialog.did
-    return session_id + b"/" + session_number.encode() if session_number else session_id
-
-
-def _offer_command(session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes) -> dict[str, BencodeValue]:
-    """Build the rtpengine `offer` command for `sdp` in the session `session_id`.
-
-    `offerer_tag` is the offerer's tag, and `answerer_tag` the receiver's tag, which may still be
-    empty.
-    """
-    return _sdp_command("offer", session_id, offerer_tag, answerer_tag, sdp)
-
-
-def _answer_command(session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes) -> dict[str, BencodeValue]:
-    """Build the rtpengine `answer` command for `sdp` in the session `session_id`.
-
-    `answerer_tag` is the answering party's tag, and `offerer_tag` the tag of the party that made
-    the offer.
-    """
-    return _sdp_command("answer", session_id, offerer_tag, answerer_tag, sdp)
-
-
-def _sdp_command(
-    command: str, session_id: bytes, offerer: bytes, answerer: bytes, sdp: bytes
-) -> dict[str, BencodeValue]:
-    """Build the fields that the `offer` and `answer` commands share."""
-    fields: dict[str, BencodeValue] = {
-        "command": command,
-        "call-id": session_id,
-        "from-tag": offerer,
-        "sdp": sdp,
-        "replace": ["origin", "SDP-version"],
-    }
-    if answerer or command == "answer":
-        fields["to-tag"] = answerer
-    return fields
+    sdp = without_sources(sdp)
+    return assign_mids(sdp, browser_sdp) if not browser_sdp or b"a=mid:" in browser_sdp else sdp
 
 
 # -- state in the dialog record -------------------------------------------------------------------
-
-
-def dialog_caller_tag(dialog: Dialog) -> bytes:
-    """Return the caller's tag from a dialog's key."""
-    return dialog.key.split(b"\0", 2)[1]
 
 
 def load_media_session(dialog: Dialog) -> MediaSession:

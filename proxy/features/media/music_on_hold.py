@@ -6,8 +6,9 @@ from functools import partial
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.features.media.anchoring import MediaAnchor, call_id_at_media_relay, load_media_session
+from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from proxy.features.media.bencode import BencodeValue
+from proxy.features.media.commands import call_id_at_media_relay
 from proxy.features.media.relays import NgResponse, ignore_response
 
 _MUSIC_REPEAT_COUNT: Final = 100_000  # so that even a short file plays for long enough
@@ -35,8 +36,9 @@ def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
 
 def _playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:
     """Build a media playback command for one party of a call."""
-    session_id = call_id_at_media_relay(dialog, load_media_session(dialog).relay_call_id_suffix)
-    return {"command": command, "call-id": session_id, "from-tag": tag}
+    session = load_media_session(dialog)
+    session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
+    return {"command": command, "call-id": session_id, "from-tag": session.tag_at_relay(tag)}
 
 
 def on_play_response(media: MediaAnchor, relay_name: str, ng_response: NgResponse | None) -> None:

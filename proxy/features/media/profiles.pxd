@@ -1,4 +1,8 @@
+cimport cython
+
 cdef int WS, WSS
 
 cpdef bint is_websocket(int transport) except -1
-cpdef dict rtpengine_options_for_media_profile(str profile, int sip_transport, bytes sdp)
+@cython.locals(protocols=list, protocol=bytes)
+cpdef object profile_of_sdp(bytes sdp)
+cpdef object default_profile(int sip_transport, bytes offer)

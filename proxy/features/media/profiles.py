@@ -1,40 +1,43 @@
-"""Media profiles (RTP, SRTP, WebRTC) and codec options as rtpengine command flags."""
+"""Media profiles (RTP, SDES, DTLS, WebRTC) and codec options as rtpengine command flags."""
 
 from __future__ import annotations
 
-from typing import Final
+import re
+from functools import cache
+from typing import Final, NamedTuple
 
 from proxy.constants import WS, WSS
 from proxy.features.media.bencode import BencodeValue
 from proxy.sip.sdp import parse_sdp
 
-_WEBRTC_PROFILE: Final = "webrtc"
 _DTMF_CODEC: Final = "telephone-event"
-# Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
-_SDES_FLAGS: Final[BencodeValue] = ["pad"]
-MEDIA_PROFILES: Final[dict[str, dict[str, BencodeValue]]] = {
-    "rtp": {"transport-protocol": "RTP/AVP", "ICE": "remove", "rtcp-mux": ["demux"]},
-    "srtp": {
-        "transport-protocol": "RTP/SAVP",
-        "ICE": "remove",
-        "rtcp-mux": ["demux"],
-        "DTLS": "off",
-        "SDES": _SDES_FLAGS,
-    },
-    # rtpengine 10.5 lacks the WebRTC shorthand flag for these options
-    _WEBRTC_PROFILE: {
-        "transport-protocol": "UDP/TLS/RTP/SAVPF",
-        "ICE": "force",
-        "rtcp-mux": ["offer", "require"],
-        "SDES": ["off"],
-    },
+# the protocol of each RTP stream that is not rejected
+_RTP_PROTOCOL_PATTERN: Final = re.compile(rb"\nm=\w+ [1-9]\S* ((?:UDP/TLS/)?RTP/S?AVPF?) ")
+
+
+class MediaProfile(NamedTuple):
+    """The kind of media that one leg of a call uses."""
+
+    protocol: str  # that of its m= lines; empty if the relay is not to change the protocol
+    uses_sdes: bool = False  # SRTP keys in the SDP (RFC 4568)
+    uses_dtls: bool = False  # DTLS-SRTP (RFC 5763)
+    uses_ice: bool = False  # only with DTLS; other phones work without ICE, because the relay is public
+    uses_rtcp_mux: bool = False
+
+    @property
+    def is_encrypted(self) -> bool:
+        """True for SRTP with either kind of key exchange."""
+        return self.uses_sdes or self.uses_dtls
+
+
+# by their names in `anchor_media()`
+MEDIA_PROFILES: Final = {
+    "rtp": MediaProfile("RTP/AVP"),
+    "srtp": MediaProfile("RTP/SAVP", uses_sdes=True),
+    "dtls": MediaProfile("UDP/TLS/RTP/SAVP", uses_dtls=True),
+    "webrtc": MediaProfile("UDP/TLS/RTP/SAVPF", uses_dtls=True, uses_ice=True, uses_rtcp_mux=True),
 }
-# A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts the value only as a list.
-ENDPOINT_LEARNING_OFF_OPTION: Final[dict[str, BencodeValue]] = {"endpoint-learning": ["off"]}
-_PASSTHROUGH_PROFILE: Final[dict[str, BencodeValue]] = {  # keeps the sender's RTP or SRTP
-    "ICE": "remove",
-    "SDES": _SDES_FLAGS,
-}
+_SAME_AS_SENDER: Final = MediaProfile("")
 
 
 def is_websocket(transport: int) -> bool:
@@ -42,11 +45,53 @@ def is_websocket(transport: int) -> bool:
     return transport in (WS, WSS)
 
 
-def uses_sdes(sdp: bytes) -> bool:
-    """Return True if an SDP requires SRTP and carries its keys (SDES, RFC 4568). Browsers never
-    use SDES (RFC 8827 §6.5).
+def profile_of_sdp(sdp: bytes) -> MediaProfile | None:
+    """Return the media profile that a party's own SDP shows; None if it has no RTP stream."""
+    protocols = _RTP_PROTOCOL_PATTERN.findall(sdp)
+    if not protocols:
+        return None
+    protocol, has_keys, has_fingerprint = protocols[0], b"a=crypto:" in sdp, b"a=fingerprint:" in sdp
+    uses_rtcp_mux = b"a=rtcp-mux" in sdp
+    # optional SRTP: keys with RTP/AVP (RFC 8643), or one m= line of each kind
+    if protocols.count(protocol) < len(protocols) or ((has_keys or has_fingerprint) and b"SAVP" not in protocol):
+        return MediaProfile("", has_keys, has_fingerprint, False, uses_rtcp_mux)
+    if protocol == b"RTP/AVP" and not uses_rtcp_mux:
+        return MEDIA_PROFILES["rtp"]
+    uses_dtls = has_fingerprint and (not has_keys or b"TLS" in protocol)
+    uses_ice = uses_dtls and b"a=ice-ufrag:" in sdp
+    return MediaProfile(protocol.decode(), has_keys and not uses_dtls, uses_dtls, uses_ice, uses_rtcp_mux)
+
+
+def default_profile(sip_transport: int, offer: bytes) -> MediaProfile:
+    """Return the media profile for a party that has sent no SDP yet and is about to get `offer`.
+
+    A browser gets WebRTC. Any other party gets what the sender offers, but plain RTP instead of WebRTC.
     """
-    return b"RTP/SAVP" in sdp and b"a=crypto:" in sdp
+    if is_websocket(sip_transport):
+        return MEDIA_PROFILES["webrtc"]
+    sender = profile_of_sdp(offer) if b"RTP/SAVP" in offer else None
+    if sender is None:
+        return _SAME_AS_SENDER
+    return MEDIA_PROFILES["rtp"] if sender.uses_ice and sender.protocol.endswith("F") else sender
+
+
+@cache
+def relay_options(profile: MediaProfile) -> dict[str, BencodeValue]:
+    """Return the rtpengine options for an SDP whose receiver has `profile`. The result must not be modified."""
+    # Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
+    options: dict[str, BencodeValue] = {"ICE": "force" if profile.uses_ice else "remove", "SDES": ["pad"]}
+    # With "accept", the offerer keeps rtcp-mux whatever the answerer does.
+    if profile.uses_rtcp_mux:
+        options["rtcp-mux"] = ["offer", "require", "accept"] if profile.uses_ice else ["offer", "accept"]
+    elif profile != _SAME_AS_SENDER:
+        options["rtcp-mux"] = ["demux"]
+    if profile.protocol:
+        options["transport-protocol"] = profile.protocol
+        if profile.uses_dtls:  # another port would need another handshake
+            options["SDES"], options["flags"] = ["off"], ["port-latching"]
+        elif profile.uses_sdes:
+            options["DTLS"] = "off"
+    return options
 
 
 def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:
@@ -65,16 +110,3 @@ def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeVal
     offered = [name for name in parse_sdp(caller_sdp).codecs if name != _DTMF_CODEC.upper()]
     is_supported = not offered or any(name.upper() in offered for name in codecs.split())
     return {} if is_supported else {"codec": {"transcode": offered[:1]}}
-
-
-def rtpengine_options_for_media_profile(profile: str, sip_transport: int, sdp: bytes) -> dict[str, BencodeValue]:
-    """Return the rtpengine options that adapt an SDP to its receiver: RTP, SRTP or WebRTC.
-
-    The receiver's media `profile` decides, or else its SIP transport. Only browsers use SIP over
-    WebSocket, and only they need the WebRTC options.
-    """
-    if not profile and is_websocket(sip_transport):
-        profile = _WEBRTC_PROFILE
-    elif not profile and b"RTP/SAVPF" in sdp and not uses_sdes(sdp):
-        profile = "rtp"
-    return MEDIA_PROFILES.get(profile, _PASSTHROUGH_PROFILE)

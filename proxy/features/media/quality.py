@@ -9,6 +9,7 @@ from typing import Any
 import orjson
 
 from proxy.features.media.relays import NgResponse
+from proxy.features.media.session import LINK_TAG_SUFFIX
 
 CallQualityStatsDict = dict[str, Any]
 
@@ -32,7 +33,7 @@ def _stats_by_party(tags: Any, reports: Any, caller: bytes) -> CallQualityStatsD
     """
     by_party: CallQualityStatsDict = {}
     for tag, party in tags.items():
-        party_name = "caller" if tag == caller else "callee"
+        party_name = "caller" if tag.removesuffix(LINK_TAG_SUFFIX) == caller else "callee"
         stats: CallQualityStatsDict = {"packets": 0}
         for stream in _rtp_streams(party):
             stats["packets"] += int(stream[b"stats"][b"packets"])

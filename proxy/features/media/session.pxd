@@ -6,7 +6,7 @@ from proxy.sip.message cimport Message
 
 @cython.final
 cdef class PartySdp:
-    cdef public bytes received_sdp, rewritten_sdp
+    cdef public bytes received_sdp, rewritten_sdp, dtls_role
 
 @cython.final
 cdef class MediaSession:
@@ -14,19 +14,26 @@ cdef class MediaSession:
     cdef public str caller_media_profile
     cdef public str callee_media_profile, relay_interface_names, codecs, is_recorded
     cdef public str recording_files
-    cdef public bytes offerer_tag, answerer_tag, rollback_sdp, branches
+    cdef public bytes offerer_tag, answerer_tag, rollback_sdp, branches, separate_link_tag
     cdef public dict sdp_by_tag
     @cython.locals(pairs=list, without_sdp=Py_ssize_t, tag=bytes, party_sdp=PartySdp, text=bytes,
                    packed=bytes)
     cpdef bytes encode(self)
+    @cython.locals(party_sdp=PartySdp)
+    cpdef bytes sdp_from(self, bytes tag)
+    cpdef bytes tag_at_relay(self, bytes tag)
+    cpdef bint select_link(self, object link) except -1
+    cpdef add_branch(self, bytes branch)
+    cpdef bint has_unused_legs(self) except -1
     cpdef bint has_sdp_of_both_parties(self, bytes tag, bytes other_tag) except -1
     cpdef str media_address_family(self, bytes party_tag, Address signalling_address)
     @cython.locals(sender_tag=bytes, receiver_tag=bytes)
     cpdef bint carries_sdp_answer(self, Message message) except -1
     @cython.locals(sender_tag=bytes, party_sdp=PartySdp)
     cpdef bytes cached_sdp_answer(self, Message message, bytes sdp)
-    @cython.locals(sender_tag=bytes, receiver_tag=bytes, tag=bytes, is_glare=bint)
+    @cython.locals(sender_tag=bytes, receiver_tag=bytes, tag=bytes, is_glare=bint, party_sdp=PartySdp)
     cpdef update_offer_answer_state(self, Message message, bytes received_sdp, bytes rewritten_sdp)
+    cdef _store_dtls_roles(self, PartySdp answerer, bytes answer, bytes offerer_tag, bytes rewritten_answer)
 
 @cython.locals(session=MediaSession, party_sdp=PartySdp, pairs=list, name=bytes, value=bytes)
 cpdef MediaSession decode_media_session(bytes data)

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import re
 import zlib
-from typing import Final
+from typing import Final, NamedTuple
 
 from proxy.errors import CorruptRecord
+from proxy.features.media.profiles import MediaProfile
 from proxy.features.media.zlib_format import compress, decompress
 from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_PARTIES_WITH_STORED_SDP, MAX_SDP_BYTES_PER_CALL
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
@@ -35,9 +36,25 @@ SESSION_BYTES_FIELDS_BY_RECORD_KEY: Final = {
     b"answerer": "answerer_tag",
     b"before": "rollback_sdp",
     b"branches": "branches",
+    b"link": "separate_link_tag",
 }
+LINK_TAG_SUFFIX: Final = b"-link"
+_REPLACED_PARTY_KEY: Final = b"replaced party"  # in `sdp_by_tag`; a tag has no space
+_DTLS_ACTIVE: Final = b"a=setup:active"
+_DTLS_PASSIVE: Final = b"a=setup:passive"
 _FAX_MEDIA_LINE: Final = b"m=image "
 _ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
+
+
+class Link(NamedTuple):
+    """A leg of a call whose SDP comes from another call or from this server, instead of its original party."""
+
+    tag: bytes  # the original party's tag
+    leads_to_relay: bool = False  # the other call has a media relay of its own
+    peer_profile: MediaProfile | None = None  # if it has none, the profile of its party
+    # The link needs its own ports at the relay. The original party keeps its ports, keys and DTLS
+    # connection, because it returns to the call if the transfer fails.
+    is_separate: bool = False
 
 
 class PartySdp:
@@ -46,6 +63,7 @@ class PartySdp:
     def __init__(self, received_sdp: bytes = b"", rewritten_sdp: bytes = b"") -> None:
         self.received_sdp = received_sdp
         self.rewritten_sdp = rewritten_sdp
+        self.dtls_role = b""  # the party's negotiated role, as an `a=setup` attribute
 
 
 class MediaSession:
@@ -69,6 +87,7 @@ class MediaSession:
         self.answerer_tag = b""  # tag of the party that answered it; b"": no answer yet
         self.rollback_sdp = b""  # the offerer's previous SDP, for rollback
         self.branches = b""  # Via branches of the INVITE that have their own offer
+        self.separate_link_tag = b""  # tag of the party that a separate `Link` has replaced
         self.sdp_by_tag: dict[bytes, PartySdp] = {}
 
     def encode(self) -> bytes:
@@ -87,12 +106,14 @@ class MediaSession:
         _append_bytes_pair_if_set(pairs, b"offerer", self.offerer_tag)
         _append_bytes_pair_if_set(pairs, b"answerer", self.answerer_tag)
         _append_bytes_pair_if_set(pairs, b"branches", self.branches)
+        _append_bytes_pair_if_set(pairs, b"link", self.separate_link_tag)
         without_sdp = len(pairs)
         _append_bytes_pair_if_set(pairs, b"before", self.rollback_sdp)
         for tag, party_sdp in self.sdp_by_tag.items():
             _append_bytes_pair_if_set(pairs, b"side", tag)
             _append_bytes_pair_if_set(pairs, b"received", party_sdp.received_sdp)
             _append_bytes_pair_if_set(pairs, b"sent", party_sdp.rewritten_sdp)
+            _append_bytes_pair_if_set(pairs, b"setup", party_sdp.dtls_role)
         text = encode_pairs(pairs)
         packed = compress(text)
         if len(text) > MAX_SDP_BYTES_PER_CALL or len(packed) > MAX_MEDIA_RECORD_BYTES:
@@ -104,6 +125,59 @@ class MediaSession:
         """The number of the configured set of media relays from which this call's relay is chosen."""
         return int(self.relay_set_number) if self.relay_set_number.isdecimal() else 0
 
+    def sdp_from(self, tag: bytes) -> bytes:
+        """Return the latest SDP of the party with this tag, as it sent it; empty if there is none."""
+        party_sdp = self.sdp_by_tag.get(tag)
+        return b"" if party_sdp is None else party_sdp.received_sdp
+
+    def negotiated_sdp_from(self, tag: bytes) -> bytes:
+        """Return a party's latest SDP with its DTLS role fixed, so that it can be repeated as offer or answer."""
+        party_sdp = self.sdp_by_tag[tag]
+        return party_sdp.received_sdp.replace(b"a=setup:actpass", party_sdp.dtls_role or b"a=setup:actpass")
+
+    def tag_at_relay(self, tag: bytes) -> bytes:
+        """Return the tag under which the media relay knows the leg with this From or To tag."""
+        return tag + LINK_TAG_SUFFIX if tag and tag == self.separate_link_tag else tag
+
+    def select_link(self, link: Link | None) -> bool:
+        """Put a separate link in the place of its party, or that party back if `link` is None.
+
+        Return True if the session has changed.
+        """
+        if link is None and self.separate_link_tag:
+            self.sdp_by_tag[self.separate_link_tag] = self.sdp_by_tag.pop(_REPLACED_PARTY_KEY, PartySdp())
+            self.separate_link_tag = b""
+            return True
+        if link is None or not link.is_separate or link.tag == self.separate_link_tag:
+            return False
+        self.select_link(None)
+        self.sdp_by_tag[_REPLACED_PARTY_KEY] = self.sdp_by_tag.get(link.tag, PartySdp())
+        self.sdp_by_tag[link.tag], self.separate_link_tag = PartySdp(), link.tag
+        self.add_branch(LINK_TAG_SUFFIX)
+        return True
+
+    def undo_offer(self, offerer_tag: bytes, receiver_tag: bytes) -> bool:
+        """Return to the state before a rejected offer; return False if there is nothing to undo."""
+        if self.offerer_tag != offerer_tag or not self.has_sdp_of_both_parties(offerer_tag, receiver_tag):
+            return False
+        if self.rollback_sdp:
+            self.sdp_by_tag[offerer_tag].received_sdp = self.rollback_sdp
+        elif offerer_tag == self.separate_link_tag and not self.answerer_tag:  # the link's first offer
+            self.select_link(None)
+        else:
+            return False
+        self.rollback_sdp, self.answerer_tag = b"", receiver_tag
+        return True
+
+    def add_branch(self, branch: bytes) -> None:
+        """Record that the relay has separate ports for a Via branch or a link."""
+        if branch not in self.branches:
+            self.branches += b" " + branch
+
+    def has_unused_legs(self) -> bool:
+        """Return True if the relay may hold ports for more than one caller and one callee."""
+        return self.branches.count(b" ") > 1
+
     def has_sdp_of_both_parties(self, tag: bytes, other_tag: bytes) -> bool:
         """Return True if an SDP is stored for both parties."""
         return tag in self.sdp_by_tag and other_tag in self.sdp_by_tag
@@ -112,11 +186,7 @@ class MediaSession:
         """Return "IP4" or "IP6" for the media of the party with this From or To tag, from its SDP.
         If no SDP tells, the party's signalling address decides; without that, the result is "".
         """
-        match = (
-            _ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[party_tag].received_sdp)
-            if party_tag in self.sdp_by_tag
-            else None
-        )
+        match = _ADDRESS_FAMILY_PATTERN.search(self.sdp_from(party_tag))
         if match:
             return match[1].decode()
         return "" if signalling_address is None else "IP6" if signalling_address.is_v6 else "IP4"
@@ -171,12 +241,14 @@ class MediaSession:
         and `rewritten_sdp` the media relay's version of it.
         """
         sender_tag, receiver_tag = sender_receiver_tags(message)
+        party_sdp = self.sdp_by_tag.get(sender_tag) or PartySdp()
         if self.carries_sdp_answer(message):
+            self._store_dtls_roles(party_sdp, received_sdp, receiver_tag, rewritten_sdp)
             self.answerer_tag = sender_tag
             self.rollback_sdp = b""
             if message.status >= 200:  # drop the other early dialogs
                 for tag in list(self.sdp_by_tag):
-                    if tag != sender_tag and tag != receiver_tag:
+                    if tag not in (sender_tag, receiver_tag, _REPLACED_PARTY_KEY):
                         del self.sdp_by_tag[tag]
         else:
             is_glare = (
@@ -190,7 +262,16 @@ class MediaSession:
                 self.rollback_sdp = self.sdp_by_tag[sender_tag].received_sdp
             self.offerer_tag, self.answerer_tag = sender_tag, b""
         if sender_tag in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_PARTIES_WITH_STORED_SDP:
-            self.sdp_by_tag[sender_tag] = PartySdp(received_sdp, rewritten_sdp)
+            party_sdp.received_sdp, party_sdp.rewritten_sdp = received_sdp, rewritten_sdp
+            self.sdp_by_tag[sender_tag] = party_sdp
+
+    def _store_dtls_roles(self, answerer: PartySdp, answer: bytes, offerer_tag: bytes, rewritten_answer: bytes) -> None:
+        if b"a=setup:" in answer:
+            answerer.dtls_role = _DTLS_PASSIVE if _DTLS_PASSIVE in answer else _DTLS_ACTIVE
+        if b"a=setup:" in rewritten_answer and offerer_tag in self.sdp_by_tag:
+            self.sdp_by_tag[offerer_tag].dtls_role = (
+                _DTLS_ACTIVE if _DTLS_PASSIVE in rewritten_answer else _DTLS_PASSIVE
+            )
 
 
 def decode_media_session(data: bytes) -> MediaSession:
@@ -207,6 +288,8 @@ def decode_media_session(data: bytes) -> MediaSession:
             party_sdp.received_sdp = value
         elif name == b"sent":
             party_sdp.rewritten_sdp = value
+        elif name == b"setup":
+            party_sdp.dtls_role = value
         elif name in SESSION_BYTES_FIELDS_BY_RECORD_KEY:
             setattr(session, SESSION_BYTES_FIELDS_BY_RECORD_KEY[name], value)
         elif name in SESSION_STR_FIELDS_BY_RECORD_KEY:

@@ -18,6 +18,11 @@ def build_sdp(port: int, codecs: str = "0 8", more: str = "", host: str = "198.5
     return "\r\n".join([*lines, f"m=audio {port} RTP/AVP {codecs}", *more.split(), ""])
 
 
+def hold_sdp_for(sdp: str) -> bytes:
+    """Return the SDP with which the server puts the sender of a `build_sdp` result on hold."""
+    return build_sdp(9, sdp.partition("RTP/AVP ")[2].splitlines()[0], "a=inactive", "192.0.2.100").encode()
+
+
 RENEGOTIATING_POLICY, HOLDING_POLICY = (with_registrar(transfer_renegotiate), with_registrar(transfer_on_hold))
 CARRIER_SDP = build_sdp(4000)
 TARGET_SDP = build_sdp(6000, "0", host="192.0.2.3")

@@ -9,7 +9,7 @@ from proxy.sip.sdp import parse_sdp
 LOCAL_ADDRESS = parse_address(b"192.0.2.1", 5060)
 OFFER = (
     b"v=0\r\no=- 7 7 IN IP4 198.51.100.7\r\ns=-\r\nc=IN IP4 198.51.100.7\r\nt=0 0\r\n"
-    b"m=audio 4000 RTP/SAVP 111 8\r\na=rtpmap:111 opus/48000/2\r\na=crypto:1 first\r\n"
+    b"m=audio 4000 RTP/SAVP 111 8\r\na=rtpmap:111 opus/48000/2\r\na=crypto:1 first inline:AAAA\r\n"
     b"a=crypto:2 second\r\na=ssrc:1 cname:x\r\na=fmtp:111 stereo=1\r\n%b"
     b"m=video 4002 RTP/AVP 96\r\na=rtpmap:96 VP8/90000\r\na=inactive\r\n"  # a disabled camera
 )
@@ -30,7 +30,8 @@ def test_audio_is_accepted_and_other_streams_are_rejected(direction, sends_media
     audio, video = parse_sdp(text).streams
     assert (audio.port, audio.protocol, audio.codecs) == (9, "RTP/SAVP", ["OPUS", "PCMA"])
     assert (audio.address, audio.direction, video.port) == ("192.0.2.1", answered, 0)
-    assert text.count(b"a=crypto:1 first\r\n") == text.count(b"a=crypto:") == 1
+    assert text.count(b"a=crypto:1 first inline:") == text.count(b"a=crypto:") == 1
+    assert b"AAAA" not in text
     assert b"ssrc" not in text
     assert b"\r\na=fmtp:111 stereo=1\r\n" in text
 

@@ -27,6 +27,7 @@ from proxy.sip.sdp import extract_sdp, parse_sdp
 from tests.support.b2bua.blind_transfer import assert_sessions_continue
 from tests.support.calls.flow import format_fields
 from tests.support.features.blf_harness import Harness
+from tests.support.media.fixtures import checked_sdp, unchecked_sdp  # noqa: F401
 from tests.support.recorded import recorded_section
 from workers.testing.fake_worker import START_UNIX_TIME_MS
 

@@ -172,7 +172,7 @@ def test_consulted_target_is_held_again_if_transferee_rejects(tmp_path):
     harness.answer(harness.target, status=488)
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, status=488)
-    assert media_port_and_direction(harness.target.last("INVITE")) == (4000, "inactive")
+    assert media_port_and_direction(harness.target.last("INVITE")) == (9, "inactive")
 
 
 @pytest.mark.parametrize(("status", "sdp"), [(488, ""), (200, CARRIER_SDP + "a=recvonly\r\n")])

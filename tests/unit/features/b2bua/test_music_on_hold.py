@@ -5,7 +5,6 @@ The transferee makes the SDP offer; a media server or the transfer target answer
 
 import pytest
 
-from proxy.features.b2bua.attended_transfer import copy_sdp_with_streams_inactive
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from tests.support.b2bua.blind_transfer import (
     CARRIER_SDP,
@@ -14,6 +13,7 @@ from tests.support.b2bua.blind_transfer import (
     assert_reconnected,
     assert_resumed_after_crash,
     build_sdp,
+    hold_sdp_for,
     media_of,
 )
 from tests.support.b2bua.parked_call import ParkRetrieval
@@ -106,7 +106,7 @@ def test_transferee_is_put_on_hold_if_media_server_fails(tmp_path, status):
     if status:
         harness.answer(media, status=status)
     harness.advance(5 if status < 300 else 0)
-    assert media_of(carrier.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(CARRIER_SDP.encode()))
+    assert media_of(carrier.last("ACK").body) == media_of(hold_sdp_for(CARRIER_SDP))
     assert harness.new_methods(media) == ["INVITE", "CANCEL" if status == 180 else "ACK"][: 1 + (status > 0)]
     harness.answer(harness.target, status=486)
     assert_reconnected(harness)
@@ -161,7 +161,7 @@ def test_media_server_2xx_without_sdp_gets_bye(tmp_path):
     assert harness.new_methods(harness.media) == ["INVITE", "ACK", "BYE"]
     harness.send(harness.media, harness.media.last_sent("200")), harness.advance()
     assert harness.new_methods(harness.media) == ["ACK"], "the first ACK was lost"
-    assert media_of(harness.carrier.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(CARRIER_SDP.encode()))
+    assert media_of(harness.carrier.last("ACK").body) == media_of(hold_sdp_for(CARRIER_SDP))
 
 
 def test_late_2xx_from_media_server_does_not_delay_transfer(tmp_path):
@@ -193,7 +193,7 @@ def test_second_media_server_fork_gets_ack_and_bye(tmp_path, offer, first):
         harness.send(media, answer)
         harness.advance()
     late = [(message.method, message.body) for message in media.received if message.to_tag == b"late"]
-    ack = ("ACK", b"" if offer else copy_sdp_with_streams_inactive(MUSIC.encode()))
+    ack = ("ACK", b"" if offer else hold_sdp_for(MUSIC))
     assert late == [ack, ("BYE", b""), ack]
 
 
@@ -236,7 +236,7 @@ def test_media_server_gets_sdp_answer_when_transferee_rejects_offer(tmp_path):
     harness.answer(harness.media, MUSIC)
     harness.answer(harness.carrier, status=488)
     assert harness.new_methods(harness.media) == ["INVITE", "ACK", "BYE"]
-    assert media_of(harness.media.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(MUSIC.encode()))
+    assert media_of(harness.media.last("ACK").body) == media_of(hold_sdp_for(MUSIC))
 
 
 @pytest.mark.parametrize("is_taken", [False, True])
@@ -260,9 +260,7 @@ def test_transferor_is_put_on_hold_if_transferee_rejects_reconnect(tmp_path):
     harness.answer(harness.target, status=486)
     harness.answer(harness.transferor, build_sdp(5000))
     harness.answer(harness.carrier, status=488)
-    assert media_of(harness.transferor.last("ACK").body) == media_of(
-        copy_sdp_with_streams_inactive(build_sdp(5000).encode())
-    )
+    assert media_of(harness.transferor.last("ACK").body) == media_of(hold_sdp_for(build_sdp(5000)))
 
 
 def test_transferor_that_rejects_offerless_reinvite_gets_offer(tmp_path):
@@ -299,7 +297,7 @@ def test_target_may_reject_before_media_server_answers(tmp_path, is_late):
     harness.answer(harness.target, status=486)
     if not is_late:
         harness.answer(carrier, CARRIER_SDP)
-    assert media_of(carrier.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(CARRIER_SDP.encode()))
+    assert media_of(carrier.last("ACK").body) == media_of(hold_sdp_for(CARRIER_SDP))
     assert_reconnected(harness)
 
 
@@ -377,7 +375,7 @@ def test_first_party_is_put_on_hold_if_second_is_slow(tmp_path, own):
     harness = ClickToDial(tmp_path, own)
     first, second = harness.first, harness.second
     harness.advance(5 if own == CARRIER_SDP else 0)
-    assert media_of(first.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(own.encode()))
+    assert media_of(first.last("ACK").body) == media_of(hold_sdp_for(own))
     harness.answer(second, TARGET_SDP)
     assert media_of(first.last("INVITE").body) == media_of(TARGET_SDP)
     harness.answer(first, CARRIER_SDP)
@@ -453,5 +451,5 @@ def test_media_server_call_inherits_topology_hiding(tmp_path):
 def test_first_party_with_oversized_offer_is_put_on_hold_immediately(tmp_path):
     own = build_sdp(4000, more="a=" + "x" * MAX_DIALOG_SDP_BYTES)
     harness = ClickToDial(tmp_path, own)
-    assert media_of(harness.first.last("ACK").body) == media_of(copy_sdp_with_streams_inactive(own.encode()))
+    assert media_of(harness.first.last("ACK").body) == media_of(hold_sdp_for(own))
     assert harness.second.last("INVITE").body == b""

@@ -2,7 +2,6 @@
 
 import pytest
 
-from proxy.features.b2bua.attended_transfer import copy_sdp_with_streams_inactive
 from proxy.features.b2bua.offer_answer import has_media_address_changed, is_new_sdp_usable_without_reinvite
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.blind_transfer import (
@@ -14,6 +13,7 @@ from tests.support.b2bua.blind_transfer import (
     assert_reconnected,
     assert_resumed_after_crash,
     build_sdp,
+    hold_sdp_for,
     media_of,
 )
 from tests.support.b2bua.transferor_phone import SDP
@@ -288,14 +288,6 @@ def test_hold_is_lifted_when_transfer_fails(tmp_path, status):
     assert_reconnected(harness)
 
 
-def test_hold_sdp_keeps_line_order():
-    """The attributes of a media section follow its connection line (RFC 8866 §5)."""
-    audio, video = b"m=audio 1 RTP/AVP 0\r\nc=IN IP4 1.1.1.1\r\n", b"m=video 0 RTP/AVP 34"
-    hold_sdp = copy_sdp_with_streams_inactive(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
-    assert hold_sdp == audio + b"a=inactive\r\na=ptime:20\r\n" + video + b"\r\na=inactive"
-    assert copy_sdp_with_streams_inactive((audio + b"a=sendonly\r\n") * 2) == (audio + b"a=inactive\r\n") * 2
-
-
 def test_only_changed_address_or_port_counts_as_moved():
     assert not has_media_address_changed(build_sdp(1, "0").encode(), build_sdp(1, "8").encode())
     for other in (build_sdp(2), build_sdp(1, host="192.0.2.9")):
@@ -343,7 +335,7 @@ def test_unaccepted_offer_gets_same_sdp_answer_in_each_ack(tmp_path):
     harness.world.wait(28)
     harness.send(third, answer), harness.advance()
     acks = [message.body for message in third.received if message.method == "ACK"]
-    assert acks == [copy_sdp_with_streams_inactive(TARGET_SDP.encode())] * 2
+    assert acks == [hold_sdp_for(TARGET_SDP)] * 2
 
 
 def test_update_from_target_waiting_for_ack_gets_491(tmp_path):

@@ -73,7 +73,8 @@ def test_refresh_without_update_support_repeats_last_sdp(tmp_path, policy, answe
     harness = SessionTimerTransfer(tmp_path, policy, has_relay)
     carrier = harness.carrier
     for name in answers:
-        harness.respond(name)
+        if name != "102" or not has_relay:  # a relay silences the transferor without a re-INVITE
+            harness.respond(name)
     bodies = [message.body for message in carrier.received if message.body][-1]
     assert harness.methods_after(38) == []
     assert harness.methods_after(7) == ["INVITE"]

@@ -43,41 +43,6 @@ def test_endpoint_learning_stays_off_in_second_transfer(tmp_path):
     assert (offer[b"to-tag"], offer[b"endpoint-learning"]) == (b"alice2", [b"off"])
 
 
-@pytest.mark.parametrize("has_relay", [True, False])
-def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_relay):
-    """The SDP comes from the browser's own media relay, or else from that of the new call.
-
-    In the first case the two relays exchange plain RTP.
-    """
-
-    async def policy(request) -> None:
-        if has_relay or request.method != "INVITE" or request.in_dialog:
-            await transferring(request)
-        else:
-            request.record_route()
-            request.relay(request.lookup())
-
-    call = Call(proxy := MediaProxy(tmp_path, policy, streams=("ws:192.0.2.100:8080",)))
-    browser = proxy.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
-    alice, carol = call.alice, proxy.phone("carol", 3)
-    call.request(alice, "INVITE", sdp(4000), uri=browser.aor, is_initial=True)
-    call.reply(browser, 200, "INVITE", sdp(7000) + ("" if has_relay else "a=ice-ufrag:x\r\n"))
-    call.ack()
-    call.transfer(alice)
-    proxy.relay.commands.clear()
-    call.reply(carol, 200, "INVITE", sdp(6000))
-    proxy.wait(0)
-    commands = [(command[b"command"], command[b"ICE"]) for command in proxy.relay.commands]
-    both = [(b"answer", b"remove"), (b"offer", b"force")]
-    assert commands == (both if has_relay else [(b"offer", b"force")])
-    call.reply(browser, 200, "INVITE", sdp(7000)), proxy.wait(0)
-    proxy.relay.commands.clear()
-    call.request(carol, "INVITE", sdp(6002))
-    assert [command[b"ICE"] for command in proxy.relay.commands] == [ice for _, ice in commands], (
-        "a re-INVITE uses the same ICE options"
-    )
-
-
 @pytest.mark.parametrize("anchored_user", ["bob", "carol"])
 def test_bridged_sdp_passes_through_relay_of_either_leg(tmp_path, anchored_user):
     async def policy(request) -> None:
@@ -144,9 +109,11 @@ def test_bridged_previous_offerer_may_send_offerless_reinvite(tmp_path, crashes)
     assert [commands[0], commands[3]] == [[kind, "alice2", "bob", port] for kind, port in expected]
 
 
+@pytest.mark.usefixtures("unchecked_sdp")  # the fake relay converts no profiles
 def test_browser_gets_webrtc_answer_from_replacement_worker(tmp_path):
     call = Call(proxy := MediaProxy(tmp_path, streams=("ws:192.0.2.100:8080",)))
     call.alice = proxy.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
+    call.offer = sdp(4000, "a=ice-ufrag:x\r\na=fingerprint:sha-256 00\r\n").replace("RTP/AVP", "UDP/TLS/RTP/SAVPF")
     call.send_invite(), proxy.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
     assert proxy.relay.commands[-1][b"ICE"] == b"force"
 
@@ -177,4 +144,4 @@ def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     )
     proxy.deliver(proxy.world.collect_sent_messages())
     call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)
-    assert port_in(call.alice.last("ACK")) == 24_000, "the offer and the answer have passed the relay"
+    assert port_in(call.alice.last("ACK")) == 10_009, "the answer has passed the relay"

@@ -5,29 +5,34 @@ from __future__ import annotations
 import pytest
 
 from proxy.constants import TLS, UDP, WS, WSS
-from proxy.features.media.profiles import caller_codec_options, rtpengine_options_for_media_profile
+from proxy.features.media.profiles import caller_codec_options, default_profile, profile_of_sdp, relay_options
 
-PLAIN, BROWSER = b"m=audio 4000 RTP/AVP 0", b"m=audio 4000 UDP/TLS/RTP/SAVPF 111"
+KEY, FINGERPRINT, ICE = "a=crypto:1 x\r\n", "a=fingerprint:sha-256 00\r\n", "a=ice-ufrag:x\r\n"
+
+
+def audio(protocol: str, attributes: str = "", port: int = 4000) -> bytes:
+    return f"\r\nm=audio {port} {protocol} 0\r\n{attributes}".encode()
 
 
 @pytest.mark.parametrize(
-    ("profile", "transport", "text", "protocol"),
+    ("sdp", "own_protocol", "ice", "protocol_for_phone"),
     [
-        ("", WS, PLAIN, "UDP/TLS/RTP/SAVPF"),
-        ("", WSS, b"m=audio 4000 RTP/SAVP 0", "UDP/TLS/RTP/SAVPF"),
-        ("", UDP, BROWSER, "RTP/AVP"),  # phones do not support DTLS-SRTP
-        ("", UDP, b"m=audio 4000 RTP/SAVP 0", None),  # the sender's profile is kept
-        ("", UDP, b"m=audio 4000 RTP/SAVPF 0\r\na=crypto:1 x", None),  # a phone, not a browser
-        ("", TLS, PLAIN, None),
-        ("srtp", WSS, PLAIN, "RTP/SAVP"),
-        ("srtp", UDP, BROWSER, "RTP/SAVP"),
-        ("webrtc", UDP, PLAIN, "UDP/TLS/RTP/SAVPF"),
+        (audio("RTP/AVP"), "RTP/AVP", "remove", None),
+        (audio("RTP/AVPF", ICE), "RTP/AVPF", "remove", None),
+        (audio("RTP/SAVPF", KEY + ICE), "RTP/SAVPF", "remove", "RTP/SAVPF"),
+        (audio("UDP/TLS/RTP/SAVPF", FINGERPRINT), "UDP/TLS/RTP/SAVPF", "remove", "UDP/TLS/RTP/SAVPF"),
+        (audio("UDP/TLS/RTP/SAVPF", FINGERPRINT + ICE), "UDP/TLS/RTP/SAVPF", "force", "RTP/AVP"),
+        (audio("RTP/SAVPF", FINGERPRINT + ICE), "RTP/SAVPF", "force", "RTP/AVP"),  # an old browser
+        (audio("RTP/AVP", KEY), None, "remove", None),  # optional SRTP passes unchanged
+        (audio("RTP/SAVP", KEY) + audio("RTP/AVP"), None, "remove", None),
+        (audio("RTP/AVP", port=0) + audio("RTP/SAVP", KEY), "RTP/SAVP", "remove", "RTP/SAVP"),
     ],
 )
-def test_each_receiver_gets_a_transport_profile_it_supports(profile, transport, text, protocol):
-    options = rtpengine_options_for_media_profile(profile, transport, text)
-    assert options.get("transport-protocol") == protocol
-    assert options["ICE"] == ("force" if protocol == "UDP/TLS/RTP/SAVPF" else "remove")
+def test_profile_of_a_party_and_of_its_new_peer(sdp, own_protocol, ice, protocol_for_phone):
+    options = relay_options(profile_of_sdp(sdp))
+    assert (options.get("transport-protocol"), options["ICE"]) == (own_protocol, ice)
+    protocols = [relay_options(default_profile(item, sdp)).get("transport-protocol") for item in (UDP, TLS, WS, WSS)]
+    assert protocols == [protocol_for_phone] * 2 + ["UDP/TLS/RTP/SAVPF"] * 2
 
 
 @pytest.mark.parametrize(

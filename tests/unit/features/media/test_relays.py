@@ -259,24 +259,6 @@ def test_anchor_media_after_first_relay_call_raises(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("options", "offers"),
-    [
-        ({}, 1),
-        ({"caller": "rtp", "callee": "rtp"}, 1),
-        ({"callee": "srtp"}, 2),  # each branch gets its own SRTP keys
-        ({"caller": "webrtc"}, 2),
-        ({"codecs": ("PCMA",)}, 2),
-        ({"networks": ("inside", "outside")}, 2),
-    ],
-)
-def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, options, offers):
-    call = Call(MediaProxy(tmp_path, anchoring(**options)))
-    call.add_fork_target("carol", 3)
-    call.send_invite()
-    assert call.relay.pop_commands() == ["offer alice2 4000"] * offers
-
-
-@pytest.mark.parametrize(
     ("result", "is_valid"),
     [
         ({"sdp": "v=0", "recordings": ["/rec/1"]}, True),

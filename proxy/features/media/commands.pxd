@@ -1,0 +1,21 @@
+cimport cython
+from proxy.dialog.dialog cimport Dialog
+from proxy.features.media.profiles cimport default_profile, profile_of_sdp
+from proxy.features.media.session cimport MediaSession
+from proxy.sip.address cimport Address
+
+cdef int UDP
+
+@cython.locals(session_id=bytes)
+cpdef bytes call_id_at_media_relay(Dialog dialog, str session_number)
+cpdef bytes dialog_caller_tag(Dialog dialog)
+
+@cython.final
+cdef class ReceivingLeg:
+    cdef readonly bytes tag, sender_tag
+    cdef readonly Address address
+    cdef readonly object link
+    cpdef object media_profile(self, Dialog dialog, MediaSession session, bytes sdp)
+    @cython.locals(command=dict)
+    cpdef dict build_command(self, Dialog dialog, MediaSession session, bytes sdp, bint is_answer)
+    cdef _add_offer_options(self, dict command, MediaSession session, bint to_caller)

@@ -1,0 +1,101 @@
+"""rtpengine's `offer` and `answer` commands, with the options that suit the receiving leg."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.constants import UDP
+from proxy.dialog.dialog import Dialog
+from proxy.features.media.bencode import BencodeValue
+from proxy.features.media.profiles import (
+    MEDIA_PROFILES,
+    MediaProfile,
+    callee_codec_options,
+    caller_codec_options,
+    default_profile,
+    profile_of_sdp,
+    relay_options,
+)
+from proxy.features.media.session import Link, MediaSession
+from proxy.sip.address import Address
+
+_REPLACED_SDP_FIELDS: Final = ["origin", "SDP-version"]
+
+
+def call_id_at_media_relay(dialog: Dialog, session_number: str) -> bytes:
+    """Return the call ID under which a call's session is known to the media relay.
+
+    It is unique even if the SIP Call-ID is reused, or if the call moves back to a relay that it
+    used before.
+    """
+    session_id = dialog.call_id + b"/" + dialog.did
+    return session_id + b"/" + session_number.encode() if session_number else session_id
+
+
+def dialog_caller_tag(dialog: Dialog) -> bytes:
+    """Return the caller's tag from a dialog's key."""
+    return dialog.key.split(b"\0", 2)[1]
+
+
+class ReceivingLeg:
+    """The leg of a call for which the media relay rewrites an SDP.
+
+    Attributes:
+        tag: The receiver's From or To tag; empty for a callee that has not responded yet.
+        sender_tag: The tag of the other leg, from which the SDP comes.
+        address: The receiver's signalling address, if it is known.
+        link: The leg of the call that has no party of its own, if any. It may be either of the two.
+    """
+
+    def __init__(self, tag: bytes, sender_tag: bytes, address: Address | None, link: Link | None) -> None:
+        self.tag = tag
+        self.sender_tag = sender_tag
+        self.address = address
+        self.link = link
+
+    def media_profile(self, dialog: Dialog, session: MediaSession, sdp: bytes) -> MediaProfile:
+        """Return the leg's media profile: that of its own SDP, else the policy's, else a default for `sdp`."""
+        learnt = profile_of_sdp(session.sdp_from(self.tag))
+        if self.link is not None and self.link.tag == self.tag:
+            return self.link.peer_profile or learnt or MEDIA_PROFILES["srtp" if b"a=crypto:" in sdp else "rtp"]
+        if learnt is not None:
+            return learnt
+        name = session.caller_media_profile if self.tag == dialog_caller_tag(dialog) else session.callee_media_profile
+        return MEDIA_PROFILES.get(name) or default_profile(UDP if self.address is None else self.address.transport, sdp)
+
+    def build_command(
+        self, dialog: Dialog, session: MediaSession, sdp: bytes, is_answer: bool
+    ) -> dict[str, BencodeValue]:
+        """Build the command that rewrites `sdp` for this leg.
+
+        Every offer repeats all options, because the relay may have restarted.
+        """
+        command = dict(relay_options(self.media_profile(dialog, session, sdp)))
+        command["command"] = "answer" if is_answer else "offer"
+        command["call-id"] = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
+        command["from-tag"] = session.tag_at_relay(self.tag if is_answer else self.sender_tag)
+        if is_answer or self.tag:
+            command["to-tag"] = session.tag_at_relay(self.sender_tag if is_answer else self.tag)
+        command["sdp"], command["replace"] = sdp, _REPLACED_SDP_FIELDS
+        if self.link is not None:
+            command["flags"] = ["port-latching"]  # the party keeps its port when its peer changes
+            if self.link.leads_to_relay and self.link.tag == self.sender_tag:
+                # A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts only a list.
+                command["endpoint-learning"] = ["off"]
+        if not is_answer:
+            self._add_offer_options(command, session, self.tag == dialog_caller_tag(dialog))
+        return command
+
+    def _add_offer_options(self, command: dict[str, BencodeValue], session: MediaSession, to_caller: bool) -> None:
+        family = session.media_address_family(self.tag, self.address)
+        if family:
+            command["address-family"] = family
+        if session.relay_interface_names:
+            networks = session.relay_interface_names.split()
+            command["direction"] = networks[::-1] if to_caller else networks
+        if session.codecs and to_caller:
+            command.update(caller_codec_options(session.codecs, session.sdp_from(self.tag)))
+        elif session.codecs:
+            command.update(callee_codec_options(session.codecs))
+        if session.is_recorded:
+            command["record-call"] = session.is_recorded

@@ -1,0 +1,150 @@
+"""A simulated worker with a real rtpengine and phones that negotiate their media."""
+
+from __future__ import annotations
+
+import socket
+from collections import deque
+from itertools import count
+from pathlib import Path
+
+from loadtests.nodes.rtpengine import Rtpengine
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.hooks import install_media_anchoring
+from proxy.features.media.relays import MediaRelayClient
+from proxy.gateways.gateway import Gateway, GatewayEntry
+from proxy.shm.gateway_table import GatewayTable
+from tests.support.calls.flow import CollectingSweep
+from tests.support.calls.world import World
+from tests.support.media.endpoint import Endpoint, Session
+from tests.support.media.offer_answer import streams_of
+from workers.settings.storage import DialogSettings
+
+_serial = count()
+
+
+class Office:
+    """Its policy anchors every call, parks calls to 701, picks up with *8, and falls back to voicemail."""
+
+    def __init__(self, directory: Path, relay: Rtpengine, is_b2bua: bool = False) -> None:
+        self.relay, self.is_b2bua = relay, is_b2bua
+        self.phones: list[Endpoint] = []
+        self.transfer_options: dict[str, object] = {}
+        self.unanchored_users: set[str] = set()  # calls to them get no relay
+        dialogs = DialogSettings(enabled=True, capacity=1000)
+        self.world = World(
+            directory, self.policy, dialogs=dialogs, listeners=("127.0.82.1:5060",), streams=("ws:127.0.82.1:8080",)
+        )
+        self._to_server: deque[tuple[Endpoint, bytes]] = deque()
+        self._to_relay: deque[bytes] = deque()
+        self._is_running = False
+        for call_id in relay.active_call_ids():  # left by a failed test
+            relay.ng_command("delete", **{"call-id": call_id})
+        worker, table = self.world.worker, GatewayTable.create(None, 16)
+        self._client = MediaRelayClient(worker, table, lambda _, data: self._to_relay.append(data), f"o{next(_serial)}")
+        self._client.set_relays({0: [Gateway(GatewayEntry("relay", ""), table.find_or_allocate_row(b"relay", 1))]})
+        install_media_anchoring(worker, MediaAnchor(worker, self._client))
+
+    async def policy(self, request) -> None:
+        if request.method == "REFER":
+            request = await request.transfer(**self.transfer_options)
+        if request is None:
+            return
+        if request.method == "REGISTER":
+            request.save()
+        elif request.in_dialog:
+            request.relay()
+        else:
+            await self._route_call(request, request.uri.user.decode())
+
+    async def _route_call(self, request, user: str) -> None:
+        request.stand_between() if self.is_b2bua else request.record_route()
+        # Only the policy can know that a phone which has sent no SDP yet insists on one profile.
+        profiles = [phone.profile for phone in self.phones if phone.user in (user, "voicemail")]
+        caller = next((phone.profile for phone in self.phones if phone.at == request.source), "")
+        if user not in self.unanchored_users:
+            request.anchor_media(
+                caller=caller if not request.message.body and request.dialog is None and caller != "webrtc" else "",
+                callee=profiles[0] if len(profiles) == 1 and profiles != ["webrtc"] else "",
+            )
+        if user.startswith("*8"):
+            await request.pick_up(user[2:])
+        elif user == "701":
+            if not await request.fetch(user):
+                request.park(user)
+        elif (await request.relay(request.lookup())).status >= 300 and len(profiles) > 1:
+            request.relay(request.lookup("sip:voicemail@example.com"))
+
+    def phone(self, user: str, kind: str) -> Endpoint:
+        self.phones.append(Endpoint(user, next(_serial), kind, self._send))
+        return self.phones[-1]
+
+    def _send(self, phone: Endpoint, data: bytes) -> None:
+        self._to_server.append((phone, data))
+        if not self._is_running:
+            self.run()
+
+    def run(self, seconds: float = 0.0) -> None:
+        """Advance the time, and deliver messages until there are no more."""
+        self._is_running = True
+        sent = self.world.collect_sent_messages() + self.world.wait(seconds)
+        while sent or self._to_server or self._to_relay:
+            if sent:
+                datagram = sent.pop(0)
+                for phone in self.phones:
+                    if phone.at.host == datagram.to.host:
+                        phone.receive(datagram.message)
+            elif self._to_relay:
+                self._client.on_datagram(self._ask_relay(self._to_relay.popleft()))
+            else:
+                phone, data = self._to_server.popleft()
+                sent += self.world.deliver(data, phone.at)
+            sent += self.world.collect_sent_messages() + self.world.wait(0)
+        self._is_running = False
+
+    def _ask_relay(self, command: bytes) -> bytes:
+        with socket.socket(type=socket.SOCK_DGRAM) as sock:
+            sock.settimeout(30)
+            sock.sendto(command, (self.relay.host, self.relay.port))
+            return sock.recv(65_535)
+
+    def wait(self, seconds: int) -> None:
+        """Advance the time, with the timekeeper's sweeps."""
+        for _ in range(seconds):
+            for _ in range(10):
+                self.run(0.1)
+            sweep = CollectingSweep(self.world.worker.dialog_tracker)
+            sweep.process_due_dialogs()
+            for key in sweep.due_keys:
+                self.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(key)
+            self.run()
+
+    def assert_valid(self) -> None:
+        violations = [text for phone in self.phones for text in phone.checker.violations]
+        assert not violations, violations[0]
+        assert not [event for event in self.world.log.events if event[0] in ("warning", "error")]
+
+    def assert_connected(self, *calls: Session) -> None:
+        """Assert that the audio of each of two calls reaches the other one, according to the relay's own state."""
+        self.assert_valid()
+        hops = self._audio_hops()
+        for sender, receiver in (calls, calls[::-1]):
+            assert not sender.is_ended
+            local, remote = streams_of(sender.local)[0], streams_of(sender.remote)[0]
+            assert local.direction == remote.direction == "sendrecv"
+            destination = remote.address, remote.port
+            assert destination not in hops or not local.is_webrtc or "a=ssrc" not in sender.remote
+            while destination in hops:
+                destination = hops.pop(destination)
+            assert destination == (receiver.endpoint.host, receiver.port)
+
+    def _audio_hops(self) -> dict[tuple[str, int], tuple[str, int]]:
+        """Return for each audio port of the relay the address to which it forwards."""
+        hops = {}
+        for call_id in self.relay.active_call_ids():
+            legs = self.relay.ng_command("query", **{"call-id": call_id})[b"tags"]
+            for leg in legs.values():
+                for subscriber in (item for item in leg[b"subscribers"] if item[b"tag"]):
+                    inbound, outbound = (item[b"medias"][0][b"streams"][0] for item in (leg, legs[subscriber[b"tag"]]))
+                    if endpoint := outbound[b"advertised endpoint"]:
+                        hops[self.relay.host, inbound[b"local port"]] = endpoint[b"address"].decode(), endpoint[b"port"]
+        return hops

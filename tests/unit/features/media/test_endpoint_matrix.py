@@ -1,0 +1,210 @@
+"""Each call feature with each kind of endpoint in each role, against a real rtpengine.
+
+Every SDP passes the strict offer/answer checker, and the relay's own state must connect the right
+parties. Each pair of profiles meets in each pair of roles; `SIPHERD_FULL_MATRIX=1` runs the full product.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from inspect import signature
+from itertools import product
+
+import pytest
+
+from loadtests.nodes.rtpengine import Rtpengine
+from tests.support.media.endpoint import PROTOCOLS
+from tests.support.media.office import Office
+from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
+
+pytestmark = [
+    pytest.mark.skipif(not shutil.which("rtpengine"), reason="needs rtpengine"),
+    pytest.mark.usefixtures("unchecked_sdp"),  # these phones have their own checkers
+]
+PROFILES = list(PROTOCOLS)
+USERS = ("alice", "bob", "carol")
+
+# Each feature returns the two calls that must then be connected.
+
+
+def call(office, alice, bob):
+    return alice.dial("bob"), bob.call
+
+
+def late_offer(office, alice, bob):
+    return alice.dial("bob", has_offer=False), bob.call
+
+
+def rejected_hold(office, alice, bob):
+    alice.dial("bob")
+    for holder, other in ((alice, bob), (bob, alice)):
+        other.reinvite_status, before = 491, holder.call.local
+        holder.call.hold()
+        other.reinvite_status, holder.call.is_holding, holder.call.local = 200, False, before
+    return alice.call, bob.call
+
+
+def click_to_dial(office, alice, bob):
+    parties = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
+    create_click_to_dial_dialog(
+        office.world.worker.dialog_tracker, *parties, {}, (alice.name.encode(), bob.name.encode())
+    )
+    office.wait(1)
+    assert_browser_got_offer(alice, bob)
+    return alice.call, bob.call
+
+
+def blind_transfer(office, alice, bob, carol):
+    alice.dial("bob")
+    bob.call.hold()
+    bob.call.transfer("carol")
+    assert_browser_got_offer(carol)
+    return alice.call, carol.call
+
+
+def renegotiated_transfer_by_caller(office, alice, bob, carol):
+    office.transfer_options = {"renegotiate": True}
+    bob.dial("alice").transfer("carol")
+    return alice.call, carol.call
+
+
+def attended_transfer(office, alice, bob, carol, *, holds_target=False):
+    alice.dial("bob")
+    bob.call.hold()
+    bob.dial("carol")
+    if holds_target:
+        bob.call.hold()
+    bob.calls[0].transfer("carol", bob.call)
+    for phone in (alice, carol):
+        (allow,) = phone.call.sip.last("INVITE").named(b"Allow")
+        assert b"UPDATE" not in allow
+    return alice.call, carol.call
+
+
+def transfer_to_held_target(office, alice, bob, carol):
+    return attended_transfer(office, alice, bob, carol, holds_target=True)
+
+
+def transfer_rejected_by_transferee(office, alice, bob, carol):
+    alice.dial("bob")
+    alice.reinvite_status = 488
+    bob.call.transfer("carol")
+    alice.reinvite_status = 200
+    return alice.call, bob.call
+
+
+def transfers_with_music(office, alice, bob, carol):
+    """Alice is transferred to Carol and back to Bob. Each transfer fails at the first attempt."""
+    music = office.phone("music", "rtp")
+    office.transfer_options = {"music": "sip:music@example.com"}
+    alice.dial("bob")
+    for (transferor, target), status in product(((bob, carol), (carol, bob)), (486, 200)):
+        office.assert_connected(alice.call, transferor.call)
+        target.call_status = 180
+        transferor.call.transfer(target.user)
+        office.wait(2)
+        office.assert_connected(alice.call, music.call)
+        target.call.respond(status)
+    return alice.call, bob.call
+
+
+def parking(office, alice, bob, carol):
+    alice.dial("bob")
+    bob.call.transfer("701")
+    alice.call.hold()
+    alice.call.hold(False)
+    return alice.call, carol.dial("701")
+
+
+def direct_parking(office, alice, bob):
+    alice.dial("701").request("INVITE")
+    return alice.call, bob.dial("701")
+
+
+FEATURES = [
+    *(call, late_offer, rejected_hold, click_to_dial, parking, direct_parking),
+    *(blind_transfer, renegotiated_transfer_by_caller, attended_transfer, transfer_to_held_target),
+    *(transfer_rejected_by_transferee, transfers_with_music),
+]
+
+
+def assert_browser_got_offer(*phones):
+    assert all(phone.call.sip.received[0].body for phone in phones if phone.profile == "webrtc")
+
+
+def cells():
+    for shift, feature in enumerate(FEATURES):
+        roles = len({*USERS} & {*signature(feature).parameters})
+        if os.environ.get("SIPHERD_FULL_MATRIX"):
+            rows = list(product([name + video for name in PROFILES for video in ("", "+video")], repeat=roles))
+        else:  # a Latin square, with a different choice of video phones in each row
+            squares = [(a, b, (a + b + shift) % 4)[:roles] for a, b in product(range(4), repeat=2)]
+            rows = [
+                [
+                    PROFILES[index] + "+video" * ((row + row // 4 + shift) >> role & 1)
+                    for role, index in enumerate(indexes)
+                ]
+                for row, indexes in enumerate(squares)
+            ]
+        for row, kinds in enumerate(rows):
+            yield pytest.param(feature, kinds, row % 3 == 1, id="-".join([feature.__name__, *kinds]))
+
+
+@pytest.fixture(scope="module")
+def relay(tmp_path_factory):
+    with Rtpengine(tmp_path_factory.mktemp("relay")) as running:
+        yield running
+
+
+def assert_call_works(office, one, other):
+    """Assert that two calls are connected, stay so through each kind of renegotiation, and free the relay."""
+    office.assert_connected(one, other)
+    one.hold()
+    one.hold(False, "UPDATE")
+    other.hold(False)
+    other.request("INVITE")
+    office.assert_connected(one, other)
+    one.hang_up()
+    office.wait(3)
+    assert other.is_ended
+    assert not office.relay.active_call_ids()
+
+
+@pytest.mark.parametrize(("feature", "kinds", "is_b2bua"), list(cells()))
+def test_feature(tmp_path, relay, feature, kinds, is_b2bua):
+    office = Office(tmp_path, relay, is_b2bua)
+    assert_call_works(office, *feature(office, *map(office.phone, USERS, kinds)))
+
+
+@pytest.mark.parametrize("caller", PROFILES)
+@pytest.mark.parametrize("answering", ["first", "second", "voicemail"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_fork_to_browser_and_desk_phone(tmp_path, relay, caller, answering, order):
+    office, desk = Office(tmp_path, relay), "rtp" if caller == "webrtc" else caller
+    first, second = (office.phone("bob", kind) for kind in ("webrtc", desk)[::order])
+    phones = {"first": first, "second": second, "voicemail": office.phone("voicemail", desk)}
+    first.call_status, second.call_status = 183, 180
+    call = office.phone("alice", caller).dial("bob")
+    if answering == "voicemail":
+        first.call.respond(486), second.call.respond(486)
+    else:
+        phones[answering].call.respond(200)
+    assert_call_works(office, call, phones[answering].call)
+
+
+@pytest.mark.parametrize("feature", [attended_transfer, transfer_to_held_target])
+@pytest.mark.parametrize(
+    ("unanchored", "kinds"),
+    [
+        *(("bob carol", (f"{name}+video", f"{name}+video", name)) for name in PROFILES),
+        ("bob", ("webrtc", "webrtc", "rtp")),
+        ("bob", ("srtp", "srtp", "webrtc")),
+        ("carol", ("rtp", "webrtc", "webrtc")),
+        ("carol", ("webrtc", "srtp", "srtp")),
+    ],
+)
+def test_transfer_with_one_relay_or_none(tmp_path, relay, feature, unanchored, kinds):
+    office = Office(tmp_path, relay)
+    office.unanchored_users = {*unanchored.split()}
+    assert_call_works(office, *feature(office, *map(office.phone, USERS, kinds)))
