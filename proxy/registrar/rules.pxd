@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.registrar.domains cimport Domains
 
-cdef Py_ssize_t _ALLOW_HEADER_CACHE_SIZE, _NEVER_TOO_BRIEF_EXPIRES_S
+cdef Py_ssize_t _ALLOW_HEADER_CACHE_SIZE, _NEVER_TOO_BRIEF_EXPIRES_S, _ROUND_EXPIRES_S
 
 
 @cython.final

@@ -16,6 +16,7 @@ from proxy.registrar.push import PushRules
 
 _PATH_MODES = ("none", "off", "lazy", "strict")
 _NEVER_TOO_BRIEF_EXPIRES_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
+_ROUND_EXPIRES_S = 5
 _ALLOW_HEADER_CACHE_SIZE = 1024
 
 
@@ -126,13 +127,19 @@ class RegistrarRules:
     def granted_expires(self, seconds: int) -> int:
         """Return the registration expiry granted for a request of `seconds`, which must be above 0.
 
-        The value is limited to the configured range and then shortened by a random jitter.
+        The value is limited to the configured range and then shortened by a random jitter. Some phones ask for
+        what they were last granted, which must not shrink again. So only round values are shortened, to values that
+        are not round.
         """
         if seconds < self.min_expires:
             return self.min_expires
         if seconds > self.max_expires:
             seconds = self.max_expires
+        elif seconds % _ROUND_EXPIRES_S:
+            return seconds
         fraction: float = self.random_float()
         jitter_s = seconds * self.expires_jitter * fraction
         shortened = seconds - int(jitter_s)
+        if shortened < seconds and shortened % _ROUND_EXPIRES_S == 0:
+            shortened += 1
         return shortened if shortened > self.min_expires else self.min_expires

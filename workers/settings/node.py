@@ -135,7 +135,9 @@ class WorkerSettings(SettingsSection):
     """A process that sends no heartbeat for this long writes a stack trace and is killed and restarted."""
 
     memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = 4_096
-    """Memory limit per worker. A policy that exceeds it gets a MemoryError, and the request gets 500."""
+    """Memory limit per worker. A policy that exceeds it gets a MemoryError, and the request gets 500. A worker
+    whose memory stays exhausted is replaced.
+    """
 
     drain_seconds: Annotated[Seconds, Field(ge=0, le=3_600), RELOADABLE] = 20.0
     """How long workers may finish pending transactions after SIGTERM. Ringing calls get at most three seconds."""

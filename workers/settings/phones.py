@@ -15,9 +15,9 @@ class LocationSettings(SettingsSection):
     """The location table, which stores registrations."""
 
     capacity: Annotated[WholeNumber, Field(ge=16, le=100_000_000)] = 100_000
-    """Maximum number of addresses of record (AoRs), 600 bytes each on disk and in memory. When the
-    table is full, new registrations get 503. A change takes effect at the next start, if the
-    existing records fit.
+    """Maximum number of addresses of record (AoRs), 600 bytes each on disk and in memory. A binding takes about
+    300 bytes, so count an AoR with three devices twice. When the table is full, new registrations get 503. A change
+    takes effect at the next start, if the existing records fit.
     """
 
     sharing_tag: StrictStr = ""
@@ -49,7 +49,8 @@ class RegistrarSettings(SettingsSection):
 
     expires_jitter: Annotated[Fraction, Field(ge=0, le=0.5), RELOADABLE] = 0.1
     """Maximum fraction by which the granted expiry is shortened at random, to spread out
-    re-registrations. The result is never below `min_expires`.
+    re-registrations. The result is never below `min_expires`. Within the allowed range, only multiples of 5 s are
+    shortened, so the expiry of a phone that asks for what it was last granted does not keep shrinking.
     """
 
     when_full: Annotated[Literal["refuse", "replace"], RELOADABLE] = "refuse"

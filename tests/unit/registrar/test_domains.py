@@ -249,6 +249,7 @@ def test_jitter_only_shortens_and_never_below_the_minimum(requested, jitter, ran
     granted = rules.granted_expires(requested)
     assert 60 <= granted <= min(requested, 7200)
     assert granted >= min(requested, 7200) * (1 - jitter) - 1 or granted == 60
+    assert rules.granted_expires(granted) == granted, "a phone may ask for what it was last granted"
     assert rules.granted_expires(60) == 60
 
 

@@ -180,7 +180,7 @@ def test_several_contacts_one_line_or_many(registrar):
         ({"max_expires": 5000}, (C1, b"Expires: 5001"), 5000),
         # the latest representable time
         ({"max_expires": 0}, (C1, b"Expires: 4294967295"), 2**32 - 1 - NOW),
-        ({"expires_jitter": 0.1, "random_float": lambda: 0.5}, (C1,), 3420),
+        ({"expires_jitter": 0.1, "random_float": lambda: 0.5}, (C1,), 3421),
         ({"short_expires": "raise"}, (C1 + b";expires=59",), 60),
         # the largest possible jitter
         ({"expires_jitter": 0.1, "random_float": lambda: 0.999}, (C1,), 3241),
