@@ -62,6 +62,8 @@ class StreamTransportProcess:
         assert process_context.stream_tables is not None
         self.process_context = process_context
         self.flow_table = process_context.stream_tables.flow_tables.tables[process_context.index]
+        self.shared_ticket_key = process_context.stream_tables.tls_ticket_key
+        self.ticket_key = self.shared_ticket_key.current(time.time())
         self.dispatcher_to_workers = WorkerDispatcher(process_context)
         self.loop = ConnectionEventLoop(
             self.flow_table,
@@ -88,7 +90,7 @@ class StreamTransportProcess:
         if not uses_tls:
             return ConnectionHandshaker(config.streams, None)
         certificates = TlsContexts(config.tls)
-        set_session_ticket_key(certificates.server_contexts, process_context.stream_tables.tls_ticket_key)
+        set_session_ticket_key(certificates.server_contexts, self.ticket_key)
         return ConnectionHandshaker(config.streams, certificates)
 
     def reload_certificates(self) -> None:
@@ -104,6 +106,13 @@ class StreamTransportProcess:
             self.process_context.log.error("cannot reload certificate", reason=error)
             return
         self.process_context.log.notice("certificate reloaded", days_left=self.update_cert_days_left())
+
+    def rotate_ticket_key(self, now: float) -> None:
+        """Switch to a new TLS session ticket key if the old one has expired by the Unix time `now`."""
+        key, certificates = self.shared_ticket_key.current(now), self.loop.connection_handshaker.certificates
+        if key != self.ticket_key and certificates is not None:
+            set_session_ticket_key(certificates.server_contexts, key)
+        self.ticket_key = key
 
     def enforce_bans(self) -> None:
         """Close the connections of sources that the flood guard has banned, and reject new ones."""
@@ -173,6 +182,7 @@ class StreamTransportProcess:
             if loop.now - certs_checked_at >= _CERT_CHECK_INTERVAL_S:
                 certs_checked_at = loop.now
                 self.reload_certificates()
+                self.rotate_ticket_key(time.time())
             if other_fds:
                 self.flow_table.set_owner_process_state(STREAMS_PROCESS_STATE_STOPPED)
                 return 0

@@ -1,14 +1,14 @@
 """A TLS session ticket key shared by all processes, so that clients can resume sessions.
 
 OpenSSL gives each context its own key, which would invalidate all tickets on a process restart or
-reload. That matters most after a crash, when all phones reconnect at once. The key is kept only in
-memory, for the lifetime of the server.
+reload. That matters most after a crash, when all phones reconnect at once.
 """
 
 from __future__ import annotations
 
 import _ssl
 import ctypes
+import secrets
 import ssl
 import sys
 from collections.abc import Iterable
@@ -25,7 +25,7 @@ def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bo
 
     Return False if this Python build gives no access to that OpenSSL setting.
 
-    Contexts that verify client certificates are skipped. A resumed session is not verified again,
+    Contexts that verify client certificates get a new key of their own. A resumed session is not verified again,
     so a client could otherwise reconnect after its CA has lost trust.
     """
     file = getattr(_ssl, "__file__", None)
@@ -41,7 +41,7 @@ def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bo
     ssl_ctx_ctrl.argtypes = (ctypes.c_void_p, ctypes.c_int, ctypes.c_long, ctypes.c_char_p)
     ssl_ctx_ctrl.restype = ctypes.c_long
     for context in contexts:
-        if context.verify_mode == ssl.CERT_NONE:
-            ssl_ctx = ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
-            ssl_ctx_ctrl(ssl_ctx.value, _SSL_CTRL_SET_TICKET_KEYS, len(key), key)
+        own_key = key if context.verify_mode == ssl.CERT_NONE else secrets.token_bytes(len(key))
+        ssl_ctx = ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
+        ssl_ctx_ctrl(ssl_ctx.value, _SSL_CTRL_SET_TICKET_KEYS, len(own_key), own_key)
     return True

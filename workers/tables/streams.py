@@ -14,10 +14,10 @@ from proxy.sip.address import Address
 from workers.runtime.mailbox import IpcMailbox
 from workers.settings.sections import Config
 from workers.system.stream_listeners import StreamListener, open_stream_listeners, stream_endpoints
+from workers.tables.ticket_key import SharedTicketKey
 
 STREAMS_PROCESS_ROLE_NAME: Final = "streams"  # role name of the streams processes
 MAX_STREAMS_PROCESSES: Final = 8  # slots for streams processes, both serving and exiting
-TLS_TICKET_KEY_BYTES: Final = 80  # OpenSSL's format: key name, HMAC key and AES key
 _OUTGOING_QUEUE_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
 
 
@@ -32,7 +32,7 @@ class StreamListenersAndQueues:
     listeners: tuple[StreamListener, ...]
     outgoing_message_queues: tuple[IpcMailbox, ...]
     flow_tables: FlowTables
-    tls_ticket_key: bytes = field(default_factory=lambda: secrets.token_bytes(TLS_TICKET_KEY_BYTES))
+    tls_ticket_key: SharedTicketKey = field(default_factory=SharedTicketKey)
 
     @classmethod
     def open(cls, config: Config) -> StreamListenersAndQueues | None:

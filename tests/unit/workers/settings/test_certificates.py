@@ -38,7 +38,8 @@ from workers.streams.process import StreamTransportProcess, run, stat_tls_files
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system.stream_listeners import StreamListener, open_listening_socket
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
-from workers.tables.streams import TLS_TICKET_KEY_BYTES, StreamListenersAndQueues
+from workers.tables.streams import StreamListenersAndQueues
+from workers.tables.ticket_key import TICKET_KEY_LIFETIME_S, SharedTicketKey
 
 
 @pytest.mark.parametrize("verifies", [True, False])
@@ -72,16 +73,30 @@ def assert_session_resumes_in_rebuilt_context(process, context) -> None:
     )
 
 
+def assert_ticket_key_rotates(process) -> None:
+    phone, server = phone_context(), process.loop.connection_handshaker.certificates.server_contexts[0]
+    for age_s, is_valid in (
+        (TICKET_KEY_LIFETIME_S - 1, True),
+        (TICKET_KEY_LIFETIME_S, False),
+        (TICKET_KEY_LIFETIME_S + 1, True),
+    ):
+        session = handshake(server, phone).session
+        process.rotate_ticket_key(1e9 + age_s)
+        assert handshake(server, phone, session).session_reused == is_valid
+
+
 def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, lines, monkeypatch):
     path, key = certificate(tmp_path, "sip.example.com", stem="shown")
     context.config = context.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
     listeners = [SimpleNamespace(transport=TLS)]
     tables = [FlowTable.create(index, 7) for index in (0, 1)]
     context.stream_tables = SimpleNamespace(
-        listeners=listeners, tls_ticket_key=bytes(TLS_TICKET_KEY_BYTES), flow_tables=FlowTables(tables)
+        listeners=listeners, tls_ticket_key=SharedTicketKey(), flow_tables=FlowTables(tables)
     )
     process: Any = StreamTransportProcess.__new__(StreamTransportProcess)
     process.flow_table = tables[1]
+    process.shared_ticket_key = context.stream_tables.tls_ticket_key
+    process.ticket_key = process.shared_ticket_key.current(1e9)
     tables[1].reset()
     process.process_context, process.tls_file_metadata = context, stat_tls_files(context.config)
     counted = context.tables.process_table.counters(3)
@@ -94,6 +109,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
         return process.loop.connection_handshaker is not before
 
     assert_session_resumes_in_rebuilt_context(process, context)
+    assert_ticket_key_rotates(process)
     assert not renewed(lambda: None)
     assert renewed(lambda: os.utime(key, (1, 1))), "the key file may be written last"
     for write in (lambda: path.write_text("half of it"), lambda: None):
@@ -182,6 +198,7 @@ def test_bans_are_checked_each_second_and_certificates_every_five(context, monke
     process.process_context, process.loop, process.flow_table = (context, loop, FlowTable.create(0, 7))
     process.dispatcher_to_workers = WorkerDispatcher(context)
     process.enforce_bans = lambda: done.append("bans")
+    process.rotate_ticket_key = lambda _: done.append("tickets")
     process.reload_certificates = process.update_cert_days_left = lambda: done.append("certificates")
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: done.append(process.flow_table.owner_process_state))
     assert process.serve() == 0
@@ -190,6 +207,7 @@ def test_bans_are_checked_each_second_and_certificates_every_five(context, monke
         STREAMS_PROCESS_STATE_ACCEPTING: 261,
         "rests 0.1": 260,
         "bans": 130,
+        "tickets": 26,
         "certificates": 27,
     }
 

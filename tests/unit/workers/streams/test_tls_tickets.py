@@ -11,7 +11,7 @@ import pytest
 from loadtests.machine.certificates import generate_certificate
 from tests.support.streams.tls_handshake import handshake, phone_context
 from workers.streams.tls_tickets import set_session_ticket_key
-from workers.tables.streams import TLS_TICKET_KEY_BYTES
+from workers.tables.ticket_key import TLS_TICKET_KEY_BYTES
 
 
 @pytest.fixture(scope="module")
