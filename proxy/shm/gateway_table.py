@@ -56,6 +56,7 @@ STATE_CHANGED_AT_FIELD = 56  # wall-clock seconds of the last up/down change
 LAST_RESPONSE_AT_FIELD = 64  # monotonic ms of the last response
 # Fields for outbound registration at the gateway:
 REGISTRATION_STATE_FIELD = 480  # 32 bits: registration state
+REGISTRAR_ADDRESS_HASH_FIELD = 36  # 32 bits: the server that accepted the registration; 0: unknown
 REGISTER_CSEQ_FIELD = 484  # 32 bits
 REGISTERED_AT_FIELD = 488  # wall-clock seconds of the last REGISTER
 REGISTERED_UNTIL_FIELD = 496  # wall-clock seconds

@@ -612,6 +612,9 @@ def create_resolver(
         families=sorted({6 if listener.is_v6 else 4 for listener in (*process_context.listeners, *streams)}),
         transports=sorted({UDP, *(stream.transport for stream in streams)}),
         on_socket=register_socket_with_poller,
+        on_stale_result=lambda query: process_context.log.warning(
+            "DNS fails, using the last known records", name=query.name, type=query.record_type
+        ),
     )
 
 

@@ -46,6 +46,7 @@ DNS_PORT = 53
 _NO_SOCKET_FD = -1
 _MAX_SEARCH_DOMAINS = 16  # maximum search domains tried for a short name
 _FILE_CHECK_INTERVAL_S = 1.0  # interval between checks for file changes
+_STALE_RESULT_DELAY_S = 0.5  # how long a lookup waits before it uses an expired result (RFC 8767 §5)
 _SLOW_QUERY_THRESHOLD_S = SLOW_OPERATION_THRESHOLD_US / 1_000_000
 _CARES_QUERY_TYPES = {
     "A": pycares.QUERY_TYPE_A,
@@ -119,7 +120,9 @@ class DnsResolver:
         clock: Callable[[], float] = time.monotonic,
         random_float: Callable[[], float] = random.random,
         cache: DnsCache | None = None,
+        on_stale_result: Callable[[DnsQuery], object] = lambda _: None,
     ) -> None:
+        self._on_stale_result = on_stale_result  # called once per query and outage
         self._nameservers, self._nameserver_port = parse_nameservers(nameservers)
         self._query_timeout_s = timeout
         self._tries_per_query = tries
@@ -233,6 +236,11 @@ class DnsResolver:
             self._cares_channel.process_fd(_NO_SOCKET_FD, _NO_SOCKET_FD)
             self._deliver_results()
         now = self._clock()
+        for query, sent_at in list(self._query_sent_at.items()):
+            waiting = self.waiting_lookups_by_dns_query.get(query)
+            if waiting and now - sent_at >= _STALE_RESULT_DELAY_S and (stale := self._use_stale_result(query, now)):
+                self.waiting_lookups_by_dns_query[query] = []  # the query goes on, to refresh the cache
+                self._resume_lookups(waiting, stale)
         overdue = [lookup for lookup in self.active_lookups.values() if lookup.deadline <= now]
         for lookup in overdue:
             lookup.rfc3263_lookup_generator.close()
@@ -271,7 +279,7 @@ class DnsResolver:
             except StopIteration as stop:
                 self._finish_lookup(lookup, stop.value)
                 return
-            if not may_query and any(self._cache.get(q, self._clock()) is None for q in queries):
+            if not may_query and not all(self._cache.get(q, self._clock()) or self._cache.is_stale(q) for q in queries):
                 self.rejected_lookup_count += 1
                 self._finish_lookup(lookup, NextHopResult((), DNS_QUEUE_FULL))
                 return
@@ -289,13 +297,22 @@ class DnsResolver:
             if cached is not None:
                 lookup.dns_query_results[index] = cached
                 continue
-            lookup.pending_query_count += 1
-            waiting = self.waiting_lookups_by_dns_query.get(query)
-            if waiting is not None:
+            is_sent = query in self.waiting_lookups_by_dns_query
+            waiting = self.waiting_lookups_by_dns_query.setdefault(query, [])
+            if self._cache.is_stale(query) and (stale := self._use_stale_result(query, now)):
+                lookup.dns_query_results[index] = stale  # the outage is known, so the lookup does not wait
+            else:
+                lookup.pending_query_count += 1
                 waiting.append((lookup, index))
-                continue
-            self.waiting_lookups_by_dns_query[query] = [(lookup, index)]
-            self._send_query(query)
+            if not is_sent:
+                self._send_query(query)
+
+    def _use_stale_result(self, query: DnsQuery, now: float) -> DnsResult | None:
+        """Return the last known result of a query that has failed or is overdue, or None."""
+        is_reported, result = self._cache.is_stale(query), self._cache.extend(query, now)
+        if result is not None and result.records and not is_reported:
+            self._on_stale_result(query)
+        return result
 
     def _send_query(self, query: DnsQuery) -> None:
         self.query_count += 1
@@ -363,14 +380,19 @@ class DnsResolver:
             now = self._clock()
             self.slow_query_count += now - self._query_sent_at.pop(query, now) > _SLOW_QUERY_THRESHOLD_S
             self.failure_count += dns_result.failed
-            self._cache.put(query, dns_result, now)
-            for lookup, index in self.waiting_lookups_by_dns_query.pop(query, ()):
-                if self.active_lookups.get(lookup.hop) is not lookup:
-                    continue  # this lookup has timed out
-                lookup.dns_query_results[index] = dns_result
-                lookup.pending_query_count -= 1
-                if lookup.pending_query_count == 0:
-                    self._advance_lookup(lookup, tuple(lookup.dns_query_results))
+            stale = self._use_stale_result(query, now) if dns_result.failed else None
+            if stale is None:
+                self._cache.put(query, dns_result, now)
+            self._resume_lookups(self.waiting_lookups_by_dns_query.pop(query, []), stale or dns_result)
+
+    def _resume_lookups(self, waiting: list[tuple[_ActiveLookup, int]], result: DnsResult) -> None:
+        for lookup, index in waiting:
+            if self.active_lookups.get(lookup.hop) is not lookup:
+                continue  # this lookup has timed out
+            lookup.dns_query_results[index] = result
+            lookup.pending_query_count -= 1
+            if lookup.pending_query_count == 0:
+                self._advance_lookup(lookup, tuple(lookup.dns_query_results))
 
     def _finish_lookup(self, lookup: _ActiveLookup, result: NextHopResult) -> None:
         del self.active_lookups[lookup.hop]

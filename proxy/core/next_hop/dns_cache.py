@@ -13,6 +13,7 @@ DNS_QUEUE_FULL = "too many pending DNS queries"
 DNS_ERROR_RESOLVER_CLOSED = "the resolver is closed"
 # temporary failures: the host may exist
 TEMPORARY_DNS_FAILURES = frozenset({DNS_TIMEOUT, DNS_QUEUE_FULL, DNS_ERROR_RESOLVER_CLOSED})
+MAX_STALE_S = 3 * 86_400  # RFC 8767 §5
 
 
 class DnsQuery(NamedTuple):
@@ -53,8 +54,18 @@ class DnsResult(NamedTuple):
     failed: bool = False  # timeout or server error
 
 
+class _CacheEntry(NamedTuple):
+    result: DnsResult
+    expires_at: float
+    usable_until: float  # while the name servers fail
+    is_stale: bool = False
+
+
 class DnsCache:
-    """A bounded DNS cache with negative entries; times are seconds of a monotonic clock."""
+    """A bounded DNS cache with negative entries; times are seconds of a monotonic clock.
+
+    Expired results are kept, to be used during an outage of the name servers (RFC 8767).
+    """
 
     def __init__(
         self, capacity: int = MAX_DNS_CACHE_ENTRIES, max_ttl: int = 3600, negative_ttl: int = 30, failure_ttl: int = 2
@@ -63,7 +74,7 @@ class DnsCache:
         self.max_ttl = max_ttl
         self.negative_ttl = negative_ttl
         self.failure_ttl = failure_ttl
-        self._results: dict[DnsQuery, tuple[float, DnsResult]] = {}
+        self._results: dict[DnsQuery, _CacheEntry] = {}
 
     def __len__(self) -> int:
         return len(self._results)
@@ -71,12 +82,21 @@ class DnsCache:
     def get(self, query: DnsQuery, now: float) -> DnsResult | None:
         """Return the cached result of a query, or None if it is missing or expired."""
         entry = self._results.get(query)
-        if entry is None:
+        return None if entry is None or entry.expires_at <= now else entry.result
+
+    def is_stale(self, query: DnsQuery) -> bool:
+        """Return True if `extend` has been used for a query since its last result."""
+        entry = self._results.get(query)
+        return entry is not None and entry.is_stale
+
+    def extend(self, query: DnsQuery, now: float) -> DnsResult | None:
+        """Return the last known result of a failing query, or None. It counts as valid until the next attempt."""
+        entry = self._results.get(query)
+        if entry is None or entry.result.failed or entry.usable_until <= now:
             return None
-        if entry[0] <= now:
-            del self._results[query]
-            return None
-        return entry[1]
+        del self._results[query]  # makes it the last to be evicted
+        self._results[query] = entry._replace(expires_at=now + self.failure_ttl, is_stale=True)
+        return entry.result
 
     def put(self, query: DnsQuery, result: DnsResult, now: float) -> None:
         """Cache a DNS result, evicting the oldest entry if the cache is full."""
@@ -86,7 +106,7 @@ class DnsCache:
             return
         while len(self._results) >= self.capacity:
             del self._results[next(iter(self._results))]
-        self._results[query] = (now + seconds, result)
+        self._results[query] = _CacheEntry(result, now + seconds, now + seconds + MAX_STALE_S)
 
     def _cache_ttl_for_result(self, result: DnsResult) -> int:
         if result.failed:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, NamedTuple
+from zlib import crc32
 
 import orjson
 
@@ -15,7 +17,14 @@ from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.trunk_auth import new_cnonce
 from proxy.gateways import health
 from proxy.gateways.gateway import REGISTRATION_FIELDS, GatewayEntry
-from proxy.shm.gateway_table import REGISTER_CSEQ_FIELD, REGISTERED_UNTIL_FIELD, REGISTRATION_STATE_FIELD
+from proxy.shm.gateway_table import (
+    REGISTER_CSEQ_FIELD,
+    REGISTERED_UNTIL_FIELD,
+    REGISTRAR_ADDRESS_HASH_FIELD,
+    REGISTRATION_ACCOUNT_HASH_FIELD,
+    REGISTRATION_STATE_FIELD,
+    GatewayTable,
+)
 from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.header_ids import CONTACT, EXPIRES
@@ -50,6 +59,9 @@ FAILED_REGISTRATION_STATES: Final = frozenset(
     {STATE_REGISTER_TIMEOUT, STATE_INTERNAL_ERROR, STATE_WRONG_CREDENTIALS, STATE_REGISTRAR_ERROR}
 )
 UNREGISTERING_STATES: Final = frozenset({STATE_UNREGISTERING, STATE_AUTHENTICATING_UNREGISTER})
+_UNANSWERED_STATES: Final = frozenset(
+    {STATE_REGISTERING, STATE_AUTHENTICATING, STATE_REGISTER_TIMEOUT, STATE_INTERNAL_ERROR}
+)
 _AUTH_FAILURE_STATUSES: Final = frozenset({401, 403, 407})
 _STATUS_INTERVAL_TOO_BRIEF: Final = 423
 # CSeq numbers reserved per registration, for retries after 401, 407 or 423
@@ -106,6 +118,7 @@ class TrunkRegistration:
         self.timekeeper_request = timekeeper_request
         self.gateway = entry = timekeeper_request.gateway
         self.retry_count = 0
+        self.registrar_address_hash = 0  # of the server that has responded
         self.requested_expires_s = entry.register
         self.contact = entry.contact  # the URI at which we want to be called
         self.digest_client = DigestClient(entry.username.encode(), entry.password.encode())
@@ -232,6 +245,9 @@ class TrunkRegistration:
         gateways.state_table.write_u32(gateway.state_table_row, REGISTRATION_STATE_FIELD, state)
         if expires_at:
             gateways.state_table.write_u64(gateway.state_table_row, REGISTERED_UNTIL_FIELD, expires_at)
+            gateways.state_table.write_u32(
+                gateway.state_table_row, REGISTRAR_ADDRESS_HASH_FIELD, self.registrar_address_hash
+            )
             now_ms = int(self.worker.now * 1_000)
             health.record_gateway_success(gateways.state_table, gateway.state_table_row, now_ms, self.worker.wall_ms)
 
@@ -245,6 +261,7 @@ class _RegisterRequest(UacRequest):
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Keep the response to the REGISTER, so that `report_final_status` can pass it to the `TrunkRegistration`."""
         self.response = response
+        self.registration.registrar_address_hash = _hash_address(client.address)
         super().on_response_received(client, response, now)
 
     def report_final_status(self, status: int) -> None:
@@ -254,6 +271,23 @@ class _RegisterRequest(UacRequest):
             response = self.response
             message = response if response is not None and response.status == status else None
             self.registration.on_final_status(status, message, self.addresses)
+
+
+def register_again_if_moved(
+    table: GatewayTable, row: int, addresses: Iterable[Address], has_lost_address: bool
+) -> None:
+    """Have a trunk registered again if its registrar is not among the `addresses` that its name has changed to."""
+    state, registrar = table.read_u32(row, REGISTRATION_STATE_FIELD), table.read_u32(row, REGISTRAR_ADDRESS_HASH_FIELD)
+    if state == STATE_REGISTERED and registrar:
+        has_moved = registrar not in map(_hash_address, addresses)
+    else:
+        has_moved = has_lost_address and (state == STATE_REGISTERED or state in _UNANSWERED_STATES)
+    if has_moved:
+        table.write_u64(row, REGISTRATION_ACCOUNT_HASH_FIELD, 0)  # the timekeeper treats it as a new account
+
+
+def _hash_address(address: Address) -> int:
+    return crc32(address.hostport)
 
 
 def granted_expires(response: Message, our_contact: bytes, requested_s: int) -> int:

@@ -13,11 +13,13 @@ import pytest
 
 from proxy.core.next_hop.dns_cache import DNS_QUEUE_FULL, DNS_TIMEOUT, NO_SUCH_HOST
 from proxy.core.next_hop.locate import NextHopResult
-from proxy.features.gateways.addresses import GatewayAddresses
+from proxy.features.gateways import registration
+from proxy.features.gateways.addresses import MIN_GRACE_PERIOD_S, GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.sources import GatewaysBySourceAddress
+from proxy.shm import gateway_table
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from tests.support.calls.bench import world
 from workers.runtime.gateways import (
@@ -61,9 +63,9 @@ class Node:
         source.reload_if_changed(SETS)
         self.worker.features[Gateways] = build_gateways(source, self.table)
 
-    def matched_gateways(self) -> list[str]:
-        """Advance 31 s and return the gateway names for the two test addresses ("" if none)."""
-        self.world.now += 31
+    def matched_gateways(self, seconds: int = 31) -> list[str]:
+        """Advance the clock and return the gateway names for the two test addresses ("" if none)."""
+        self.world.now += seconds
         self.world.sync_clock()
         self.addresses.refresh_addresses()
         gateways = [
@@ -98,21 +100,51 @@ def test_operator_command_overrides_carrier_state_in_table(tmp_path):
         assert bool(router.select_gateways("1", 0, random.random)) != in_table
 
 
-def test_address_removed_from_dns_is_no_longer_trusted(tmp_path):
+def test_address_removed_from_dns_is_trusted_only_for_a_grace_period(tmp_path):
     node = Node(tmp_path)
     assert node.matched_gateways() == ["north", ""]
     node.dns_result = NextHopResult((MOVED,))
-    assert node.matched_gateways() == ["", "north"]
+    assert node.matched_gateways() == ["north", "north"]
+    node.reload()
+    assert node.matched_gateways(MIN_GRACE_PERIOD_S - 2) == ["north", "north"]
+    assert node.matched_gateways(2) == ["", "north"]
     for failure in (DNS_TIMEOUT, DNS_QUEUE_FULL):  # inconclusive DNS results
         node.dns_result = NextHopResult((), failure)
         assert node.matched_gateways() == ["", "north"]
     node.reload()
     assert node.matched_gateways() == ["", "north"]
     node.dns_result = NextHopResult((), NO_SUCH_HOST)
-    assert node.matched_gateways() == ["", ""]
+    assert node.matched_gateways() == ["", "north"]
+    assert node.matched_gateways(MIN_GRACE_PERIOD_S) == ["", ""]
     south = node.worker.features[Gateways].index_by_source_address.find_gateway(address("192.0.2.60:9"), b"")
     assert south is not None
     assert south.name == "south"
+
+
+@pytest.mark.parametrize(
+    ("state", "before", "after", "is_due"),
+    [
+        (registration.STATE_REGISTERED, (NORTH,), (MOVED,), True),
+        (registration.STATE_REGISTERED, (), (MOVED,), True),  # in a new worker
+        (registration.STATE_REGISTERED, (NORTH,), (MOVED, NORTH), False),
+        (registration.STATE_REGISTERED, (NORTH, MOVED), (NORTH,), False),
+        (registration.STATE_REGISTERED, (NORTH,), (), False),
+        (registration.STATE_REGISTER_TIMEOUT, (NORTH,), (MOVED,), True),
+        (registration.STATE_WRONG_CREDENTIALS, (NORTH,), (MOVED,), False),
+    ],
+)
+def test_trunk_registers_again_when_its_registrar_leaves_the_name(tmp_path, state, before, after, is_due):
+    node = Node(tmp_path)
+    row = node.table.find_row(b"north")
+    trunk = Gateway(GatewayEntry("north", "sip:north.example.net", register=600), row)
+    node.worker.features[Gateways].sets = {"carriers": GatewaySet([trunk], 0)}
+    node.table.write_u32(row, gateway_table.REGISTRATION_STATE_FIELD, state)
+    node.table.write_u32(row, gateway_table.REGISTRAR_ADDRESS_HASH_FIELD, registration._hash_address(NORTH))
+    node.table.write_u64(row, gateway_table.REGISTRATION_ACCOUNT_HASH_FIELD, 7)
+    for addresses in (before, after):
+        node.dns_result = NextHopResult(addresses)
+        node.matched_gateways()
+    assert node.table.read_u64(row, gateway_table.REGISTRATION_ACCOUNT_HASH_FIELD) == (0 if is_due else 7)
 
 
 def test_name_is_resolved_periodically_and_may_have_several_addresses(tmp_path):
@@ -124,7 +156,7 @@ def test_name_is_resolved_periodically_and_may_have_several_addresses(tmp_path):
         node.world.now += 1
         node.world.sync_clock()
         node.addresses.refresh_addresses()
-    assert queries == [(b"north.example.net", 5071, b"udp")] * 2
+    assert queries == [(b"north.example.net", 5071, b"udp")] * 30
 
 
 def test_names_are_resolved_in_batches_of_100(tmp_path):

@@ -564,3 +564,27 @@ def test_each_bad_nameserver_is_named():
 
 def test_missing_hosts_file_gives_no_names(tmp_path):
     assert read_hosts_file(str(tmp_path / "none")) == {}
+
+
+@pytest.mark.parametrize("outage", ["servfail_names", "ignored_names"])
+def test_last_known_addresses_are_used_during_an_outage(make_loop, server, outage):
+    warnings = []
+    loop = make_loop(timeout=60.0, on_stale_result=warnings.append)
+    server.zone = {
+        ("_sip._udp.carrier.test", "SRV"): ["0 0 5070 a.carrier.test."],
+        ("a.carrier.test", "A"): ["192.0.2.1"],
+    }
+    assert loop.resolve(b"carrier.test") == [b"192.0.2.1:5070"]
+    getattr(server, outage).update(name for name, _ in server.queries)
+    loop.clock.ahead += 100
+    assert loop.resolve(b"carrier.test") == [b"192.0.2.1:5070"]
+    loop.clock.ahead += 86_400
+    loop.resolver.resolve(b"carrier.test", 0, b"", loop.results.append)
+    assert loop.results[1].targets == loop.results[0].targets, "no call waits while the outage is known"
+    assert [query.record_type for query in warnings] == ["SRV", "A"]
+    getattr(server, outage).clear()
+    server.zone["a.carrier.test", "A"] = ["192.0.2.2"]
+    loop.resolve(b"other.test", 5060)  # reopens the channel, which sends the open queries again
+    while loop.resolver.outstanding_query_count:
+        loop.tick()
+    assert loop.resolve(b"carrier.test") == [b"192.0.2.2:5070"]
