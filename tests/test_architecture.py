@@ -51,6 +51,7 @@ FEATURES = (
     "blf",
     "media",
     "gateways",
+    "caller_id",
     "uac",
     "redirect",
     "pickup",

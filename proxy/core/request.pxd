@@ -54,6 +54,8 @@ cdef class ServerRequest(PolicyRunner):
     cdef public int fallback_response_status
     cdef public bytes rejected_by
     cdef public object forwarded_by
+    cdef public bint is_transfer_invite
+    cdef public bytes verified_caller_uri
     cdef public list aors_tried_in_redirects
     cdef bytes policy_wait_key
     cdef Uri _uri

@@ -114,6 +114,8 @@ class ServerRequest(PolicyRunner):
         self.policy_wait_key = EMPTY_BYTES  # from the hook `on_policy_suspended_after_failure`
         self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
         self.forwarded_by: User | None = None  # the user who redirected or transferred the call
+        self.is_transfer_invite = False  # built by this server, to call a transfer target
+        self.verified_caller_uri = EMPTY_BYTES  # an alias that the sender owns, or the proven URI of a transferee
         # AoRs already tried while following redirects
         self.aors_tried_in_redirects: list[bytes] | None = None
         # created on first use

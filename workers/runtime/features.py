@@ -13,12 +13,14 @@ from proxy.api.worker import configure_worker_for_policy
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
+from proxy.features.caller_id.claims import InDialogScreening
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.stored_requests.request_store import RequestStore
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.shm.location_table import LocationTable
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
@@ -62,6 +64,8 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
         worker, script.on_reply, script.on_branch, script.uses_topology_hiding, script.uses_transfers
     )
     worker.features[PolicyServices].find_password = script.find_password
+    trusted = worker.features[GatewayAndTrustedAddresses]
+    worker.features[InDialogScreening] = InDialogScreening(trusted) if script.screens_caller_id else None
     core.policy = script.on_request
     core.policy_rewrites_caller_id = script.may_rewrite_from_header
     core.set_pass_unmatched_acks_to_policy(script.handles_acks)

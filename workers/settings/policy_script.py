@@ -90,6 +90,11 @@ class RoutingScript:
         return self._references_any_api_method("change_from")
 
     @property
+    def screens_caller_id(self) -> bool:
+        """True if the script may call `screen_caller_id`."""
+        return self._references_any_api_method("screen_caller_id")
+
+    @property
     def uses_topology_hiding(self) -> bool:
         """True if the script may use topology hiding or B2BUA mode."""
         if self.handlers is not None:

@@ -17,6 +17,7 @@ from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.rejection_sources import REJECTED_AS_WRONG_USER, REJECTED_BY_AUTHENTICATION, REJECTED_DATABASE_FAILURE
 from proxy.errors import BadMessage, LockTimeout
+from proxy.features.auth.anonymous import anonymous_caller_uri, is_domain_guessed, remove_number_from_anonymous_from
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import build_subscriber_from_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
@@ -252,6 +253,10 @@ class Authentication(Feature):
             self.challenge(request, as_registrar, credentials.realm, True, credentials.algorithm)
             return
         uri = _uri_to_check_for_ownership(request, as_registrar)
+        is_other_domain = not self.rules.realm and realm == uri.host != self.rules.default_realm
+        if is_other_domain and not as_registrar and is_domain_guessed(request):  # the guess may have been wrong
+            self.challenge(request, False, self.rules.default_realm, True)
+            return
         switches_realm = credentials.realm == realm != uri.host and self._is_host_alias_once_used_as_realm(
             request, uri, realm
         )
@@ -511,7 +516,7 @@ def _uri_to_check_for_ownership(request: ServerRequest, as_registrar: bool) -> U
     message = request.message
     if as_registrar:
         return parse_uri(message.to_uri)
-    return claimed_caller_uri(message) or parse_uri(message.from_uri)
+    return claimed_caller_uri(message) or anonymous_caller_uri(request)
 
 
 def challenge_for_credentials(
@@ -590,6 +595,8 @@ async def authorize(
     worker.counters.add(AUTH_ACCEPTED, 1)
     if request.method != "REGISTER":
         auth.consume_credentials(request, realm)
+    if check_user and not as_registrar:
+        remove_number_from_anonymous_from(request, user)
     return user
 
 
@@ -672,6 +679,8 @@ async def _require_alias_owner(request: ServerRequest, auth: Authentication, use
         request.worker.counters.add(AUTH_USER_MISMATCHES, 1)
         request.rejected_by = REJECTED_AS_WRONG_USER
         request.send_response(403, b"Forbidden auth ID", b"", b"")
+    elif request.method != "REGISTER":
+        request.verified_caller_uri = b"sip:%b@%b" % (uri.user, uri.hostport) if uri.is_sip else b""
     return owner is True
 
 
