@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from proxy.core.privacy import is_anonymous_uri
 from proxy.core.reject_reasons import CdrFields, is_challenge_meant_for_caller, record_branch_failure
+from proxy.dialog.default_cause import CAUSE_FIELD, default_cause
 from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD, extract_user_at_host
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.uri import parse_uri
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: int) -> None:
     """Record a rejected REGISTER, or a rejected INVITE without dialog tracking, in the event history."""
     log = request.worker.log
-    if not log.is_event_history_enabled or request.method not in ("INVITE", "REGISTER"):
+    if request.method not in ("INVITE", "REGISTER"):
         return
     message = request.message
     is_call = request.method == "INVITE"
@@ -42,6 +43,7 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
             cdr_fields.get(b"number", b""),
             status,
             details=cdr_fields.get(FAILURE_DETAILS_FIELD, b""),
+            cause=cdr_fields.get(CAUSE_FIELD) or default_cause(cdr_fields.get(b"refuser", b""), status),
         )
     )
 

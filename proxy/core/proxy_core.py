@@ -25,6 +25,7 @@ from proxy.core.stateless import (
     handle_unmatched_response,
 )
 from proxy.errors import BadMessage, BadUri
+from proxy.limits import causes
 from proxy.limits.counters import (
     BASE_COLUMN_OF_STATELESS_NXX_SENT,
     DROPPED_MALFORMED,
@@ -44,6 +45,7 @@ from proxy.limits.counters import (
     STATELESS_RESPONSES_SENT,
     STUN_REQUESTS_RECEIVED,
 )
+from proxy.shm.history import unreadable_input_event
 from proxy.sip import scanner
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import Message, parse
@@ -227,6 +229,11 @@ class ProxyCore:
         self.worker.log.debug("malformed message", source=source.hostport, error=error.reason)
         if self._reply_stateless(data, error, source, listener):
             counters.add(MALFORMED_REQUESTS, 1)
+            if data.startswith((b"REGISTER ", b"INVITE ")):
+                event = unreadable_input_event(
+                    self.worker.wall_ms, source.hostport, causes.INVALID_REQUEST, error.reason
+                )
+                self.worker.log.add_to_event_history(event)
         else:
             counters.add(DROPPED_MALFORMED, 1)
             if data.startswith(b"SIP/2.0 "):

@@ -9,7 +9,7 @@ cdef int TARGET_DENIED_AS_TOLL_FRAUD_FLAG, REASON, WARNING
 
 @cython.locals(fields=dict)
 cpdef dict record_rejection(
-    ForwardingState forwarding_state, Branch branch, bytes rejected_by, int status, bytes phrase
+    ForwardingState forwarding_state, Branch branch, bytes rejected_by, int status, bytes phrase, bytes cause=*
 )
 cpdef dict record_branch_failure(ForwardingState forwarding_state, Branch branch)
 cpdef bint is_challenge_meant_for_caller(ForwardingState forwarding_state, Branch branch) except -1

@@ -7,7 +7,9 @@ so on) stores its own name in `request.rejected_by`. That name is recorded with 
 from __future__ import annotations
 
 from proxy.core.branch import Branch
+from proxy.core.diagnosis import diagnose_branch, diagnose_local_rejection
 from proxy.core.forwarding import ForwardingState
+from proxy.dialog.default_cause import CAUSE_FIELD, default_cause
 from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD
 from proxy.dialog.rejection_sources import (
     REJECTED_BY_GATEWAY,
@@ -40,18 +42,29 @@ CdrFields = dict[bytes, bytes]  # optional fields of a dialog record
 
 
 def record_rejection(
-    forwarding_state: ForwardingState, branch: Branch | None, rejected_by: bytes, status: int, phrase: bytes
+    forwarding_state: ForwardingState,
+    branch: Branch | None,
+    rejected_by: bytes,
+    status: int,
+    phrase: bytes,
+    cause: bytes = b"",
 ) -> CdrFields:
     """Count a rejected call, and return the CDR fields that say who rejected it and why.
 
     `rejected_by` names the check that denied the call, if one did. `branch` is the branch that was
-    tried, if any.
+    tried, if any. `cause` is given if the check has determined it (proxy/limits/causes.py).
     """
+    if not cause and (rejected_by or branch is None):
+        cause = diagnose_local_rejection(forwarding_state, rejected_by, status, phrase)
     if rejected_by == REJECTED_NO_REGISTERED_PHONE and status not in _UNREGISTERED_USER_STATUSES:
         rejected_by = REJECTED_BY_POLICY
     fields = {} if branch is None else gateway_cdr_fields(forwarding_state, branch.target)
-    if not rejected_by:
-        rejected_by = REJECTED_BY_POLICY if branch is None else _rejected_by_cdr_value(forwarding_state, branch)
+    if not rejected_by and branch is not None:
+        rejected_by = _rejected_by_cdr_value(forwarding_state, branch)
+        cause = diagnose_branch(branch, rejected_by)
+    rejected_by = rejected_by or REJECTED_BY_POLICY
+    if cause and cause != default_cause(rejected_by, status):
+        fields[CAUSE_FIELD] = cause
     kind = rejected_by if rejected_by in COUNTER_BY_REJECTION_SOURCE else rejected_by.partition(b" ")[0]
     forwarding_state.worker.counters.add(COUNTER_BY_REJECTION_SOURCE[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
@@ -66,9 +79,7 @@ def record_branch_failure(forwarding_state: ForwardingState, branch: Branch) -> 
     # a challenge is not a rejection, so it has no source and is not counted
     if is_challenge_meant_for_caller(forwarding_state, branch):
         return {**gateway_cdr_fields(forwarding_state, branch.target), b"phrase": _truncate_cdr_field(phrase)}
-    return record_rejection(
-        forwarding_state, branch, _rejected_by_cdr_value(forwarding_state, branch), branch.status, phrase
-    )
+    return record_rejection(forwarding_state, branch, b"", branch.status, phrase)
 
 
 def is_challenge_meant_for_caller(forwarding_state: ForwardingState, branch: Branch) -> bool:

@@ -31,7 +31,7 @@ from proxy.core.route import is_topology_hiding_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
 from proxy.dialog.rejection_sources import REJECTED_BAD_REQUEST, REJECTED_BY_OVERLOAD_CONTROL, REJECTED_INTERNAL_ERROR
 from proxy.errors import BadMessage, BadUri, PolicyAborted, RequestRejected
-from proxy.limits import bounds
+from proxy.limits import bounds, causes
 from proxy.limits import counters as counter_ids
 from proxy.limits.counters import (
     LOOPS_DETECTED,
@@ -113,6 +113,7 @@ class ServerRequest(PolicyRunner):
         self.fallback_response_status = 0
         self.policy_wait_key = EMPTY_BYTES  # from the hook `on_policy_suspended_after_failure`
         self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
+        self.failure_cause = EMPTY_BYTES  # set just before a rejection whose cause `rejected_by` does not show
         self.forwarded_by: User | None = None  # the user who redirected or transferred the call
         self.is_transfer_invite = False  # built by this server, to call a transfer target
         self.verified_caller_uri = EMPTY_BYTES  # an alias that the sender owns, or the proven URI of a transferee
@@ -544,6 +545,7 @@ class ServerRequest(PolicyRunner):
                 self._reject_no_capacity(self.fallback_response_status)
             elif not self.final_status and not self.dropped and not self.is_response_deferred:
                 self.worker.log.warning("policy gave no answer", method=self.method)
+                self.failure_cause = causes.POLICY_ERROR
                 self.reject(500)
             observer = self.worker.features.dialog_observer
             if observer is not None:
@@ -726,7 +728,7 @@ class ServerRequest(PolicyRunner):
         branch = (
             None if fork is None or not fork.branches else fork.best_failed_branch(self.branch_count_before_last_relay)
         )
-        cdr_fields = record_rejection(self.forwarding, branch, self.rejected_by, status, reason)
+        cdr_fields = record_rejection(self.forwarding, branch, self.rejected_by, status, reason, self.failure_cause)
         if dialog is None:
             history.add_rejection_event(self, cdr_fields, status)
         else:

@@ -35,7 +35,7 @@ cdef class ResponseContext(BranchEventHandler):
     cpdef _send_best_failure_response(self, Branch best_branch, double now)
     @cython.locals(branch=Branch)
     cpdef discard_failure_responses(self)
-    @cython.locals(branches=list, branch=Branch)
+    @cython.locals(branches=list, branch=Branch, best=Branch)
     cpdef Branch best_failed_branch(self, int first_branch_index=*)
     @cython.locals(best=Branch)
     cpdef int best_failure_status(self, int first_branch_index=*) except -1

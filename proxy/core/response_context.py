@@ -142,7 +142,13 @@ class ResponseContext(BranchEventHandler):
             for branch in branches:
                 if branch.status == 487:
                     return branch
-        return branches[best_response_index([candidate.status for candidate in branches])]
+        best = branches[best_response_index([candidate.status for candidate in branches])]
+        for branch in branches:
+            # A challenged branch has become a 503. If its retry got 503 too, only the retry shows why.
+            is_retry = best.response is None and best.failure_status in (401, 407) and branch.target is best.target
+            if is_retry and branch.status == best.status:
+                best = branch
+        return best
 
     def best_failure_status(self, first_branch_index: int = 0) -> int:
         """Return the status code of the best failure response, which would go upstream.

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.ended_call cimport read_caller_account, read_time_without_clock_jumps_ms
+from proxy.dialog.ended_call cimport read_caller_account, read_failure_cause, read_time_without_clock_jumps_ms
 from proxy.dialog.fields cimport read_optional_field_value
 from proxy.dialog.record cimport read_dialog_string, read_leg_field
 from proxy.shm.named_values cimport decode_pairs, find_value_by_name

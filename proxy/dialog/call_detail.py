@@ -18,7 +18,7 @@ from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
 )
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.ended_call import read_caller_account, read_time_without_clock_jumps_ms
+from proxy.dialog.ended_call import read_caller_account, read_failure_cause, read_time_without_clock_jumps_ms
 from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
@@ -200,6 +200,9 @@ def _add_profiles_and_variables_to_cdr(encoded_dialog: bytes, variables: tuple[b
 def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     """Append the CDR fields that are omitted when they do not apply to the call."""
     p, line = encoded_dialog, _cdr_buffer
+    cause = read_failure_cause(encoded_dialog)
+    if cause:
+        _add_json_string_to_cdr(b',"cause":', cause)
     statistics = read_optional_field_value(encoded_dialog, b"heard")
     if statistics:
         line.add(_media_stats_field(statistics))

@@ -67,6 +67,8 @@ class CallDetailRecord(TypedDict):
     profiles](dialogs.md#dialog-profiles-and-concurrent-call-limits)."""
     variables: dict[str, Any]
     """The dialog variables that `[dialog] cdr_variables` names."""
+    cause: NotRequired[str]
+    """[Why the call failed](trouble.md#causes). An answered call has one only after a fault, such as `no_ack`."""
     media: NotRequired[dict[str, Any]]
     """[Call quality](media.md#call-quality) for each party: packets, loss, jitter and MOS."""
     forks: NotRequired[list[Any]]

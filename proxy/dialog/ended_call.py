@@ -10,22 +10,28 @@ from proxy.dialog.clock_steps import (
     decode_clock_step,
 )
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.default_cause import CAUSE_FIELD, default_cause
 from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
+    END_REASON_OFFSET,
     END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
+    FLAG_ACK_MISSING,
     FLAG_CALLER_ANONYMOUS,
     FLAG_CALLER_AUTHENTICATED,
+    FLAG_HAS_BRIDGE_STATE,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
     SOURCE_ADDRESS_INDEX,
     TO_URI_INDEX,
 )
 from proxy.dialog.record import read_dialog_string
+from proxy.dialog.states import EndReason
+from proxy.limits import causes
 from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD, EventKind, HistoryEvent
-from proxy.shm.history_codec import encode_event
+from proxy.shm.history_codec import append_cause, encode_event
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
@@ -40,6 +46,13 @@ COLON = ord(":")
 SEMICOLON = ord(";")
 _QUESTION_MARK = ord("?")
 _MAX_CLOCK_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
+_CAUSE_BY_END_REASON = {
+    int(EndReason.LIFETIME_TIMEOUT): causes.MAX_DURATION,
+    int(EndReason.PING_TIMEOUT): causes.PARTY_LOST,
+    int(EndReason.REINVITE_PING_TIMEOUT): causes.PARTY_LOST,
+    int(EndReason.SETUP_TIMEOUT): causes.NO_ACK,
+}
+_AUDIO_OVERDUE_MS = 2_000
 
 
 def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
@@ -68,7 +81,28 @@ def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
     ) - read_time_without_clock_jumps_ms(encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
     duration_ms = connected_ms if is_answered and connected_ms > 0 else 0
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
-    return encode_event(_HISTORY_EVENT_KIND_CALL, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node)
+    event = encode_event(_HISTORY_EVENT_KIND_CALL, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node)
+    return append_cause(event, read_failure_cause(encoded_dialog))
+
+
+def read_failure_cause(encoded_dialog: bytes) -> bytes:
+    """Return the cause of a call's failure (proxy/limits/causes.py), or empty bytes if it has not failed."""
+    p = encoded_dialog
+    answered_ms, flags = get_u64(p, ANSWERED_MS_OFFSET), get_u32(p, FLAGS_OFFSET)
+    if not answered_ms:
+        rejected_by, status = read_optional_field_value(encoded_dialog, b"refuser"), get_u16(p, END_STATUS_CODE_OFFSET)
+        stored = read_optional_field_value(encoded_dialog, CAUSE_FIELD) if rejected_by else EMPTY_BYTES
+        return stored or (default_cause(rejected_by, status) if status else EMPTY_BYTES)
+    if flags & FLAG_ACK_MISSING:
+        return causes.NO_ACK
+    cause = _CAUSE_BY_END_REASON.get(get_u16(p, END_REASON_OFFSET), EMPTY_BYTES)
+    # the audio of a bridged call may have been counted for the other call
+    if cause or flags & FLAG_HAS_BRIDGE_STATE or get_u64(p, ENDED_MS_OFFSET) < answered_ms + _AUDIO_OVERDUE_MS:
+        return cause
+    silent_parties = read_optional_field_value(encoded_dialog, b"heard").count(b'"packets":0')
+    if not silent_parties:
+        return EMPTY_BYTES
+    return causes.ONE_WAY_AUDIO if silent_parties == 1 else causes.NO_AUDIO
 
 
 def build_call_history_entry(record: DialogRecord) -> HistoryEvent:

@@ -157,6 +157,7 @@ FLAG_TIMED_OUT_WHILE_NODE_ISOLATED: Final = 1 << 25
 FLAG_INVITE_REROUTED: Final = 1 << 26
 # the record is not a call but a message of an unknown call (deferred_messages.py)
 FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL: Final = 1 << 27
+FLAG_ACK_MISSING: Final = 1 << 30  # the call ended while its ACK was overdue
 ENDED_ONLY_BY_TIMEOUT_FLAGS: Final = FLAG_END_INFERRED_FROM_TIMEOUT | FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
 # cleanup that an ended call must wait for
 CLEANUP_PENDING_FLAGS: Final = BYE_PENDING_FLAGS | FLAG_USES_MEDIA_RELAY

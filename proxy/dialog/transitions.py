@@ -25,12 +25,14 @@ from proxy.dialog.layout import (
     END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
     ENDED_ONLY_BY_TIMEOUT_FLAGS,
+    FLAG_ACK_MISSING,
     FLAG_ANSWER_INFERRED_FROM_BYE,
     FLAG_CANCEL_CROSSED_2XX,
     FLAG_CANCELLED,
     FLAG_CDR_WRITE_STARTED,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_END_REQUESTED,
+    FLAG_HAS_BRIDGE_STATE,
     FLAGS_OFFSET,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
@@ -111,6 +113,7 @@ _SDP_FIRST_BYTE = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
 EMPTY_BYTES = b""
 # minimum interval between writes that only keep an early dialog alive
 _SETUP_TIMEOUT_RESET_INTERVAL_S = 60
+_ACK_OVERDUE_MS = 2_000  # the 2xx has been sent three times; an earlier BYE may just have overtaken the ACK
 
 
 class CalleeResponse:
@@ -453,6 +456,13 @@ def mark_dialog_ended(
     table for a while, so that late messages still match it.
     """
     p = mutable_record
+    # In a transfer, this server itself delays the ACK.
+    if (
+        p[STATE_OFFSET] == STATE_AWAITING_ACK
+        and ended_ms >= get_u64(p, ANSWERED_MS_OFFSET) + _ACK_OVERDUE_MS
+        and not get_u32(p, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
+    ):
+        put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | FLAG_ACK_MISSING)
     end_all_legs(mutable_record, reason, ended_ms)
     pending_flags = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS
     put_u32(

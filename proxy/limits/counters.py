@@ -577,6 +577,8 @@ UNCONFIRMED_CALL_ENDS: Final = declare_counter("sipherd:unconfirmed_ends")
 """Calls whose gateway confirmed none of the server's BYEs. The carrier may still be billing them."""
 LATE_ANSWERS: Final = declare_counter("sipherd:late_answers")
 """Answers from a gateway that came after the call had failed or been answered, and were hung up."""
+CHALLENGES_NOT_WATCHED: Final = declare_counter("sipherd:challenges_not_watched")
+"""Digest challenges that came too fast to be checked for the cause `no_credentials`. This is normal under load."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.limits import counters
+from proxy.limits.causes import CAUSES
 
 # A request counts under the first of these that it starts with; a response under its status code.
 COUNTED_SIP_METHODS: Final = (
@@ -59,7 +60,8 @@ BASE_COLUMN_OF_PROCESSING_TIMES: Final = BASE_COLUMN_OF_QUEUE_TIMES + SHM_COLUMN
 SHM_COLUMN_AFTER_HISTOGRAMS: Final = (
     BASE_COLUMN_OF_PROCESSING_TIMES + PROCESSING_TIME_HISTOGRAM_COUNT * SHM_COLUMNS_PER_HISTOGRAM
 )
+# One column per cause. The gap before it is for new counters, which must skip these columns once it is used up.
+BASE_COLUMN_OF_FAILURE_CAUSES: Final = 1_856
+assert max(counters.SHM_COLUMN_BY_COUNTER_NAME.values()) < BASE_COLUMN_OF_FAILURE_CAUSES
 # total, including the counters
-SHM_COLUMNS_FOR_ALL_METRICS: Final = max(
-    SHM_COLUMN_AFTER_HISTOGRAMS, *(column + 1 for column in counters.SHM_COLUMN_BY_COUNTER_NAME.values())
-)
+SHM_COLUMNS_FOR_ALL_METRICS: Final = BASE_COLUMN_OF_FAILURE_CAUSES + len(CAUSES)

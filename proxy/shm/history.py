@@ -9,16 +9,19 @@ from struct import Struct
 from typing import Final, NamedTuple, Self
 
 from proxy.errors import ShmError
+from proxy.limits.causes import remedy_for
 from proxy.shm import history_codec
 from proxy.shm.event_file import EventRingFile, split_text_fields
 from proxy.shm.event_ring import EVENT_HEADER_BYTES, hash_search_term_to_bucket, normalize_search_term, strip_port
 from proxy.shm.history_codec import (
     CATEGORY_LIST_HEADS_OFFSET,
+    CAUSE_MARKER,
     EVENT_KIND_CALL,
     GATEWAY_CALLS_CATEGORY,
     PREVIOUS_EVENT_IN_CATEGORY_OFFSET,
     add_answered_call_to_history,
     append_and_index_history_event,
+    append_cause,
     encode_event,
     find_similar_recent_events,
     is_answered_call,
@@ -56,6 +59,8 @@ class EventKind(IntEnum):
     GATEWAY_UP = 9
     NODE_LOST = 10
     NODE_BACK = 11
+    ABANDONED = 12  # a registration or call that ended at the digest challenge
+    UNREADABLE = 13  # a failed handshake or a malformed request; `user` is the source address
 
 
 class EventCategory(IntEnum):
@@ -100,11 +105,12 @@ class HistoryEvent(NamedTuple):
     account: bytes = b""  # the caller's account, if it differs from `user`
     transferred_by: bytes = b""  # the transferor, if a transfer created the call
     details: bytes = b""  # the Reason and Warning headers of a failure response
+    cause: bytes = b""  # see proxy/limits/causes.py
 
     def encode(self) -> bytes:
         """Serialize the event for storage and replication."""
         numbers = self.code, self.duration_ms, self.occurrences, self.repeat_span_s, self.node
-        return encode_event(self.kind, self.at_ms, self[2:10] + self[15:], *numbers)
+        return append_cause(encode_event(self.kind, self.at_ms, self[2:10] + self[15:18], *numbers), self.cause)
 
     @classmethod
     def decode(cls, body: bytes) -> HistoryEvent:
@@ -114,7 +120,8 @@ class HistoryEvent(NamedTuple):
         kind, account, code, node, transferor, details, at_ms, *numbers = _EVENT_STRUCT.unpack_from(body)
         sizes = [*numbers[3:], account, transferor, details]
         *texts, account, transferor, details = split_text_fields(body, _EVENT_STRUCT.size, sizes)
-        return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details])
+        cause = body[_EVENT_STRUCT.size + sum(sizes) :].partition(CAUSE_MARKER)[2].partition(b"\0")[0]
+        return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details, cause])
 
     @property
     def duration_s(self) -> int:
@@ -131,7 +138,7 @@ class HistoryEvent(NamedTuple):
         """The `EventCategory` under which operators can list this event, such as failures or lost registrations."""
         if self.kind in _FAILURE_EVENT_KINDS or self.code not in _NON_FAILURE_STATUS_CODES:
             return EventCategory.FAILURES
-        if self.rejected_by.startswith(_LIMIT_REJECTION_PREFIXES):
+        if self.rejected_by.startswith(_LIMIT_REJECTION_PREFIXES) or remedy_for(self.cause):
             return EventCategory.FAILURES
         if self.gateways:
             return EventCategory.GATEWAY_CALLS
@@ -185,7 +192,7 @@ class HistoryEvent(NamedTuple):
             and strip_port(self.source) == strip_port(earlier.source)
             and self.code == earlier.code != 200
             and (self.rejected_by, self.phrase) == (earlier.rejected_by, earlier.phrase)
-            and self.details == earlier.details
+            and (self.details, self.cause) == (earlier.details, earlier.cause)
             and 0 <= self.at_ms - earlier.at_ms < _REPEAT_MERGE_WINDOW_MS
         )
 
@@ -200,6 +207,13 @@ class HistoryEvent(NamedTuple):
         return self.call_id not in (b"", earlier_event.call_id) and gap_ms >= (
             0 if earlier_event.occurrences < _MIN_REPEATS_FOR_CALL_FLOOD else _MAX_MS_BETWEEN_CALLS_IN_FLOOD
         )
+
+
+def unreadable_input_event(at_ms: int, source: bytes, cause: bytes, reason: str) -> HistoryEvent:
+    """Return the event for a failed handshake or a malformed request from the address and port `source`."""
+    return HistoryEvent(
+        EventKind.UNREADABLE, at_ms, strip_port(source), source=source, phrase=reason.encode(), cause=cause
+    )
 
 
 def _last_occurrence_ms(body: bytes) -> int:

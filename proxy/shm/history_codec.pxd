@@ -56,3 +56,6 @@ cdef unsigned int _search_bucket_for_text_field(
 ) except? 4294967295
 @cython.locals(offset=Py_ssize_t, end=Py_ssize_t, colon=Py_ssize_t)
 cdef unsigned int _search_bucket_for_source_host(const unsigned char *event) except? 4294967295
+
+cdef int _MAX_PADDING_BYTES
+cpdef bytes append_cause(bytes encoded_event, bytes cause)

@@ -7,6 +7,7 @@ fields. The table gives each field's byte offset, type and meaning.
     8   u64 time in ms      16  u32 duration in ms      20  u32 occurrences 24  u32 repeat span in s
     28  u8  lengths of: user, callee, source, Call-ID, rejecter, phrase, gateways, number
     36  those eight texts, and then account, transferor and details (added after sipherd 0.1.0)
+        optionally `CAUSE_MARKER`, a cause and a NUL; the marker is longer than the ring's padding
 
 Some events are also linked into a list per category. The second u32 of the ring's event header is
 the distance to the previous event of the category, in units of 8 bytes (0: none). The file header
@@ -32,6 +33,7 @@ CATEGORY_LIST_HEADS_OFFSET = FILE_SPECIFIC_HEADER_OFFSET + 24  # after the ring'
 GATEWAY_CALLS_CATEGORY = 3
 EVENT_KIND_CALL = 1
 NODE_ID_OFFSET = 4
+CAUSE_MARKER = b"\0\0cause="
 
 # Cython compiles these to C constants.
 _MAX_TEXT_BYTES = MAX_TEXT_BYTES
@@ -53,6 +55,7 @@ _TEXT_LENGTH_OFFSETS = bytes((*range(28, 36), 1, 6, 7))  # in the order of the t
 ) = 0, 1, 2, 3, 6, 9, 10, 11
 _MAX_U32 = 0xFFFFFFFF
 _STATUS_OK = 200
+_MAX_PADDING_BYTES = 7
 # how many events of a Call-ID's bucket are checked for a duplicate
 _MAX_EVENTS_CHECKED_FOR_DUPLICATE = 4
 _COLON, _LEFT_SQUARE_BRACKET, _RIGHT_SQUARE_BRACKET, _PLUS_SIGN, _AT_SIGN = list(b":[]+@")
@@ -94,6 +97,11 @@ def encode_event(
         put_bytes(p, offset, text, 0, size)
         offset += size
     return immutable_copy(body)
+
+
+def append_cause(encoded_event: bytes, cause: bytes) -> bytes:
+    """Return the encoded event with its cause, if `cause` is not empty."""
+    return encoded_event + CAUSE_MARKER + cause + b"\0" if cause else encoded_event
 
 
 def concatenate_events(encoded_events: list[bytes]) -> bytes:
@@ -138,9 +146,11 @@ def _text_offset(event: bytes, field_index: int) -> int:
 
 
 def is_answered_call(encoded_event: bytes) -> bool:
-    """Return True if the encoded history event is not truncated and describes an answered call."""
+    """Return True if the encoded history event is not truncated and describes an answered call without a cause."""
     p = encoded_event
-    if len(encoded_event) < _TEXT_FIELDS_OFFSET or len(encoded_event) < _text_offset(p, _TEXT_FIELD_COUNT):
+    if len(encoded_event) < _TEXT_FIELDS_OFFSET:
+        return False
+    if not 0 <= len(encoded_event) - _text_offset(p, _TEXT_FIELD_COUNT) <= _MAX_PADDING_BYTES:
         return False
     return p[0] == EVENT_KIND_CALL and get_u16(p, _STATUS_CODE_OFFSET) == _STATUS_OK
 

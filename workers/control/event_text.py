@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from proxy.dialog.default_cause import default_cause
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.rejection_sources import (
     REJECTED_AS_WRONG_USER,
@@ -29,7 +30,9 @@ from proxy.dialog.rejection_sources import (
     REJECTED_NO_ANSWER,
     REJECTED_NO_GATEWAY,
     REJECTED_NO_REGISTERED_PHONE,
+    REMOTE_REJECTION_SOURCES,
 )
+from proxy.limits.causes import CAUSES, TRUNK_CREDENTIALS, UNKNOWN_NUMBER
 from proxy.shm.event_ring import normalize_search_term
 from proxy.shm.history import EventKind, HistoryEvent
 from workers.control.commands.command import bytes_to_json_safe_str
@@ -111,6 +114,11 @@ def format_event_sentence(
         sentence = _describe_call(event, search_term, formatter)
     elif event.kind == EventKind.REFUSED:
         sentence = f"registration {format_rejection_sentence(event, formatter)}, from {source}"
+    elif event.kind == EventKind.ABANDONED:
+        attempt = f"call to {formatter.format_search_term(event.callee_aor)}" if event.call_id else "registration"
+        sentence = f"{attempt} stopped at {event.code}: {_describe_cause(event, formatter)}, from {source}"
+    elif event.kind == EventKind.UNREADABLE:
+        sentence = f"{_describe_cause(event, formatter)} ({formatter.format_text(event.phrase)})"
     elif event.kind in TEMPLATE_BY_EVENT_KIND:
         agent = f" ({formatter.format_text(event.phrase)})" if event.phrase else ""
         sentence = TEMPLATE_BY_EVENT_KIND[EventKind(event.kind)].format(
@@ -145,11 +153,33 @@ def _describe_call(event: HistoryEvent, search_term: bytes, formatter: HistoryEv
         action += f", transferred by {formatter.format_search_term(event.transferred_by)}"
     if event.code != 200:
         return f"{action}: {format_rejection_sentence(event, formatter)}"
-    via_gateway = f", via {formatter.format_search_term(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
-    return f"{action}, talked for {format_duration(event.duration_s)}{via_gateway}"
+    duration = format_duration(event.duration_s) + _describe_gateway(event, formatter)
+    if event.cause:
+        return f"{action}, answered and ended after {duration}: {_describe_cause(event, formatter)}"
+    return f"{action}, talked for {duration}"
+
+
+def _describe_gateway(event: HistoryEvent, formatter: HistoryEventFormatter) -> str:
+    return f", via {formatter.format_search_term(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
+
+
+def _describe_cause(event: HistoryEvent, formatter: HistoryEventFormatter) -> str:
+    return formatter.format_text(CAUSES[event.cause].text.encode() if event.cause in CAUSES else event.cause)
 
 
 def format_rejection_sentence(event: HistoryEvent, formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER) -> str:
+    """Describe why a request failed."""
+    is_remote = event.rejected_by.startswith(REMOTE_REJECTION_SOURCES)
+    if not is_remote and event.cause not in (b"", default_cause(event.rejected_by, event.code)):
+        outcome = "not reached" if event.rejected_by == REJECTED_NO_ANSWER else "rejected locally"
+        return f"{outcome}{_describe_gateway(event, formatter)}: {_describe_cause(event, formatter)}"
+    sentence = _describe_rejection_source(event, formatter)
+    if event.cause == UNKNOWN_NUMBER and event.number:
+        return f"{sentence}, sent as {formatter.format_text(event.number)}"
+    return f"{sentence}: {_describe_cause(event, formatter)}" if event.cause == TRUNK_CREDENTIALS else sentence
+
+
+def _describe_rejection_source(event: HistoryEvent, formatter: HistoryEventFormatter) -> str:
     """Describe which party or check rejected a request, and with what response."""
     response = f'{event.code} "{formatter.format_text(event.phrase)}"' if event.phrase else str(event.code)
     if event.details:

@@ -23,6 +23,7 @@ from prometheus_client.registry import Collector
 
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.limits import measures
+from proxy.limits.causes import CAUSES
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
     CALLS_ANSWERED_COUNTER,
@@ -209,6 +210,15 @@ def _unix_time_s() -> int:
 _MICROSECONDS_PER_SECOND: Final = 1_000_000
 
 
+def _failures_by_cause(process_table: ProcessTable) -> Metric:
+    family = CounterMetricFamily("sipherd_failures", "Failed calls and registrations, by cause.", labels=["cause"])
+    for name, cause in CAUSES.items():
+        family.add_metric(
+            [name.decode()], process_table.counter_total(measures.BASE_COLUMN_OF_FAILURE_CAUSES + cause.position)
+        )
+    return family
+
+
 def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
     """Yield counters of received and sent messages, by method and by status code."""
     for direction, by_method, by_code in (
@@ -332,6 +342,7 @@ class NodePrometheusCollector(Collector):
         """Read and yield all metric families."""
         yield from self._metrics_from_node_statistics()
         yield from _message_counters(self._process_context.tables.process_table)
+        yield _failures_by_cause(self._process_context.tables.process_table)
         yield from _latency_histograms(self._process_context.tables.process_table)
         yield collect_kernel_drops(self._process_context.config.listen.udp)
         yield from self._health_metrics()

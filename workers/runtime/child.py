@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
+from workers.runtime.failure_reports import report_failure
 from workers.settings.sections import Config
 from workers.system.priority import yield_cpu
 from workers.system.wakeups import ChangeLogNotifier
@@ -132,9 +133,9 @@ class ChildProcessContext:
         self._config_reload_applier = ConfigReloadApplier(self.config_reload_state, self.process_table_row)
         self.reload_prepare_callback = _prepare_noop_reload
         self._heartbeat_disabled = False
-        count_lost = partial(
-            self.tables.process_table.counters(self.process_table_row).add, CALL_AND_REGISTRATION_EVENTS_LOST
-        )
+        counters = self.tables.process_table.counters(self.process_table_row)
+        self.log.on_failure = partial(report_failure, self.log, counters)
+        count_lost = partial(counters.add, CALL_AND_REGISTRATION_EVENTS_LOST)
         self.log.set_event_history_queue(self.tables.history_event_inbox, count_lost)
 
     def disable_heartbeat(self) -> None:

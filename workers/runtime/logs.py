@@ -94,6 +94,8 @@ class Log:
         self._pid = os.getpid()
         self._event_history_queue: InterProcessQueue | None = None
         self._on_event_history_push_failed: Callable[[], object] = int
+        # called for each event that has a cause, even if the history is disabled
+        self.on_failure: Callable[[HistoryEvent], None] = lambda _: None
 
     # -- event history ----------------------------------------------------------------------------
 
@@ -112,6 +114,8 @@ class Log:
 
     def add_to_event_history(self, event: HistoryEvent) -> None:
         """Queue an event, such as a registration, for the event history and for the webhook."""
+        if event.cause:
+            self.on_failure(event)
         inbox = self._event_history_queue
         if inbox is not None and not inbox.push(0, b"", 0, event.encode()):
             self._on_event_history_push_failed()

@@ -33,7 +33,7 @@ EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
     "expired": ("A registration expires", "As for `registered`"),
     "registration_refused": (
         "A REGISTER is rejected. A rejection that recurs within four hours is sent once",
-        "`aor`, `source`, `code`, `phrase`, and `refused_by` with [the same values as in "
+        "`aor`, `source`, `code`, `phrase`, and `refused_by`, `cause` with [the same values as in "
         "CDRs](billing.md#rejection-sources)",
     ),
     "call_started": (
@@ -44,7 +44,7 @@ EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
     "call_failed": (
         "A call ends without being answered",
         "The CDR. A call that was rejected before dialog tracking began has only `call_id`, "
-        "`caller`, `callee`, `source`, `code`, `phrase`, `refused_by`, `gateways` and `number`",
+        "`caller`, `callee`, `source`, `code`, `phrase`, `refused_by`, `cause`, `gateways` and `number`",
     ),
     "gateway_down": ("A gateway goes down", "`gateway`, `reason`"),
     "gateway_up": ("A gateway comes back up", "`gateway`, and `reason` if it is down"),

@@ -26,7 +26,7 @@ cdef class StreamConnection(TimerOwner):
     cdef public object websocket_upgrade_handler
     cdef public object websocket_reader
     cdef readonly SipStreamFramer framer
-    cdef public bytes input_buffer
+    cdef public bytes input_buffer, handshake_failure_cause
     cdef public bint is_queued_for_handshake_step
     cdef public Address outbound_connect_address
     cdef public double last_received_at

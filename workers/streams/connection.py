@@ -65,6 +65,7 @@ class StreamConnection(TimerOwner):
         self.outbound_connect_address: Address | None = None
         self.last_received_at = now  # time of the last received bytes
         self.partial_message_since = 0.0  # start time of an incomplete message; 0: none
+        self.handshake_failure_cause = b""  # reported if an inbound connection closes before it is open
         self.has_received_message = False  # a complete message has been received
         self.output = b""  # to be written at the end of the loop iteration
         self.output_chunks_after_first: list[bytes] | None = None  # further output chunks

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import BadMessage
+from proxy.limits import causes
 from proxy.limits.source_keys import TrustedNetworks, source_key_from_sockaddr
 from proxy.sip.address import address_with_transport, parse_address
 from proxy.streams import websocket
@@ -89,9 +90,12 @@ class ConnectionHandshaker:
         if connection.state == STATE_TLS_HANDSHAKE:
             tls = connection.tls_layer
             assert tls is not None
+            if data:  # a load balancer's health check sends nothing
+                connection.handshake_failure_cause = causes.TLS_HANDSHAKE
             rest = tls.do_handshake(data)
             if rest is None:
                 return b""
+            connection.handshake_failure_cause = b""
             # first, because the following data may start another handshake
             self._store_peer_certificate_names(connection, tls)
             data = tls.decrypt(rest) if rest else b""
@@ -107,6 +111,7 @@ class ConnectionHandshaker:
             parsed = parse_proxy_header(data)
         except ProxyHeaderError as error:
             if not TRANSPORT_SPECS[connection.peer_address.transport].is_websocket:
+                connection.handshake_failure_cause = causes.PROXY_HEADER
                 raise BadMessage(str(error)) from None
             parsed = 0, None  # an HTTP proxy, which uses X-Forwarded-For instead
         if parsed is None:
@@ -139,6 +144,7 @@ class ConnectionHandshaker:
         connection.queue_bytes(upgrade.response)
         connection.state = STATE_OPEN  # so that the HTTP response is written
         if not is_upgraded:
+            connection.handshake_failure_cause = causes.WEBSOCKET_HANDSHAKE
             raise BadMessage("not a SIP WebSocket handshake")
         connection.websocket_upgrade_handler = None
         connection.websocket_reader = WebSocketFrameReader()

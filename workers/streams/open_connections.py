@@ -15,6 +15,7 @@ from proxy.constants import UDP
 from proxy.errors import BadMessage
 from proxy.limits import counters as counter_ids
 from proxy.limits.source_keys import source_key_from_sockaddr
+from proxy.shm.history import unreadable_input_event
 from proxy.sip.address import Address, address_from_sockaddr, address_with_transport, sockaddr_with_transport
 from proxy.sip.patching import response_address_for_closed_flow
 from proxy.sip.scanner import datagram_call_id_hash
@@ -325,6 +326,9 @@ class OpenConnections(ConnectionCallbacks):
             self.log_connect_failure(connection.outbound_connect_address, reason)
         else:
             self.log.debug("connection closed", source=connection.peer_address.hostport, why=reason)
+        if connection.handshake_failure_cause and not connection.is_outbound:
+            source, cause = connection.peer_address.hostport, connection.handshake_failure_cause
+            self.log.add_to_event_history(unreadable_input_event(self.wall_ns // 1_000_000, source, cause, reason))
         with suppress(OSError):  # the peer may already be gone
             output = connection.pop_final_bytes_before_close()
             if output:

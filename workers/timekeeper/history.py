@@ -19,7 +19,7 @@ from proxy.registrar.history_events import expiry_event
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.history import CallAndRegistrationHistory, EventCategory, HistoryEvent
+from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
 from proxy.shm.history_codec import NODE_ID_OFFSET, add_answered_call_to_history, concatenate_events, is_answered_call
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
@@ -168,7 +168,7 @@ class EventHistoryWriter:
             self.daily_metrics_sampler.failure_events_since_update += event.occurrences
         if self._history is None:
             return
-        is_rejection = event.code not in (0, _SIP_STATUS_OK)
+        is_rejection = event.code not in (0, _SIP_STATUS_OK) or event.kind == EventKind.UNREADABLE
         if is_rejection and self._bytes_left_for_rejection_events <= 0:
             return
         if event.node == 0:
@@ -189,16 +189,17 @@ class EventHistoryWriter:
         BYE is still pending, and once the writing of its CDR has started. An INVITE that was only
         challenged (401, 407) is not recorded.
         """
-        if self._history is None or get_u32(payload, FLAGS_OFFSET) & (BYE_PENDING_FLAGS | FLAG_CDR_WRITE_STARTED):
+        if get_u32(payload, FLAGS_OFFSET) & (BYE_PENDING_FLAGS | FLAG_CDR_WRITE_STARTED):
             return
         body = encode_call_event(key, payload, self._node_id)
         if is_answered_call(body):
-            if add_answered_call_to_history(self._history.ring_buffer, body):
+            if self._history is not None and add_answered_call_to_history(self._history.ring_buffer, body):
                 self._call_events_to_replicate.append(body)
         elif self._mark_call_recorded_if_new((key, get_u64(payload, CREATED_MS_OFFSET))):
             event = HistoryEvent.decode(body)
             # a challenged INVITE is sent again
             if event.rejected_by or event.code not in (401, 407):
+                self._process_context.log.on_failure(event)
                 self._store_event(event._replace(node=0))
 
     def replicate_answered_call_events(self) -> None:
@@ -213,7 +214,7 @@ class EventHistoryWriter:
                 self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST, len(batch))
 
     def _mark_call_recorded_if_new(self, call: tuple[bytes, int]) -> bool:
-        """Return True the first time that an unanswered call is seen, and remember the call.
+        """Return True the first time that a failed call is seen, and remember the call.
 
         This keeps duplicates out of the event history, because the periodic dialog scan reports a
         call until its dialog is removed. `call` is the dialog's table key and creation time.

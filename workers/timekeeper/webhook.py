@@ -49,7 +49,12 @@ _MAX_EVENTS_IN_DUPLICATE_FILTER: Final = 20_000  # IDs of the events already sen
 MAX_ANSWER_DETECTION_DELAY_MS: Final = 10_000
 
 _REGISTRATION_EVENT_FIELDS: Final = {"aor": "user", "source": "source", "user_agent": "phrase"}
-_EVENT_FIELDS_FOR_SIP_RESPONSE: Final = {"code": "code", "refused_by": "rejected_by", "phrase": "phrase"}
+_EVENT_FIELDS_FOR_SIP_RESPONSE: Final = {
+    "code": "code",
+    "refused_by": "rejected_by",
+    "phrase": "phrase",
+    "cause": "cause",
+}
 # Per event kind: the webhook event name, and its fields mapped to `HistoryEvent` attributes.
 NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.REGISTERED: ("registered", _REGISTRATION_EVENT_FIELDS),

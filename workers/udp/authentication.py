@@ -20,6 +20,7 @@ from proxy.core.context import WorkerContext
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
+from proxy.features.auth.challenge_watch import ChallengeWatch
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.required_tables import DatabaseReadinessGate, mark_table_as_loaded
 from proxy.features.auth.user_lookup import UserLookup
@@ -387,7 +388,9 @@ def setup_database_access(
     if tables.nonces is not None:
         rules = auth_rules_from_config(process_context)
         nonces = create_nonce_issuer(process_context, settings)
-        worker.features[Authentication] = Authentication(rules, nonces, tables.nonces, worker.features[UserLookup])
+        worker.features[Authentication] = Authentication(
+            rules, nonces, tables.nonces, worker.features[UserLookup], ChallengeWatch(worker, tables.nonces)
+        )
     loader = AuthDataLoader(process_context, tables, worker, send_query)
     worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
         UserLookup
@@ -415,7 +418,11 @@ def apply_auth_settings(process_context: ChildProcessContext, worker: WorkerCont
     nonces = authentication.nonce_issuer
     nonces.lifetime_ms, nonces.binds_nonce_to_source = (settings.nonce_lifetime * 1_000, settings.bind_source)
     worker.features[Authentication] = Authentication(
-        auth_rules_from_config(process_context), nonces, authentication.used_nonces, users
+        auth_rules_from_config(process_context),
+        nonces,
+        authentication.used_nonces,
+        users,
+        authentication.challenge_watch,
     )
 
 

@@ -1,5 +1,6 @@
 cimport cython
 from proxy.core.hooks cimport Feature
+from proxy.features.auth.challenge_watch cimport ChallengeWatch
 from proxy.core.user cimport User
 from proxy.sip.address cimport Address
 from proxy.registrar.domains cimport Domains
@@ -41,6 +42,7 @@ cdef class Authentication(Feature):
     cdef readonly NonceTable used_nonces
     cdef readonly UserLookup user_lookup
     cdef readonly DigestVerifier digest_verifier
+    cdef readonly ChallengeWatch challenge_watch
     cdef public object digest_fast_path
     cdef readonly tuple offered_algorithms
 

@@ -18,6 +18,7 @@ from proxy.core.user import User
 from proxy.dialog.rejection_sources import REJECTED_AS_WRONG_USER, REJECTED_BY_AUTHENTICATION, REJECTED_DATABASE_FAILURE
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.anonymous import anonymous_caller_uri, is_domain_guessed, remove_number_from_anonymous_from
+from proxy.features.auth.challenge_watch import ChallengeWatch
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import build_subscriber_from_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
@@ -25,7 +26,7 @@ from proxy.features.auth.subscriber import get_ha1, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.features.policy_tools.services import PolicyServices
-from proxy.limits import bounds
+from proxy.limits import bounds, causes
 from proxy.limits.counters import (
     AUTH_ACCEPTED,
     AUTH_CHALLENGES,
@@ -89,7 +90,9 @@ class Authentication(Feature):
         nonce_issuer: DigestNonceIssuer,
         used_nonces: NonceTable,
         user_lookup: UserLookup,
+        challenge_watch: ChallengeWatch | None = None,
     ) -> None:
+        self.challenge_watch = challenge_watch
         self.rules = rules
         self.nonce_issuer = nonce_issuer
         self.used_nonces = used_nonces
@@ -212,6 +215,8 @@ class Authentication(Feature):
             value = build_challenge(realm, nonce, algorithm, self.rules.qop, stale)
             lines = b"".join((lines, header_prefix, value, b"\r\n"))
         request.worker.counters.add(AUTH_CHALLENGES, 1)
+        if self.challenge_watch is not None and not stale and not request.rejected_by:
+            self.challenge_watch.on_challenge(request, lines)
         request.reject(401 if as_registrar else 407, lines)
 
     @property
@@ -382,6 +387,10 @@ class Authentication(Feature):
         See docs/authentication.md#brute-force-protection.
         """
         request.rejected_by = REJECTED_BY_AUTHENTICATION
+        if cached_result.lookup_status != RESULT_FOUND:
+            request.failure_cause = causes.UNKNOWN_USER
+        elif not has_ha1(cached_result.encoded_rows, HASH_BY_ALGORITHM[credentials.algorithm]):
+            request.failure_cause = causes.MISSING_HASH
         if not self._has_only_weaker_ha1(cached_result, credentials):
             bans = request.worker.features[PolicyServices].bans
             if bans is not None:
@@ -559,6 +568,8 @@ async def authorize(
         challenge_for_credentials(request, auth, domain, as_registrar, check_user)
         return None
     expected_realm, realm = realm, credentials.realm
+    if auth.challenge_watch is not None:
+        auth.challenge_watch.on_credentials(request)
     issued_ms = auth.nonce_issued_ms(credentials, realm, request.source.host)
     if issued_ms == 0:
         auth.challenge(request, as_registrar, realm, False)
@@ -579,13 +590,7 @@ async def authorize(
             worker.counters.add(AUTH_WRONG_CREDENTIALS, 1)
             auth.rechallenge(request, credentials, as_registrar, expected_realm)
         return None
-    nonce_verdict = 1 if is_resumed else auth.record_nonce_use(request, credentials, issued_ms)
-    if nonce_verdict < 0:
-        _reply_auth_unavailable(request)
-        return None
-    if not nonce_verdict:
-        worker.counters.add(AUTH_REPLAYS, 1)
-        auth.challenge(request, as_registrar, realm, True)
+    if not is_resumed and not _accept_nonce_use(request, auth, credentials, issued_ms, as_registrar):
         return None
     # an anonymous caller has no AoR whose ownership could be checked
     local_only = as_registrar or not is_anonymous_uri(uri)
@@ -598,6 +603,19 @@ async def authorize(
     if check_user and not as_registrar:
         remove_number_from_anonymous_from(request, user)
     return user
+
+
+def _accept_nonce_use(
+    request: ServerRequest, auth: Authentication, credentials: Credentials, issued_ms: int, as_registrar: bool
+) -> bool:
+    """Record the use of a nonce. Respond and return False if it may be a replay or cannot be recorded."""
+    verdict = auth.record_nonce_use(request, credentials, issued_ms)
+    if verdict < 0:
+        _reply_auth_unavailable(request)
+    elif not verdict:
+        request.worker.counters.add(AUTH_REPLAYS, 1)
+        auth.challenge(request, as_registrar, credentials.realm, True)
+    return verdict > 0
 
 
 def _is_replied_or_passed_to_other_worker(request: ServerRequest) -> bool:

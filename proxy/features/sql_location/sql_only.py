@@ -16,6 +16,7 @@ from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.errors import BadMessage, ShmError
+from proxy.limits import causes
 from proxy.limits.counters import DATABASE_WAIT_TIMEOUTS
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.record import binding_count
@@ -163,4 +164,5 @@ class SqlOnlyLocationClient(Feature):
     def reply_unavailable(self, request: ServerRequest) -> None:
         """Reply 503 because the database is slow or down."""
         self.worker.counters.add(DATABASE_WAIT_TIMEOUTS, 1)
+        request.failure_cause = causes.DATABASE
         request.send_response(503, reason_phrase(503), self.retry_after_header, b"")

@@ -255,7 +255,10 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
     alice, bob, source = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060"
     parties_by_kind = {EventKind.CALL: (alice, bob, source, b"kit-1"), EventKind.REFUSED: (bob, b"", source, b"")}
     cause, wall_ms = (b"policy", b"Not you"), kit.world.worker.wall_ms
-    expected = [HistoryEvent(kind, wall_ms, *names, *cause, code=403) for kind, names in parties_by_kind.items()]
+    expected = [
+        HistoryEvent(kind, wall_ms, *names, *cause, code=403, cause=b"policy_rejection")
+        for kind, names in parties_by_kind.items()
+    ]
     assert kit.world.worker.log.history_events == expected
     kit = with_policy(tmp_path, "request.save()")  # also a REGISTER that cannot be saved
     kit.request("REGISTER", BOB, headers={"Require": "telepathy"})
@@ -313,7 +316,7 @@ def test_failures_of_tracked_calls_are_left_to_timekeeper(profiles, times):
     wall_ms = kit.world.worker.wall_ms
     kit.answer(kit.request("INVITE", BOB)[-1], 486)
     names = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060", b"kit-2"
-    failed = HistoryEvent(EventKind.CALL, wall_ms, *names, b"phone", b"Answer", code=486)
+    failed = HistoryEvent(EventKind.CALL, wall_ms, *names, b"phone", b"Answer", code=486, cause=b"busy")
     assert [history_event for history_event in kit.world.worker.log.history_events if history_event.code] == [
         failed
     ] * times

@@ -110,6 +110,7 @@ def test_cdr_of_unanswered_call(reason, rejected_by, hung_up):
         "hung_up": hung_up,
         "refused_by": rejected_by.decode(),
         "phrase": "No",
+        "cause": "policy_rejection" if rejected_by == b"policy" else "no_answer",
     }
 
 

@@ -62,7 +62,7 @@ def test_event_names_rejecting_party_unless_call_was_answered():
     record.gateways_tried, record.outgoing_called_number, record.transferred_by = (b"one two", b"+49", b"t@x")
     texts = b"a@x", b"b@x", b"192.0.2.1:5060", b"c", b"policy", b"No", b"one two", b"+49"
     event = HistoryEvent(EventKind.CALL, 1_000, *texts, 480, account=b"c@x", transferred_by=b"t@x")
-    assert build_call_history_entry(record) == event
+    assert build_call_history_entry(record) == event._replace(cause=b"policy_rejection")
     record.answered_ms = 4_000
     event = event._replace(rejected_by=b"", phrase=b"", code=200, duration_ms=5_000)
     assert build_call_history_entry(record) == event

@@ -52,7 +52,7 @@ def test_gauges_are_exactly_the_per_process_current_values():
     """All other columns are totals, which outlive the process."""
     loads = {f"load:load{minutes}{suffix}" for minutes in ("", "1m", "10m") for suffix in ("", "-all")}
     others = {"tm:inuse_transactions", "shmem:max_used_size", "sipherd:streams_open"}
-    others |= {"sipherd:certificate_days_left", "sipherd:webhook_waiting"}
+    others |= {"sipherd:certificate_days_left", "sipherd:webhook_waiting", "sipherd:certificates", "sipherd:warnings"}
     gauges = {
         name for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items() if column in counters.SHM_COLUMNS_OF_GAUGES
     }

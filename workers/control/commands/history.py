@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_NO_REGISTERED_PHONE
 from proxy.errors import ShmError
+from proxy.limits import causes
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
 from proxy.shm.event_ring import normalize_search_term
@@ -49,8 +50,10 @@ PHONE_STATE_REACHABLE, PHONE_STATE_PUSH_ONLY, PHONE_STATE_OFFLINE, PHONE_STATE_W
     "gone",
     "wrong password",
 )
+PHONE_STATE_REJECTED: Final = "rejected"
 PHONE_STATE_ORDER: Final = (
     PHONE_STATE_WRONG_PASSWORD,
+    PHONE_STATE_REJECTED,
     PHONE_STATE_OFFLINE,
     PHONE_STATE_PUSH_ONLY,
     PHONE_STATE_REACHABLE,
@@ -70,22 +73,28 @@ class HistoryCommands(CommandGroup):
         history, events = self._open_history(), []
         names = self.resolve_search_term(about)
         search_key = names[0] if len(names) == 1 else about.strip().encode()
+        remedies = {}
         for event in history.search(search_key, max(1, min(count, MAX_LISTED_EVENTS))):
             row = {
                 "time": _format_timestamp_ms(event.last_occurrence_ms),
                 "event": describe_history_event(history, event, search_key),
+                "cause": bytes_to_json_safe_str(event.cause),
             }
+            if remedy := causes.remedy_for(event.cause):
+                remedies[row["cause"]] = remedy
             events.append(row | _event_fields(event) if full else row)
         oldest_ms = history.oldest_event_ms()
         result: dict[str, Any] = {"events": events, "begins": _format_timestamp_ms(oldest_ms) if oldest_ms else None}
+        if remedies:
+            result["remedies"] = remedies
         if len(names) > 1:
             result["perhaps"] = [bytes_to_json_safe_str(name) for name in names]
         return result
 
     @command
     def phone_list(self, about: str = "", count: int = 200) -> dict[str, Any]:
-        """List phones by state: "wrong password", "gone" (unreachable or unregistered), "asleep"
-        (reachable by push) or "there" (online). `about` filters by part of the AoR.
+        """List phones by state: "wrong password", "rejected" (for another cause), "gone" (unreachable or
+        unregistered), "asleep" (reachable by push) or "there" (online). `about` filters by part of the AoR.
         """
         aor_filter, rows = about.strip().lower().encode(), []
         listed_aors = set()
@@ -130,12 +139,12 @@ class HistoryCommands(CommandGroup):
         """Yield a `phone_list` row for each AoR that is in the event history but is not registered.
 
         `registered_aors` holds the AoRs that are currently registered. A row describes the AoR's
-        most recent loss of registration or wrong password.
+        most recent loss of registration or failed attempt.
         """
         history, last_event_by_aor = self.open_event_history(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
             for event in islice(history.newest_events_in_category(thread), _MAX_EVENTS_SCANNED_FOR_PHONE_LIST):
-                if event.kind in UNREGISTRATION_EVENT_KINDS or _is_wrong_password(event):
+                if _phone_state_after(event):
                     previous = last_event_by_aor.get(event.user)
                     if previous is None or previous.last_occurrence_ms < event.last_occurrence_ms:
                         last_event_by_aor[event.user] = event
@@ -143,9 +152,7 @@ class HistoryCommands(CommandGroup):
             if aor not in registered_aors:
                 yield {
                     "phone": bytes_to_json_safe_str(aor),
-                    "state": PHONE_STATE_OFFLINE
-                    if event.kind in UNREGISTRATION_EVENT_KINDS
-                    else PHONE_STATE_WRONG_PASSWORD,
+                    "state": _phone_state_after(event),
                     "since": format_clock_time(event.last_occurrence_ms // 1_000),
                     "from": bytes_to_json_safe_str(event.source),
                     "agent": bytes_to_json_safe_str(event.phrase) if event.kind in UNREGISTRATION_EVENT_KINDS else "",
@@ -195,9 +202,15 @@ class HistoryCommands(CommandGroup):
             raise CommandError(NOT_FOUND, f"The history cannot be read: {error}") from None
 
 
-def _is_wrong_password(event: HistoryEvent) -> bool:
-    """Return True if the event is a rejection because of a wrong password."""
-    return event.kind == EventKind.REFUSED and event.rejected_by == REJECTED_BY_AUTHENTICATION
+def _phone_state_after(event: HistoryEvent) -> str:
+    """Return the state in which an event leaves an unregistered phone, or "" if it is not about a registration."""
+    if event.kind in UNREGISTRATION_EVENT_KINDS:
+        return PHONE_STATE_OFFLINE
+    if event.kind not in (EventKind.REFUSED, EventKind.ABANDONED) or event.call_id:
+        return ""
+    if event.rejected_by == REJECTED_BY_AUTHENTICATION and event.cause in (b"", causes.WRONG_PASSWORD):
+        return PHONE_STATE_WRONG_PASSWORD
+    return PHONE_STATE_REJECTED if event.cause else ""
 
 
 def describe_history_event(
@@ -212,7 +225,8 @@ def describe_history_event(
     that the operator searched for. If a call failed because the callee was not registered, the time
     at which the registration ended is looked up in `history` and appended.
     """
-    offline_since = _describe_offline_since(history, event) if event.rejected_by == REJECTED_NO_REGISTERED_PHONE else ""
+    is_offline = event.rejected_by == REJECTED_NO_REGISTERED_PHONE and event.cause in (b"", causes.NOT_REGISTERED)
+    offline_since = _describe_offline_since(history, event) if is_offline else ""
     return format_event_sentence(event, search_term, formatter) + offline_since
 
 
@@ -229,7 +243,7 @@ def _describe_offline_since(history: CallAndRegistrationHistory, call: HistoryEv
     earlier_events = (
         event
         for event in islice(history.events_for_user(call.callee_aor), MAX_LISTED_EVENTS)
-        if event.kind not in (EventKind.CALL, EventKind.REFUSED) and event.at_ms <= call.at_ms
+        if event.kind not in (EventKind.CALL, EventKind.REFUSED, EventKind.ABANDONED) and event.at_ms <= call.at_ms
     )
     # A slightly older event may have recurred after the newest one.
     last_event = max(islice(earlier_events, MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1), key=occurred_ms, default=None)

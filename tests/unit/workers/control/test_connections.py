@@ -18,7 +18,7 @@ from proxy.constants import TCP
 from proxy.errors import SipherdError
 from proxy.limits.source_keys import parse_source_key
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.flows import STREAMS_PROCESS_STATE_STOPPED
+from proxy.shm.flows import STREAMS_PROCESS_STATE_STOPPED, FlowTables
 from tests.support.streams.loop_harness import harness
 from tests.support.workers.changed_settings import with_setting
 from workers.control.child_processes import ForkedProcessRunner
@@ -520,8 +520,8 @@ def test_connections_of_banned_source_are_closed(context):
         server.run_iterations()
         process = StreamTransportProcess.__new__(StreamTransportProcess)
         context.tables.flood_sources = sources
-        context.stream_tables = SimpleNamespace(listeners=())
-        process.process_context, process.loop = context, server.loop
+        context.stream_tables = SimpleNamespace(listeners=(), flow_tables=FlowTables([server.flows]))
+        process.process_context, process.loop, process.flow_table = context, server.loop, server.flows
         process.enforce_bans()
         assert len(server.loop.connections) == 2
         now_ms = int(1_000 * server.loop.now)
@@ -547,6 +547,7 @@ def test_exiting_streams_process_invalidates_its_flows(context):
         process = StreamTransportProcess.__new__(StreamTransportProcess)
         process.process_context, process.loop, process.flow_table = (context, server.loop, server.flows)
         process.dispatcher_to_workers = WorkerDispatcher(context)
+        context.stream_tables = SimpleNamespace(flow_tables=FlowTables([server.flows]))
         context.supervisor_liveness_fd, context.stop_fd = os.eventfd(0), os.eventfd(1)
         assert (process.serve(), server.flows.owner_process_state) == (0, STREAMS_PROCESS_STATE_STOPPED)
         assert (
