@@ -33,7 +33,7 @@ EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
     "expired": ("A registration expires", "As for `registered`"),
     "registration_refused": (
         "A REGISTER is rejected. A rejection that recurs within four hours is sent once",
-        "`aor`, `source`, `code`, `phrase`, and `refused_by`, `cause` with [the same values as in "
+        "`aor`, `source`, `code`, `phrase`, `cause`, and `refused_by` with [the same values as in "
         "CDRs](billing.md#rejection-sources)",
     ),
     "call_started": (
