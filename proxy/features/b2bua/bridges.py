@@ -7,6 +7,7 @@ calls, so all others have no overhead.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from proxy.core.context import WorkerContext
@@ -46,6 +47,7 @@ from proxy.dialog.validation import remote_target_and_route_set
 from proxy.features.b2bua.attended_transfer import TransferTargetSdpFetcher
 from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
 from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, copy_message_with_header_values
+from proxy.features.b2bua.bridged_pickup import answer_ringing_call, retrieve_picked_up_call
 from proxy.features.b2bua.leg_sdp import LegSdpRewriter
 from proxy.features.b2bua.local_leg import has_local_callee
 from proxy.features.b2bua.parking import retrieve_or_recall_if_due, start_parking_recall
@@ -96,6 +98,9 @@ class BridgeManager(BridgedCalls):
 
     def __init__(self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender) -> None:
         super().__init__(worker, tracker, sender)
+        # for `features.pickup`, which cannot import this package
+        self.answer_ringing_call = partial(answer_ringing_call, self)
+        self.retrieve_picked_up_call = partial(retrieve_picked_up_call, self)
         self.resume_transfer_callback: ResumeTransferCallback | None = None
 
     def get_or_create_transfer(self, key: bytes) -> Transfer:

@@ -41,7 +41,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_forwarded_response, build_response
 from proxy.sip.placeholder_sdp import build_placeholder_sdp
 from proxy.sip.sdp import extract_sdp
-from proxy.transaction.layer import Transaction
+from proxy.transaction.layer import Transaction, TransactionLayer
 from proxy.transaction.matching import server_transaction_key
 from proxy.transaction.timers import TimerOwner
 
@@ -65,13 +65,17 @@ class CallParkingUas:
 
     # -- requests from callers --------------------------------------------------------------------
 
-    def answer_call(self, request: ServerRequest, dialog: Dialog, parking_state: ParkingState) -> None:
-        """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked call."""
-        forwarding, media = request.forwarding, self.worker.features.get(MediaAnchor)
+    def become_callee(self, dialog: Dialog, parking_state: ParkingState) -> None:
+        """Store in a call's record that this server answers it, and with which To tag."""
         parking_state.local_to_tag = self.worker.branch_and_route_signer.via_branch_for_own_request(
             b"waits " + dialog.key
         )[len(VIA_BRANCH_MAGIC_COOKIE) :]
         dialog.modify_record(partial(store_parking_state, parking_state=parking_state))
+
+    def answer_call(self, request: ServerRequest, dialog: Dialog, parking_state: ParkingState) -> None:
+        """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked call."""
+        forwarding, media = request.forwarding, self.worker.features.get(MediaAnchor)
+        self.become_callee(dialog, parking_state)
         if media is not None and media.music_on_hold_path and parking_state.slot and not is_media_anchored(dialog):
             media.anchor_call(dialog, MediaSession())
         listener: Address = self.worker.server_identity.listeners[forwarding.listener]
@@ -131,7 +135,7 @@ class CallParkingUas:
         )
 
         def build_response(rewritten: Message) -> None:
-            response = self._build_200(forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener)
+            response = self.build_200(forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener)
             _pass_through_media_relay(
                 media, dialog, restore_topology_in_response(self.worker, response), request.source, send_response
             )
@@ -146,7 +150,7 @@ class CallParkingUas:
 
         _pass_through_media_relay(media, dialog, request.message, None, build_response)
 
-    def _build_200(self, request: Message, offer: bytes, local_dialog: Dialog, listener: int) -> Message:
+    def build_200(self, request: Message, offer: bytes, local_dialog: Dialog, listener: int) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
         parking_state = read_parking_state(local_dialog.encoded_record) or ParkingState()
         identity, media = self.worker.server_identity, self.worker.features.get(MediaAnchor)
@@ -154,8 +158,8 @@ class CallParkingUas:
         headers += B2BUA_ALLOW_LINE + parking_state.connected_identity_header
         if offer or request.method == "INVITE":
             has_music = media is not None and bool(media.music_on_hold_path) and is_media_anchored(local_dialog)
-            # a retrieving party gets audio soon
-            has_audio = has_music or bool(parking_state.retrieved_call_key)
+            # a party without a slot is about to be bridged
+            has_audio = has_music or not parking_state.slot
             body = build_placeholder_sdp(offer, identity.advertised_addresses[listener], request.cseq, has_audio)
             if parking_state.answer_sdp and offer == parking_state.offer_sdp:
                 body = parking_state.answer_sdp
@@ -170,12 +174,17 @@ class CallParkingUas:
             return
         datagram = hide_topology_in_response(self.worker, ok_response, build_forwarded_response(ok_response))
         server.send_response(200, datagram, self.worker.now)
-        if ok_response.cseq_method == "INVITE" and server.listener != LISTENER_ID_FOR_OWN_REQUESTS:
-            invite_key = _invite_key(request.message)
-            retransmitter = self.unacked_2xx_responses[invite_key] = Invite2xxRetransmitter(
-                self.unacked_2xx_responses, invite_key, datagram, server
+        if ok_response.cseq_method == "INVITE":
+            self.retransmit_until_ack(
+                server, request.message, partial(layer.send_stateless, datagram, server.address, server.listener)
             )
-            layer.timers.start(self.worker.now, layer.t1, retransmitter, 0)
+
+    def retransmit_until_ack(self, server: Transaction, invite: Message, send_2xx: Callable[[], object]) -> None:
+        """Call `send_2xx` at growing intervals until the ACK for `invite` arrives."""
+        if server.listener != LISTENER_ID_FOR_OWN_REQUESTS:
+            layer, key = self.worker.transaction_layer, _invite_key(invite)
+            self.unacked_2xx_responses[key] = Invite2xxRetransmitter(self.unacked_2xx_responses, key, send_2xx, layer)
+            layer.timers.start(self.worker.now, layer.t1, self.unacked_2xx_responses[key], 0)
 
     def on_ack(self, ack: Message, dialog: Dialog) -> None:
         """Handle the caller's ACK: stop retransmitting the 2xx, and start the music or the retrieval."""
@@ -215,7 +224,7 @@ class CallParkingUas:
             self.continue_after_local_answer(dialog)
         elif method == "INVITE" and on_response is not None:
             message = wrap_sdp_in_synthetic_request(record, leg, False, method, cseq, body)
-            on_response(self._build_200(message, body, dialog, 0))
+            on_response(self.build_200(message, body, dialog, 0))
         elif method == "BYE" and dialog.is_live:
             if MediaAnchor in self.worker.features:
                 stop_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
@@ -229,7 +238,7 @@ class CallParkingUas:
         parking_state = read_parking_state(dialog.encoded_record)
         if parking_state is not None and parking_state.retrieved_call_key:
             self.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
-        elif MediaAnchor in self.worker.features:
+        elif MediaAnchor in self.worker.features and parking_state is not None and parking_state.slot:
             start_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
 
 
@@ -240,24 +249,24 @@ class Invite2xxRetransmitter(TimerOwner):
         self,
         registry: dict[bytes, Invite2xxRetransmitter],
         invite_key: bytes,
-        datagram: bytes,
-        server_transaction: Transaction,
+        send_2xx: Callable[[], object],
+        layer: TransactionLayer,
     ) -> None:
         self.unacked_2xx_by_invite_key = registry  # retransmission stops when the entry is removed
         self.invite_key = invite_key
-        self.datagram = datagram
-        self.server_transaction = server_transaction
-        self.elapsed_s: float = server_transaction.layer.t1
+        self.send_2xx = send_2xx
+        self.layer = layer
+        self.elapsed_s: float = layer.t1
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the 2xx, unless it was acknowledged or 64*T1 has passed."""
-        layer = self.server_transaction.layer
+        layer = self.layer
         if self.unacked_2xx_by_invite_key.get(self.invite_key) is not self:
             return
         if self.elapsed_s >= layer.transaction_timeout_s:
             del self.unacked_2xx_by_invite_key[self.invite_key]
             return
-        layer.send_stateless(self.datagram, self.server_transaction.address, self.server_transaction.listener)
+        self.send_2xx()
         interval = min(self.elapsed_s + layer.t1, layer.t2)  # twice the previous interval
         self.elapsed_s += interval
         layer.timers.start(now, interval, self, 0)

@@ -118,9 +118,16 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if parked_call is None or parked_call.key == dialog_key(message.call_id, message.from_tag):
         # an empty slot, or one that holds this same call because its INVITE is rerun after a crash
         return False
-    dialog = _create_dialog_or_reject(request)
+    answer_retrieving_call(request, parked_call)
+    return True
+
+
+def answer_retrieving_call(request: ProxyRequest, parked_call: Dialog) -> None:
+    """Answer an INVITE whose call is to be bridged to `parked_call` as soon as its ACK arrives."""
+    bridged_calls: BridgeManager = _require_call_tracker(request).bridged_calls
+    dialog, message = _create_dialog_or_reject(request), request.message
     if dialog is None:
-        return True
+        return
     parking_state = ParkingState(expires_at=request.worker.wall, retrieved_call_key=parked_call.key)
     offer, parked_sdp = extract_sdp_to_store(message), _parked_party_sdp(bridged_calls, parked_call)
     if not is_media_anchored(dialog) and is_valid_sdp_answer(parked_sdp, offer):
@@ -129,7 +136,6 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
         parked_party = CallPartyReference(parked_call.key, parked_call.did, b"", True)
         parking_state.connected_identity_header = connected_line_header(bridged_calls.dialog_tracker, parked_party)
     bridged_calls.uas_for_call_parking.answer_call(request, dialog, parking_state)
-    return True
 
 
 def _require_call_tracker(request: ProxyRequest) -> CallTracker:
@@ -237,7 +243,7 @@ def start_parking_recall(bridged_calls: BridgeManager, dialog: Dialog, parking_s
 
     Return False if there is no such target.
     """
-    target = parking_state.recall_uri or uri_of_user_who_parked(dialog.record())
+    target = parking_state.recall_uri or (parking_state.slot and uri_of_user_who_parked(dialog.record()))
     wall = bridged_calls.worker.wall
     if not target:
         return False

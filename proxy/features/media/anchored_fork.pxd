@@ -18,7 +18,7 @@ cdef class SdpRewritingFork(Fork):
     cdef readonly dict rewritten_offers
     cdef dict branches_awaiting_offer
     cdef Dialog anchored_dialog
-    cdef list queued_responses
+    cdef readonly list queued_responses
     cdef init_sdp_rewriting(self, object media, Message message, Dialog dialog)
     @cython.locals(message=Message, address=Address, offer_key=bytes, offer=Message, branches=list)
     cpdef send_branch(self, Branch branch, double now)

@@ -7,6 +7,8 @@ accepts the new one.
 A carrier rejects Replaces, and a transferee did not initiate the ringing call. For such callers the
 phone that picks up must support Replaces: its own call gets a 180, and it then receives the
 caller's INVITE, which replaces that call.
+
+If Replaces cannot work, the server bridges the two calls instead (`b2bua/bridged_pickup.py`).
 """
 
 from __future__ import annotations
@@ -26,6 +28,10 @@ from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import topology_hiding_state_of_leg
 from proxy.features.auth.sender import authenticate, needs_authentication
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.media.anchored_fork import SdpRewritingFork
+from proxy.features.media.anchoring import load_media_session
+from proxy.features.media.profiles import MEDIA_PROFILES, profile_of_sdp
 from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.features.topology_hiding.b2bua_tags import encrypt_dialog_ids_in_header
@@ -34,6 +40,7 @@ from proxy.registrar.layout import TARGET_FROM_3XX_OR_REFER_FLAG
 from proxy.registrar.lookup import Target
 from proxy.shm.table import SharedHashTable
 from proxy.sip.header_ids import RECORD_ROUTE
+from proxy.sip.sdp import extract_sdp
 from proxy.sip.uri import parse_uri, uri_with
 from proxy.subscriptions.user_calls import UserCallIndex, normalize_contact
 
@@ -70,6 +77,10 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
     phone = (
         _find_registered_contact(worker, call.from_uri, caller.contact) if is_party_still_in_call(call, True) else None
     )
+    if _needs_bridge(request, call, is_caller_registered=phone is not None):
+        _send_to_ringing_call(request, call, pickup_user.aor if pickup_user else b"", b"", b"", b"")
+        await worker.features[CallTracker].bridged_calls.retrieve_picked_up_call(request, call.key)
+        return True
     if phone is None:
         await _pick_up_by_forking_invite(request, call, b"sip:" + pickup_user.aor if pickup_user else b"")
         return True
@@ -81,6 +92,23 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
     request.add_header(b"Require", b"replaces")  # a phone without Replaces support would just ring
     request.relay([phone])
     return True
+
+
+def _needs_bridge(request: ProxyRequest, call: DialogRecord, is_caller_registered: bool) -> bool:
+    """Return True if an INVITE with Replaces would be rejected, and the call can be bridged instead.
+
+    Its receiver may be a browser, or use another kind of encryption than it would be offered.
+    """
+    tracker = request.worker.dialog_tracker
+    dialog = None if tracker is None else tracker.get_dialog(call.key)
+    if tracker is None or dialog is None or not tracker.store.is_owned_by_this_node(dialog.encoded_record):
+        return False
+    sdps = load_media_session(dialog).sdp_from(call.caller.tag), extract_sdp(request.message)
+    receiver, sender = map(profile_of_sdp, sdps if is_caller_registered else sdps[::-1])
+    if receiver is None or sender is None:
+        return False
+    offered = MEDIA_PROFILES["rtp"] if sender.uses_ice else sender
+    return receiver.uses_ice or receiver.protocol != offered.protocol
 
 
 def reject_unauthorized_pickup(request: ProxyRequest, pickup_user: User | None, allow_anyone: bool) -> bool:
@@ -155,17 +183,25 @@ async def _pick_up_by_forking_invite(request: ProxyRequest, call: DialogRecord, 
         )
     # the phone must have its early dialog before it is replaced
     await request.pause(_PAUSE_DURING_PICKUP_S)
+    _send_to_ringing_call(request, call, user or message.from_uri, contact, nat_address, replaces_headers)
+    await request.pause(_PICKUP_TIMEOUT_S)
+    request.reply(480)  # no effect if the phone has cancelled its call
+
+
+def _send_to_ringing_call(
+    request: ProxyRequest, call: DialogRecord, user: bytes, contact: bytes, nat_address: bytes, replaces_headers: bytes
+) -> None:
+    """Have the ringing call's worker add a branch to `contact`; without `replaces_headers`, to this server."""
+    worker = request.worker
     # It is routed to the call's worker by Call-ID, like a datagram (rule R3 in ARCHITECTURE.md).
     socket = worker.server_identity.listeners[request.listener].hostport_with_uri_params
-    fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
+    fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user]
     fields += [contact, nat_address, replaces_headers]
     data = CALL_PICKUP_IPC_TYPE.to_bytes(1, "little") + b"\r\n".join(fields)
     if worker.hand_over_to_call_id_owner is None or not worker.hand_over_to_call_id_owner(
         LISTENER_ID_FOR_IPC_MESSAGES, b"", data
     ):
         add_pickup_branch(worker, data[1:])
-    await request.pause(_PICKUP_TIMEOUT_S)
-    request.reply(480)  # no effect if the phone has cancelled its call
 
 
 def add_pickup_branch(worker: WorkerContext, encoded_pickup_request: bytes) -> None:
@@ -176,12 +212,16 @@ def add_pickup_branch(worker: WorkerContext, encoded_pickup_request: bytes) -> N
     request.
     """
     socket, _, _, key, user, contact, nat_address, replaces_headers = encoded_pickup_request.split(b"\r\n", 7)
-    target = _find_registered_contact(worker, user, contact)
-    if target is None:
-        target = make_target_behind_nat(contact, nat_address, socket)
-        target.uri_source_flags = 0 if nat_address else TARGET_FROM_3XX_OR_REFER_FLAG
-    target.headers = replaces_headers
     for invite in find_initial_invites_of_dialog(worker, key):
         fork = invite.fork
-        if fork is not None and fork.open_branch_count and not fork.cancelled:
+        if fork is None or not fork.open_branch_count or fork.cancelled or fork.final_status:
+            continue
+        if replaces_headers:
+            target = _find_registered_contact(worker, user, contact)
+            if target is None:
+                target = make_target_behind_nat(contact, nat_address, socket)
+                target.uri_source_flags = 0 if nat_address else TARGET_FROM_3XX_OR_REFER_FLAG
+            target.headers = replaces_headers
             fork.forward_to_target(target, worker.now)
+        elif isinstance(fork, SdpRewritingFork):
+            worker.features[CallTracker].bridged_calls.answer_ringing_call(fork, user)

@@ -122,10 +122,20 @@ def direct_parking(office, alice, bob):
     return alice.call, bob.dial("701")
 
 
+def pickup(office, alice, bob, carol):
+    bob.call_status = 180
+    ringing, picking_up = alice.dial("bob"), carol.dial("*8bob")
+    office.wait(1)
+    if alice.call is not ringing:  # it got Replaces
+        alice.send(ringing.sip.cancel())
+    assert bob.call.is_ended
+    return alice.call, picking_up
+
+
 FEATURES = [
     *(call, late_offer, rejected_hold, click_to_dial, parking, direct_parking),
     *(blind_transfer, renegotiated_transfer_by_caller, attended_transfer, transfer_to_held_target),
-    *(transfer_rejected_by_transferee, transfers_with_music),
+    *(transfer_rejected_by_transferee, transfers_with_music, pickup),
 ]
 
 
@@ -191,6 +201,24 @@ def test_fork_to_browser_and_desk_phone(tmp_path, relay, caller, answering, orde
     else:
         phones[answering].call.respond(200)
     assert_call_works(office, call, phones[answering].call)
+
+
+@pytest.mark.parametrize("is_b2bua", [False, True])
+def test_browser_picks_up_a_transfer(tmp_path, relay, is_b2bua):
+    office = Office(tmp_path, relay, is_b2bua)
+    alice, bob, carol, dave = map(office.phone, (*USERS, "dave"), ("srtp", "webrtc", "webrtc", "webrtc"))
+    carol.call_status = 180
+    alice.dial("bob"), bob.call.transfer("carol"), dave.dial("*8carol"), office.wait(2)
+    assert_call_works(office, alice.call, dave.call)
+
+
+def test_caller_is_released_if_the_pickup_is_cancelled(tmp_path, relay):
+    office = Office(tmp_path, relay)
+    alice, bob, carol = (office.phone(user, "webrtc") for user in USERS)
+    bob.call_status = 180
+    alice.dial("bob"), carol.send(carol.dial("*8bob").sip.cancel()), office.wait(12)
+    office.assert_valid()
+    assert alice.call.is_ended
 
 
 @pytest.mark.parametrize("feature", [attended_transfer, transfer_to_held_target])

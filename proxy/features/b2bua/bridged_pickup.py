@@ -1,0 +1,78 @@
+"""Call pickup without Replaces, which JsSIP and SIP.js do not support for a ringing call.
+
+This server answers the ringing INVITE itself, as one more branch. The call is then like a parked
+one without a slot, and the phone that picks up retrieves it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from proxy.core.branch import Branch
+from proxy.core.branch_states import PROCEEDING
+from proxy.dialog.bridge import ParkingState, read_parking_state
+from proxy.dialog.states import DialogState
+from proxy.features.b2bua.bridged_calls import BridgedCalls
+from proxy.features.b2bua.parking import answer_retrieving_call
+from proxy.features.media.anchored_fork import SdpRewritingFork
+from proxy.registrar.lookup import target_for
+from proxy.registrar.methods import ALL_METHODS_MASK
+from proxy.sip.message import parse
+from proxy.sip.sdp import extract_sdp
+
+if TYPE_CHECKING:
+    from proxy.core.proxy_request import ProxyRequest
+
+_POLL_INTERVAL_S: Final = 0.1  # the ringing call may belong to another worker
+_MAX_POLLS: Final = 50
+_UNRETRIEVED_CALL_TIMEOUT_S: Final = 10
+
+
+def answer_ringing_call(bridged_calls: BridgedCalls, fork: SdpRewritingFork, user: bytes) -> None:
+    """Add a branch to a ringing INVITE that this server answers on behalf of the AoR `user`."""
+    identity, listener = bridged_calls.worker.server_identity, fork.forwarding.listener
+    target = target_for(b"sip:" + identity.contact_address(listener, b""))
+    target.methods, target.aor = ALL_METHODS_MASK, user  # for the CDR, a phone of that user
+    branch = fork.add_branch(target, 1)
+    branch.address_without_dns_lookup = identity.listeners[0]
+    branch.callback_instead_of_resending = partial(_answer_branch, bridged_calls, fork)
+    fork.open_branch_count += 1
+    fork.send_branch(branch, bridged_calls.worker.now)  # this gets the branch's offer from the media relay
+
+
+def _answer_branch(bridged_calls: BridgedCalls, fork: SdpRewritingFork, branch: Branch, now: float) -> None:
+    """Give a branch a client transaction without sending its INVITE, and pass a 200 to that transaction."""
+    worker, uas, forwarding = bridged_calls.worker, bridged_calls.uas_for_call_parking, fork.forwarding
+    dialog, address, layer = forwarding.dialog, worker.server_identity.listeners[0], worker.transaction_layer
+    branch.callback_instead_of_resending = None
+    if dialog is None or any(200 <= response.status < 300 for _, response in fork.queued_responses):
+        fork.close_branch(branch, 487, None, now)  # a callee or another pickup was faster
+        return
+    uas.become_callee(dialog, ParkingState(expires_at=worker.wall + _UNRETRIEVED_CALL_TIMEOUT_S))
+    branch.state, branch.via_branch = PROCEEDING, forwarding.make_via_branch(branch.target, 0)
+    branch.destination, branch.listener = address, forwarding.listener
+    invite = parse(forwarding.build_branch_request(branch.target, branch.via_branch, branch.listener, 1))
+    call_id_hash = fork.server_transaction.call_id_hash if forwarding.topology_hiding_state is None else 0
+    branch.client_transaction = layer.restore_invite_transaction(invite, address, branch.listener, branch, call_id_hash)
+    response = uas.build_200(invite, extract_sdp(invite), dialog, branch.listener)
+    uas.retransmit_until_ack(
+        fork.server_transaction, forwarding.message, lambda: layer.match_received_message(response, worker.now)
+    )
+    layer.match_received_message(response, now)
+
+
+async def retrieve_picked_up_call(bridged_calls: BridgedCalls, request: ProxyRequest, key: bytes) -> None:
+    """Connect a pickup INVITE to the call `key` once this server has answered that; else reply 480."""
+    for _ in range(_MAX_POLLS):
+        await request.pause(_POLL_INTERVAL_S)
+        call = bridged_calls.load_dialog(key)
+        if call is None or not call.is_live or request.final_status:
+            break
+        if call.state == DialogState.CONFIRMED:
+            parking_state = read_parking_state(call.encoded_record)
+            if parking_state is None or not parking_state.local_to_tag:
+                break
+            answer_retrieving_call(request, call)
+            return
+    request.reply(480)
