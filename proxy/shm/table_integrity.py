@@ -17,6 +17,7 @@ _NO_LOSS_SINCE_SECONDS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 40
 _CLEAN_SHUTDOWN_TOKEN_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 48
 _CLEAN_SHUTDOWN_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 56
 _NO_LOSS_SINCE_MILLISECONDS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 80
+_KNOWN_UNTIL_MS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 1_040
 
 
 def table_intact_since_ms(table: SharedHashTable) -> int:
@@ -51,6 +52,19 @@ def init_intact_since_timestamp(table: SharedHashTable, now: float) -> None:
     """
     mark_loss_found_by_recovery(table)
     set_intact_since_timestamp_if_unset(table, now)
+    if not table.arena.u64(_KNOWN_UNTIL_MS_OFFSET):
+        table.arena.put_u64(_KNOWN_UNTIL_MS_OFFSET, int(now * 1_000))
+
+
+def note_record_creation(table: SharedHashTable, created_ms: int) -> None:
+    """Record that the table holds a record of this creation time, before that record is written to a database."""
+    if 0 < table.arena.u64(_KNOWN_UNTIL_MS_OFFSET) < created_ms:
+        table.arena.put_u64(_KNOWN_UNTIL_MS_OFFSET, created_ms)
+
+
+def is_newer_than_table(table: SharedHashTable, created_ms: int) -> bool:
+    """Return True if a record in a database shows that the table is an older copy, which has never held it."""
+    return 0 < table.arena.u64(_KNOWN_UNTIL_MS_OFFSET) < created_ms
 
 
 def mark_records_lost(table: SharedHashTable) -> None:

@@ -31,7 +31,7 @@ from proxy.registrar.rows import LocationRow
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
-from proxy.shm.table_integrity import table_intact_since_ms
+from proxy.shm.table_integrity import is_newer_than_table, note_record_creation, table_intact_since_ms
 from proxy.storage import statements
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
@@ -73,9 +73,9 @@ class DialogSqlMirror(SqlMirror):
         self.clock = HybridClock()
         # rewrite all active dialogs and delete all other rows
         self.needs_full_table_rewrite = False
-        self.startup_time_as_record_version = unix_time_to_record_version(
-            int(process_context.tables.process_table.read_row(0).started_at)
-        )
+        started_at = int(process_context.tables.process_table.read_row(0).started_at)
+        self.started_at_ms = (started_at + 1) * 1_000
+        self.startup_time_as_record_version = unix_time_to_record_version(started_at)
 
     def compute_row_changes(self, key: bytes, encoded_record: bytes | None) -> RowChanges | None:
         """Return the SQL row changes that bring the database up to date with a dialog record.
@@ -95,10 +95,13 @@ class DialogSqlMirror(SqlMirror):
         ):
             return None
         try:
-            row = dialog_record_to_sql_row(decode_dialog_record(key, encoded_record))
+            record = decode_dialog_record(key, encoded_record)
+            row = dialog_record_to_sql_row(record)
         except CorruptRecord as error:
             self.report_bad_record("row refused", key, error)
             return None
+        if record.node == self.node_id:
+            note_record_creation(self.table, record.created_ms)
         identity = row["dlg_id"]
         deleted = {
             row_id: row_version
@@ -147,6 +150,8 @@ class DialogSqlMirror(SqlMirror):
         active dialogs are written again, and rows that cannot be parsed are deleted.
         """
         changed = super().reconcile_with_database()
+        # the calls that an older copy of the table lacked are loaded
+        note_record_creation(self.table, min(self.started_at_ms, int(time.time() * 1_000)))
         for key, known_rows in list(self.db_state_by_key.items()) if self.needs_full_table_rewrite else ():
             if self._should_dialog_have_database_row(self.table.read_with_cas_token(key)[0]):
                 self.db_state_by_key[key] = known_rows._replace(static_fields_digest=COMMIT_OUTCOME_UNKNOWN_SENTINEL)
@@ -227,8 +232,11 @@ class DialogSqlMirror(SqlMirror):
         """Return True if a dialog that is in the database but not in memory must have ended.
 
         That is certain if this node created the dialog and the in-memory table has lost no records
-        since then. The dialog can then be missing only because it ended and was removed.
+        since then. The dialog can then be missing only because it ended and was removed. The exception is a
+        table that was restored from a copy older than the dialog.
         """
+        if record.created_ms < self.started_at_ms and is_newer_than_table(self.table, record.created_ms):
+            return False
         return record.node == self.node_id and 0 < table_intact_since_ms(self.table) <= record.created_ms
 
     def _take_ownership(self, record: DialogRecord, now: int, version_floor: int) -> None:

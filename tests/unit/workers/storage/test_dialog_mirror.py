@@ -16,7 +16,11 @@ from proxy.dialog.rows import dialog_record_to_sql_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import counters as counter_ids
-from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset, table_intact_since_ms
+from proxy.shm.table_integrity import (
+    init_intact_since_timestamp,
+    set_intact_since_timestamp_if_unset,
+    table_intact_since_ms,
+)
 from proxy.storage import schema
 from tests.support.storage.sqlite_database import empty_database, execute, rescan
 from workers.runtime.child import ChildProcessContext
@@ -185,6 +189,18 @@ def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
         dialog_record.answered_ms = dialog_record.created_ms + 2_000
         insert(mirror, dialog_record)
     assert (mirror.reconcile_with_database(), mirror.table.read_with_cas_token(ended.key)[0]) == (3, None)
+
+
+def test_restored_table_loads_the_calls_that_began_after_its_copy_was_made(mirror):
+    init_intact_since_timestamp(mirror.table, time.time() + STARTED - 50)
+    ended, live = call(0, 1), call(0, 2)
+    for seconds, record in enumerate((ended, live), 1):
+        record.created_ms = record.answered_ms = table_intact_since_ms(mirror.table) + 1_000 * seconds
+        insert(mirror, record)
+    mirror.compute_row_changes(ended.key, encode_dialog_record(ended))
+    assert (mirror.reconcile_with_database(), mirror.table.read(ended.key)) == (1, None)
+    assert mirror.table.commit(live.key, mirror.table.read_with_cas_token(live.key)[1], None, 0, 0)
+    assert mirror.reconcile_with_database() == 0, "once it has ended, its row does not revive it"
 
 
 def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
