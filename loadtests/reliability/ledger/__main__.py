@@ -40,7 +40,7 @@ from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraf
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
-_INJECTOR_BY_FAULT_NAME: Final = {
+INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], None]]] = {
     "calm": ActiveStandbyPair.run_without_fault,
     "move": ActiveStandbyPair.inject_virtual_ip_move,
     "kill": ActiveStandbyPair.inject_power_loss,
@@ -155,7 +155,7 @@ def _inject_faults(pair: ActiveStandbyPair, names: list[str], seconds: float) ->
     """Inject the faults one after another, and let the nodes recover in between."""
     for name in names:
         print(f"{time.monotonic():.3f} {time.strftime('%T', time.gmtime())} {name}", file=sys.stderr, flush=True)
-        _INJECTOR_BY_FAULT_NAME[name](pair, seconds)
+        INJECTOR_BY_FAULT_NAME[name](pair, seconds)
         pair.wait_until_healthy_with_one_active_node()
 
 

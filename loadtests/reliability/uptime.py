@@ -1,0 +1,86 @@
+"""Runs the two nodes of docs/provider.md for a long time, with a policy that makes reference cycles.
+
+    python -m loadtests.reliability.uptime [--minutes 60] [--rate 1]
+
+The calls and the checks are those of `loadtests.reliability.ledger` (requires root). The policy is reloaded every
+five minutes. The report has each process's private memory in MiB at the start, in the middle and at the end.
+
+Exit status: 1 if a check fails, a process was replaced or one has grown by 4 MiB in the second half.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+from loadtests.reliability.ledger.__main__ import INJECTOR_BY_FAULT_NAME, run_load_test
+from loadtests.reliability.ledger.pair import ActiveStandbyPair
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
+from loadtests.results.resource_samples import MEGABYTE, ResourceSample, take_sample
+
+_RELOAD_INTERVAL_S: Final = 300
+_MAX_GROWTH_MB: Final = 4
+_PATCHED_LINE: Final = "    if number.startswith(OURS):\n"
+# The saved exception ties the handler's frame, which lives as long as the call rings, into a cycle.
+_CYCLES_IN_HANDLER: Final = """\
+    document = minidom.parseString("<call>" + "<leg/>" * 50 + "</call>")
+    json.dumps({"number": number}, indent=2)
+    try:
+        int(document.documentElement.tagName)
+    except ValueError as error:
+        saved_error = error
+"""
+_CLASS_DATA: Final = """
+import json
+from xml.dom import minidom
+
+class Rates:
+    by_prefix = {str(prefix): [prefix] for prefix in range(10_000)}
+"""
+
+
+def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
+    """Run the test and return the report and whether it passed."""
+    samples: dict[int, list[ResourceSample]] = {}
+
+    def age(pair: ActiveStandbyPair, seconds: float) -> None:
+        for node in pair.nodes:
+            policy = node.directory / "routing.py"
+            before, line, after = policy.read_text().partition(_PATCHED_LINE)
+            assert line, "the policy of docs/provider.md has changed"
+            policy.write_text(before + _CYCLES_IN_HANDLER + line + after + _CLASS_DATA)
+        rounds = max(2, round(seconds / _RELOAD_INTERVAL_S))
+        for number in range(1, rounds + 1):
+            for node in pair.nodes:
+                os.kill(node.pid, signal.SIGHUP)
+            time.sleep(seconds / rounds)
+            for node in pair.nodes:
+                sample = take_sample(node, number * seconds / rounds, ["sipherd:restarts", "sipherd:reloads"])
+                samples.setdefault(node.node_number, []).append(sample)
+                print(node.node_number, sample.metrics, sample.memory_by_process, file=sys.stderr, flush=True)
+                assert sample.metrics["sipherd:reloads"] == number, node.log
+
+    INJECTOR_BY_FAULT_NAME["age"] = age
+    args.faults, args.seconds, args.keepalived = "age", 60 * args.minutes, False
+    report, has_passed = run_load_test(args, directory)
+    memory = {
+        f"node {node} {title.removeprefix('sipherd: ')}": [
+            round(series[index].memory_by_process.get(title, 0) / MEGABYTE, 1)
+            for index in (0, len(series) // 2 - 1, -1)
+        ]
+        for node, series in samples.items()
+        for title in series[-1].memory_by_process
+    }
+    restarts = sum(series[-1].metrics["sipherd:restarts"] for series in samples.values())
+    is_flat = all(end - middle < _MAX_GROWTH_MB for _, middle, end in memory.values())
+    return {**report, "restarts": restarts, "memory_mb": memory}, has_passed and is_flat and not restarts
+
+
+if __name__ == "__main__":
+    parser = build_option_parser(__doc__, minutes=60.0, rate=(1.0, "calls per second"), seed=1)
+    sys.exit(run_load_test_and_print_report(run, parser.parse_args()))
