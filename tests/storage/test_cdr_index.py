@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from unittest.mock import Mock
 
 import orjson
 from sqlalchemy import Engine
 
 from tests.storage.conftest import Rows
 from workers.storage.cdr_index import CDR_INDEX_RETENTION_S
-from workers.storage.cdr_reader import CdrFileReader
-from workers.storage.cdr_tables import CdrTableWriter
+from workers.storage.cdr_tables import CdrCopier
 
 START = 1_700_000_000
 
@@ -26,12 +24,11 @@ def cdr(number: int, code: int, end: int, **more: object) -> dict[str, object]:
 
 def test_superseding_cdr_replaces_the_row(engine: Engine, rows: Rows, tmp_path: Path) -> None:
     def write(node: int, *cdrs: dict[str, object]) -> tuple[list[object], list[object]]:
-        context, cdr_file = Mock(), tmp_path / f"node{node}"
-        context.config.node.id, context.config.dialog.cdr_file = node, cdr_file
+        cdr_file = tmp_path / f"node{node}"
         with cdr_file.open("ab") as file:
             file.writelines(orjson.dumps(each) + b"\n" for each in cdrs)
         with engine.begin() as connection:
-            assert CdrTableWriter(context, [])._copy_cdr_batch_to_tables(CdrFileReader(cdr_file), connection)
+            assert CdrCopier(node, cdr_file, tmp_path, lambda: START).copy_batch(connection)
         return (
             [row["duration"] for row in rows("SELECT duration FROM acc ORDER BY id")],
             [row["sip_code"] for row in rows("SELECT sip_code FROM missed_calls ORDER BY id")],

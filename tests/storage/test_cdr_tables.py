@@ -6,7 +6,6 @@ import gzip
 import os
 from datetime import datetime
 from pathlib import Path
-from unittest.mock import Mock
 
 import orjson
 from sqlalchemy import Engine, text
@@ -17,8 +16,9 @@ from loadtests.phones.phone import Phone
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, Rows, Sides, only_on
 from tests.support.workers.child_fixtures import without_root_privileges
-from workers.storage.cdr_reader import CdrFilePosition, CdrFileReader
-from workers.storage.cdr_tables import CdrTableWriter
+from workers.runtime.cdr_journal import CdrFilePosition
+from workers.storage.cdr_reader import CdrFileReader
+from workers.storage.cdr_rows import CdrInserter
 from workers.storage.setup import create_tables
 
 TABLES = 'cdr_file = "{folder}/calls.jsonl"\ncdr_tables = true\n'
@@ -41,7 +41,7 @@ def make_missed_call(caller: Phone, callee: Phone) -> None:
 
 def test_table_object_is_reused_until_a_column_changes(engine: Engine) -> None:
     """SQLAlchemy's statement cache keeps every table object alive."""
-    writer = CdrTableWriter(Mock(), [])
+    writer = CdrInserter()
     with engine.begin() as connection:
         first = writer._reflect_table(connection, "acc")
         assert writer._reflect_table(connection, "acc") is first

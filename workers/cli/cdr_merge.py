@@ -9,14 +9,14 @@ import codecs
 import os
 import sqlite3
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
-from typing import BinaryIO, Final, TextIO
+from typing import Final, TextIO
 
 import orjson
 
-from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
+from proxy.dialog.duplicate_cdrs import CdrFields, call_key_of_cdr, rank_duplicate_cdr
 from proxy.errors import SipherdError
 from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, PROBLEM_NON_CDR_TEXT, CdrReader, UnreadableCdrLine
 from workers.system.terminal_json import terminal_safe_json
@@ -33,10 +33,17 @@ _SELECT_DEDUPLICATED_CDRS_SQL: Final = """
 """
 
 
-class _CdrMerger:
-    """Collects CDRs from files and writes one per call, dropping duplicate and superseded ones."""
+class CdrMerger:
+    """Collects CDRs from files and yields one per call, dropping duplicate and superseded ones."""
 
-    def __init__(self, encoding: str | None, messages: TextIO) -> None:
+    def __init__(
+        self, encoding: str | None, messages: TextIO, on_cdr: Callable[[CdrFields], object] = lambda _: None
+    ) -> None:
+        try:
+            codecs.lookup(encoding or "utf-8")
+        except LookupError:
+            raise SipherdError(f"unknown encoding {encoding}") from None
+        self._on_cdr = on_cdr  # also gets the CDRs that are dropped
         self._encoding = encoding
         self._diagnostics_stream = messages
         self._input_cdr_count = 0
@@ -44,8 +51,14 @@ class _CdrMerger:
         self._has_non_cdr_text = False
         self.has_read_all_cdrs = True  # False if a CDR may have been skipped
 
-    def merge(self, files: list[str], output: BinaryIO) -> None:
-        """Write one line per call to `output`, ordered by the time at which the calls ended."""
+    def merge(self, files: list[str]) -> Iterator[bytes]:
+        """Yield one line per call, ordered by the time at which the calls ended."""
+        try:
+            yield from self._sort(files)
+        except sqlite3.Error as error:
+            raise SipherdError(f"cannot sort the CDRs in a temporary file: {error}") from None
+
+    def _sort(self, files: list[str]) -> Iterator[bytes]:
         with closing(sqlite3.connect("")) as database:
             database.execute("PRAGMA journal_mode = OFF")
             database.execute("CREATE TABLE cdrs (call, rank, ended, line)")
@@ -53,10 +66,9 @@ class _CdrMerger:
                 database.executemany("INSERT INTO cdrs VALUES (?, ?, ?, ?)", self._read_rows(name))
             calls = superseded = 0
             for line, versions in database.execute(_SELECT_DEDUPLICATED_CDRS_SQL):
-                output.write(line + b"\n")
+                yield line + b"\n"
                 calls += 1
                 superseded += versions - 1
-        output.flush()
         duplicates = self._input_cdr_count - calls - superseded
         counts = f"{calls} calls, {duplicates} duplicate and {superseded} superseded CDRs"
         print(f"{self._input_cdr_count} CDRs read: {counts}.", file=self._diagnostics_stream)
@@ -73,6 +85,7 @@ class _CdrMerger:
                         report(UnreadableCdrLine(0, f"invalid CDR {cdr['did']!a}: {error}", PROBLEM_DAMAGED_DATA))
                         continue
                     self._input_cdr_count += 1
+                    self._on_cdr(cdr)
                     yield (call_key_of_cdr(cdr), rank_duplicate_cdr(cdr), float(cdr.get("end") or 0), line)
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
@@ -95,13 +108,7 @@ def merge_files(files: list[str], encoding: str | None) -> int:
 
     Return the exit status: 1 if some of the input could not be read, otherwise 0.
     """
-    try:
-        codecs.lookup(encoding or "utf-8")
-    except LookupError:
-        raise SipherdError(f"unknown encoding {encoding}") from None
-    merger = _CdrMerger(encoding, sys.stderr)
-    try:
-        merger.merge(files, sys.stdout.buffer)
-    except sqlite3.Error as error:
-        raise SipherdError(f"cannot sort the CDRs in a temporary file: {error}") from None
+    merger = CdrMerger(encoding, sys.stderr)
+    sys.stdout.buffer.writelines(merger.merge(files))
+    sys.stdout.buffer.flush()
     return 0 if merger.has_read_all_cdrs else 1

@@ -566,6 +566,30 @@ def cdr_merge(files: list[str], encoding: str | None) -> int:
 
 
 @register_subcommand(
+    "cdr replay",
+    _declare_argument("files", nargs="*", metavar="FILE", help="a CDR file, also compressed; - is standard input"),
+    _declare_argument("--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"),
+    _declare_argument("--forget-gaps", action="store_true", help="stop reporting gaps whose files are lost"),
+    CONFIG_ARGUMENT,
+)
+def cdr_replay(files: list[str], encoding: str | None, forget_gaps: bool, config: Path) -> int:
+    """Insert the calls of CDR files that acc and missed_calls lack.
+
+    No call is inserted twice, and the server may be running. Exit status 1 if a part of a file is unreadable.
+    """
+    from workers.cli.cdr_replay import replay_files
+
+    if not files and not forget_gaps:
+        print("sipherd: name the CDR files to replay.", file=sys.stderr)
+        return _EXIT_USAGE
+    settings = _load_config_file(config)
+    if not settings.storage.sql_urls:
+        raise SipherdError("The CDR tables need an SQL database in [storage] urls.")
+    urls = {f"database {settings.storage.urls.index(url)}": url for url in _writable_urls(settings)}
+    return replay_files(files, encoding, urls, forget_gaps)
+
+
+@register_subcommand(
     "table check",
     _declare_argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
     CONFIG_ARGUMENT,

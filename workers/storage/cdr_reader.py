@@ -3,31 +3,23 @@
 from __future__ import annotations
 
 import gzip
+import os
+import weakref
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from io import BufferedIOBase
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from proxy.dialog.duplicate_cdrs import CdrFields, parse_cdr_line
-from workers.system.rotated_files import list_recent_rotated_files
+from workers.runtime.cdr_journal import CdrFilePosition, parse_file_start
+from workers.system.rotated_files import RECENT_ROTATED_FILES, list_recent_rotated_files
 
 CDRS_PER_SQL_TRANSACTION: Final = 500
 MAX_LINE_BYTES: Final = 1 << 20
+_MAX_ROTATED_FILES: Final = 400  # searched for the position of a database that is far behind
 _DAMAGED_GZIP_ERRORS: Final = (EOFError, gzip.BadGzipFile, zlib.error)
-
-
-class CdrFilePosition(NamedTuple):
-    """The point in the CDR files up to which a database has received the CDRs.
-
-    The file is identified by the dialog ID of its first call, and the point by a byte offset.
-    """
-
-    dialog_id_of_first_cdr: str
-    byte_offset: int
-    # end time of that call; identifies older files once this one is deleted
-    end_time_of_first_cdr_ms: int = 0
 
 
 class CdrFileReader:
@@ -37,6 +29,15 @@ class CdrFileReader:
         self.path = path
         # Stays open between batches, because seeking in it decompresses it from its start.
         self._cached_compressed_file: tuple[CdrFilePosition, BufferedIOBase] | None = None
+        # The last file read stays open too, so that it can be finished after a move to another directory.
+        self._followed_fd = -1
+        self._followed_file_closer = ExitStack()
+        weakref.finalize(self, self._followed_file_closer.close)
+
+    def list_file_ids(self) -> list[str]:
+        """Return the dialog ID of the first CDR in each recent file."""
+        with ExitStack() as stack:
+            return [start.dialog_id_of_first_cdr for start, _, _ in self._open_files(stack, True)]
 
     def read_next_cdr_batch(
         self, after_position: CdrFilePosition | None
@@ -47,7 +48,7 @@ class CdrFileReader:
         Raise OSError if the files are being rotated; the caller should then try again.
         """
         with ExitStack() as stack:
-            files = self._open_files(stack, after_position is not None)
+            files = self._open_files_from(stack, after_position) if after_position else self._open_files(stack, False)
             ids = [file_start.dialog_id_of_first_cdr for file_start, _, _ in files]
             first_index = (
                 ids.index(after_position.dialog_id_of_first_cdr)
@@ -66,7 +67,11 @@ class CdrFileReader:
                     and after_position.dialog_id_of_first_cdr == file_start.dialog_id_of_first_cdr
                 )
                 position = after_position.byte_offset if after_position and is_resuming else 0
+                if path == self.path and position and os.pread(file.fileno(), 1, position - 1) != b"\n":
+                    position = 0  # an older copy of the file has been restored
                 source = self._get_compressed_file(file_start, path) if _is_compressed(path) else file
+                if source is file:
+                    self._follow(file)
                 if lines := list(_read_lines(source, position)):
                     end = file_start._replace(byte_offset=position + sum(map(len, lines)))
                     self._close_unused_compressed_file(source)
@@ -74,8 +79,32 @@ class CdrFileReader:
         self._close_unused_compressed_file(None)
         return [], after_position
 
+    def _follow(self, file: BufferedIOBase) -> None:
+        fd = os.dup(file.fileno())
+        self._followed_file_closer.close()
+        self._followed_fd = fd
+        self._followed_file_closer.callback(os.close, fd)
+
+    def _open_files_from(
+        self, stack: ExitStack, position: CdrFilePosition
+    ) -> list[tuple[CdrFilePosition, Path, BufferedIOBase]]:
+        """Open the recent files as `_open_files` does, and older or moved ones if `position` is in one of those."""
+        wanted = position.dialog_id_of_first_cdr
+        recent = self._open_files(stack, True)
+        if any(start.dialog_id_of_first_cdr == wanted for start, _, _ in recent):
+            return recent
+        files = self._open_files(stack, True, _MAX_ROTATED_FILES)
+        if any(start.dialog_id_of_first_cdr == wanted for start, _, _ in files):
+            return files
+        if self._followed_fd >= 0:
+            moved = stack.enter_context(os.fdopen(os.dup(self._followed_fd), "rb"))
+            if (moved_start := _start_position(moved)) and moved_start.dialog_id_of_first_cdr == wanted:
+                return [(moved_start, self.path, moved), *files]
+        # without the time, which early versions did not store, older files cannot be told from newer ones
+        return files if position.end_time_of_first_cdr_ms else recent
+
     def _open_files(
-        self, stack: ExitStack, includes_compressed: bool
+        self, stack: ExitStack, includes_compressed: bool, rotated_count: int = RECENT_ROTATED_FILES
     ) -> list[tuple[CdrFilePosition, Path, BufferedIOBase]]:
         """Open the current and rotated CDR files that are not empty, oldest first.
 
@@ -86,19 +115,21 @@ class CdrFileReader:
         CDR. Such copies are listed next to each other, so that the reader does not return to CDRs
         that it has already read.
         """
-        paths = self._list_files()
+        paths = self._list_files(rotated_count)
         copies_by_start: dict[CdrFilePosition, list[tuple[Path, BufferedIOBase]]] = {}
         for path, _ in paths:
             if includes_compressed or not _is_compressed(path):
                 file = stack.enter_context(_open_plain_or_gzip(path))
                 if file_start := _start_position(file):
+                    if path == self.path:  # a copy of the current file has nothing more, or diverges from it
+                        copies_by_start.pop(file_start, None)
                     copies_by_start.setdefault(file_start, []).append((path, file))
-        if paths != self._list_files():  # a file may have been missed
+        if paths != self._list_files(rotated_count):  # a file may have been missed
             raise OSError("the CDR files are being rotated")
         return [(file_start, *copy) for file_start, copies in copies_by_start.items() for copy in copies]
 
-    def _list_files(self) -> list[tuple[Path, int]]:
-        paths = list_recent_rotated_files(self.path)
+    def _list_files(self, rotated_count: int) -> list[tuple[Path, int]]:
+        paths = list_recent_rotated_files(self.path, rotated_count)
         return [(path, path.stat().st_ino) for path in paths if path.is_file()]
 
     def _get_compressed_file(self, file_start: CdrFilePosition, path: Path) -> BufferedIOBase:
@@ -126,10 +157,7 @@ def _open_plain_or_gzip(path: Path) -> BufferedIOBase:
 
 def _start_position(file: BufferedIOBase) -> CdrFilePosition | None:
     """Return the `CdrFilePosition` of a CDR file's first line, or None if that line is not a CDR."""
-    first_cdr = parse_cdr_line(next(_read_lines(file, 0), b""))
-    if not first_cdr:
-        return None
-    return CdrFilePosition(str(first_cdr["did"]), 0, round(first_cdr.get("end", 0) * 1_000))
+    return parse_file_start(next(_read_lines(file, 0), b""))
 
 
 def _read_lines(file: BufferedIOBase, position: int) -> Iterator[bytes]:

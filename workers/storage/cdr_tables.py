@@ -1,73 +1,37 @@
-"""Copies CDRs to the `acc` and `missed_calls` tables, in the format that OpenSIPS uses.
+"""Copies CDRs to the `acc` and `missed_calls` tables.
 
 The CDR file has one line per call. Each database follows the file at its own pace and stores its
 position in the same transaction as the rows. Every call is therefore written exactly once, even
-after a crash, and a database that was down catches up.
+after a crash, and a database that was down catches up. The index (cdr_index.py) keeps a call that is
+read again from being inserted again. CDRs that cannot be read any more are recorded as a gap.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from itertools import groupby
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import orjson
-from sqlalchemy import Column, Connection, Engine, MetaData, Table, delete, insert, inspect, select
+from sqlalchemy import Connection, inspect
 
-from proxy.constants import reason_phrase
-from proxy.dialog.duplicate_cdrs import CdrFields
 from proxy.storage import schema
+from workers.runtime.cdr_journal import CDR_JOURNAL_FILE, find_skipped_files, read_journal
 from workers.runtime.child import ChildProcessContext
-from workers.storage.cdr_index import CdrRow, select_new_rows
-from workers.storage.cdr_reader import CdrFilePosition, CdrFileReader
+from workers.storage.cdr_index import CDR_INDEX_RETENTION_S, DuplicateCheck
+from workers.storage.cdr_progress import CdrProgress, describe_gaps
+from workers.storage.cdr_reader import CdrFileReader
+from workers.storage.cdr_rows import CdrInserter
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
-from workers.storage.database_clock import DatabaseClock
 
 _CDR_FILE_POLL_INTERVAL_S: Final = 1.0
 # delay before retrying a database that rejected the rows
 _REJECTED_WRITE_RETRY_DELAY_S: Final = 30.0
-# added to the node id for the row that stores `end_time_of_first_cdr_ms`
-_ROW_ID_BASE_FOR_CALL_END_TIME: Final = 1 << 30
-_export_progress_columns: Final = schema.cdr_export_progress_table.c
-
-
-def _cdr_to_row(cdr: CdrFields, table: Table, clock: DatabaseClock, ascii_only: bool) -> dict[str, Any]:
-    """Build the `acc` or `missed_calls` row for a CDR.
-
-    Extra columns are filled from the CDR fields or variables of the same name. With `ascii_only`,
-    text is escaped to ASCII.
-    """
-    answered_at, ms_duration = cdr["answer"], round(cdr["duration"] * 1_000)
-    event_time = answered_at or cdr["end"]
-    values: dict[str, Any] = {
-        **cdr["variables"],
-        **cdr,
-        "method": "INVITE",
-        "from_tag": cdr["caller_tag"],
-        "to_tag": cdr["callee_tag"],
-        "callid": cdr["call_id"],
-        "sip_code": str(cdr["code"]),
-        "sip_reason": cdr.get("phrase") or reason_phrase(cdr["code"]).decode(),
-        "time": clock.to_datetime_string(int(event_time)),
-        "created": clock.to_datetime_string(int(cdr["start"])),
-        "setuptime": int(event_time) - int(cdr["start"]),
-        "duration": -(-ms_duration // 1_000),  # round up to whole seconds, as OpenSIPS does
-        "ms_duration": ms_duration,
-    }
-    row = {}
-    for column in table.columns:
-        if column.name in values and column.name != "id":
-            value = values[column.name]
-            if isinstance(value, list | dict):
-                value = orjson.dumps(value).decode()
-            if ascii_only and isinstance(value, str):
-                value = value.encode("ascii", "backslashreplace").decode().replace("\0", r"\x00")
-            width = getattr(column.type, "length", None)
-            row[column.name] = value[:width] if isinstance(value, str) and width else value
-    return row
+# without new CDRs; finds a database that was restored, and gaps that were filled
+_POSITION_CHECK_INTERVAL_S: Final = 10.0
 
 
 def _file_stat_signature(path: Path) -> tuple[int, int, int]:
@@ -80,6 +44,46 @@ def _file_stat_signature(path: Path) -> tuple[int, int, int]:
     return status.st_ino, status.st_size, status.st_mtime_ns
 
 
+class CdrCopier:
+    """Copies the CDR files of one node to one database."""
+
+    def __init__(self, node: int, cdr_file: Path, runtime_dir: Path, clock: Callable[[], float]) -> None:
+        self._node = node
+        self._journal_path = runtime_dir / CDR_JOURNAL_FILE
+        self._reader = CdrFileReader(cdr_file)
+        self._inserter = CdrInserter()
+        self._clock = clock
+        self._started_at = clock()
+        self.gap_description = ""  # "" if the database lacks no CDRs
+
+    def copy_batch(self, connection: Connection, ascii_only: bool = False, needs_index: bool = True) -> bool:
+        """Copy the next batch; return False if there was none. Raise OSError if the files are being rotated."""
+        progress, journal = CdrProgress(connection), read_journal(self._journal_path)
+        if progress.position_by_node.keys() - {self._node}:
+            progress.adopt_position(
+                self._node, [*self._reader.list_file_ids(), *(end.dialog_id_of_first_cdr for end in journal)]
+            )
+        before = progress.position_by_node.get(self._node)
+        cdrs, after = self._reader.read_next_cdr_batch(before)
+        skipped = find_skipped_files(journal, before, after)
+        for file in skipped:
+            progress.add_gap(file)
+        if skipped and after == before:
+            after = skipped[-1]
+        self.gap_description = describe_gaps(progress.gaps)
+        if after is None or after == before:  # foreign lines also advance the position
+            return False
+        indexed_since = max(self._started_at, self._clock() - CDR_INDEX_RETENTION_S / 2)
+        check = (
+            DuplicateCheck.INDEX if all(cdr["end"] > indexed_since for cdr in cdrs) else DuplicateCheck.INDEX_AND_ROWS
+        )
+        if not needs_index and not inspect(connection).has_table(schema.cdr_index_table.name):
+            check = DuplicateCheck.NONE
+        self._inserter.insert(connection, cdrs, check, ascii_only)
+        progress.store_position(self._node, after)
+        return True
+
+
 class CdrTableWriter:
     """Copies new lines of the CDR file to every SQL database."""
 
@@ -88,15 +92,29 @@ class CdrTableWriter:
         dialog = process_context.config.dialog
         self._cdr_file_path = dialog.cdr_file if dialog.cdr_tables else None
         self._next_copy_at_by_database = dict.fromkeys(databases, 0.0)
-        self._cdr_file_reader_by_database = {
-            database: CdrFileReader(self._cdr_file_path) for database in databases if self._cdr_file_path
+        node = process_context.config.node
+        self._copiers = {
+            database: CdrCopier(node.id, self._cdr_file_path, node.runtime_dir, time.time)
+            for database in databases
+            if self._cdr_file_path
         }
-        # the `_file_stat_signature` when each database last caught up
-        self._file_stat_when_db_caught_up: dict[Database, tuple[int, int, int]] = {}
-        # by database and table name: a description of the columns, and the table built from it
-        self._tables: dict[tuple[Engine, str], tuple[str, Table]] = {}
+        # the `_file_stat_signature` when each database last caught up, and when to check it anyway
+        self._caught_up: dict[Database, tuple[tuple[int, int, int], float]] = {}
         # why a database has not taken the latest CDRs
         self.write_error_by_database: dict[Database, str] = {}
+
+    def describe_problem(self) -> str:
+        """Return why a database lacks CDRs, or "" if none does."""
+        errors = [
+            f"CDRs cannot be copied to {database.name}: {error}"
+            for database, error in self.write_error_by_database.items()
+        ]
+        gaps = [
+            f"{database.name}: {copier.gap_description}"
+            for database, copier in self._copiers.items()
+            if copier.gap_description
+        ]
+        return "; ".join(errors + gaps)
 
     def tick(self, now: float) -> bool:
         """Copy new CDRs from the CDR file to each database whose poll interval has passed.
@@ -110,7 +128,8 @@ class CdrTableWriter:
             self._next_copy_at_by_database[database] = now + _CDR_FILE_POLL_INTERVAL_S
             try:
                 state = _file_stat_signature(self._cdr_file_path)
-                if self._file_stat_when_db_caught_up.get(database) == state:
+                known_state, check_at = self._caught_up.get(database, (None, 0.0))
+                if state == known_state and now < check_at:
                     continue
                 if not database.is_writable():
                     continue
@@ -120,7 +139,7 @@ class CdrTableWriter:
                     self._next_copy_at_by_database[database] = now
                     has_more = True
                 else:
-                    self._file_stat_when_db_caught_up[database] = state
+                    self._caught_up[database] = state, now + _POSITION_CHECK_INTERVAL_S
             except SqlStatementRejected as error:
                 self._next_copy_at_by_database[database] = now + _REJECTED_WRITE_RETRY_DELAY_S
                 self.write_error_by_database[database] = str(error)
@@ -134,73 +153,17 @@ class CdrTableWriter:
     def _write_batch(self, database: Database) -> bool:
         """Write the next batch of CDRs to a database. Return False if there was nothing to write.
 
-        If the database rejects the batch, it is written again with non-ASCII characters escaped.
+        If the database rejects the batch, it is written again with non-ASCII characters escaped. A node without
+        peers also does without the index if it may not create that table.
         """
-        copy_batch = partial(self._copy_cdr_batch_to_tables, self._cdr_file_reader_by_database[database])
+        copier, context = self._copiers[database], self._process_context
+        known_gaps = copier.gap_description
+        retry = partial(copier.copy_batch, needs_index=context.config.is_data_kind_replicated("dialogs"))
         try:
-            return database.run_in_transaction(copy_batch)
-        except SqlStatementRejected:
-            return database.run_in_transaction(partial(copy_batch, ascii_only=True))
-
-    def _copy_cdr_batch_to_tables(
-        self, reader: CdrFileReader, connection: Connection, ascii_only: bool = False
-    ) -> bool:
-        node = self._process_context.config.node.id
-        schema.cdr_export_progress_table.create(connection, checkfirst=True)
-        is_local_node = _export_progress_columns.id.in_((node, node + _ROW_ID_BASE_FOR_CALL_END_TIME))
-        query = (
-            select(_export_progress_columns.first, _export_progress_columns.position)
-            .where(is_local_node)
-            .order_by(_export_progress_columns.id)
-        )
-        progress_rows = connection.execute(query).all()
-        # earlier versions wrote only one row
-        first_ms = progress_rows[1].position if len(progress_rows) > 1 else 0
-        stored_position = (
-            CdrFilePosition(progress_rows[0].first, progress_rows[0].position, first_ms) if progress_rows else None
-        )
-        details, next_position = reader.read_next_cdr_batch(stored_position)
-        # foreign lines also advance the position
-        if next_position is None or next_position == stored_position:
-            return False
-        for table, rows in self._rows_by_table(connection, details, ascii_only):
-            # A bulk insert uses the columns of its first row, and calls differ in their variables.
-            for _, group in groupby(rows, key=tuple):
-                connection.execute(insert(table), list(group))
-        connection.execute(delete(schema.cdr_export_progress_table).where(is_local_node))
-        new_progress = [
-            (node, next_position.dialog_id_of_first_cdr, next_position.byte_offset),
-            (node + _ROW_ID_BASE_FOR_CALL_END_TIME, "", next_position.end_time_of_first_cdr_ms),
-        ]
-        connection.execute(insert(schema.cdr_export_progress_table).values(new_progress))
-        return True
-
-    def _rows_by_table(
-        self, connection: Connection, cdrs: list[CdrFields], ascii_only: bool
-    ) -> Iterator[tuple[Table, list[dict[str, Any]]]]:
-        clock = DatabaseClock(connection.dialect)
-        clock.fetch_server_time(connection)
-        tables = {name: self._reflect_table(connection, name) for name in ("acc", "missed_calls")}
-        rows = []
-        for cdr in cdrs:
-            name = "missed_calls" if cdr["answer"] is None else "acc"
-            rows.append(CdrRow(cdr, name, _cdr_to_row(cdr, tables[name], clock, ascii_only)))
-        if self._process_context.config.is_data_kind_replicated("dialogs"):
-            rows = select_new_rows(connection, tables, rows)
-        for name, table in tables.items():
-            yield table, [row.values for row in rows if row.table_name == name]
-
-    def _reflect_table(self, connection: Connection, name: str) -> Table:
-        """Read a CDR table's columns from the database and return an SQLAlchemy `Table`.
-
-        The previous `Table` object is reused while the columns are unchanged. A new object per call
-        would waste memory, because SQLAlchemy's statement cache keeps hundreds of these objects
-        alive.
-        """
-        columns = {item["name"]: item["type"] for item in inspect(connection).get_columns(name)}
-        key, description = (connection.engine, name), repr(columns)
-        if key not in self._tables or self._tables[key][0] != description:
-            columns |= dict.fromkeys(columns.keys() & {"time", "created"}, schema.DATETIME_TYPE)
-            table = Table(name, MetaData(), *(Column(*item) for item in columns.items()))
-            self._tables[key] = description, table
-        return self._tables[key][1]
+            for attempt in (copier.copy_batch, retry):
+                with suppress(SqlStatementRejected):
+                    return database.run_in_transaction(attempt)
+            return database.run_in_transaction(partial(retry, ascii_only=True))
+        finally:
+            if copier.gap_description not in ("", known_gaps):
+                context.log.error("gap in the CDR tables", database=database.name, reason=copier.gap_description)

@@ -11,8 +11,9 @@ independent of time zones and daylight saving time.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, Final
 
 from sqlalchemy import Connection, Dialect, text
@@ -35,6 +36,13 @@ _CURRENT_TIME_SQL_BY_DIALECT: Final = {
     "sqlite": _SQLITE_TIME_QUERY,
     "postgresql": _POSTGRESQL_TIME_QUERY,
 }
+# The UTC offset at a given UTC time.
+_PAST_OFFSET_SQL_BY_DIALECT: Final = {
+    "mysql": "SELECT TIMESTAMPDIFF(SECOND, :utc, CONVERT_TZ(:utc, '+00:00', @@global.time_zone))",
+    "sqlite": "SELECT strftime('%s', :utc, 'localtime') - strftime('%s', :utc)",
+    "postgresql": "SELECT CAST(EXTRACT(TIMEZONE FROM CAST(:utc AS TIMESTAMP) AT TIME ZONE 'UTC') AS INTEGER)",
+}
+_OFFSET_CHANGE_GRID_S: Final = 900  # time zones change their offset only at a full quarter of an hour
 
 
 class DatabaseClock:
@@ -64,6 +72,17 @@ class DatabaseClock:
             # inexact for some hours around a daylight saving change
             return seconds - time.localtime(seconds).tm_gmtoff
         return seconds - self._utc_offset_s if seconds else 0
+
+
+def make_past_time_formatter(connection: Connection) -> Callable[[int], str]:
+    """Return a function that formats a Unix time as a DATETIME, with the database's UTC offset of that time."""
+    query = text(_PAST_OFFSET_SQL_BY_DIALECT[dialect_family(connection.dialect)])
+
+    @cache
+    def fetch_offset(seconds: int) -> int:
+        return int(connection.execute(query, {"utc": _format_datetime(seconds)}).scalar() or 0)
+
+    return lambda seconds: _format_datetime(seconds + fetch_offset(seconds - seconds % _OFFSET_CHANGE_GRID_S))
 
 
 @lru_cache(maxsize=4_096)

@@ -488,8 +488,8 @@ class StorageProcess:
             impairments["gateways"] = f"the gateway tables cannot be loaded: {self.gateway_loader.load_error}"
         if failure := self.provisioning_replicator.describe_failure():
             impairments["provisioning"] = f"provisioned rows are not replicated: {failure}"
-        for database, failure in self.cdr_writer.write_error_by_database.items():
-            impairments["cdr_tables"] = f"CDRs cannot be copied to {database.name}: {failure}"
+        if failure := self.cdr_writer.describe_problem():
+            impairments["cdr_tables"] = failure
         return impairments
 
 

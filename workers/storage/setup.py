@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 import orjson
-from sqlalchemy import Connection, Float, Integer, Numeric, String, Table, insert, inspect, select, update
+from sqlalchemy import Connection, Engine, Float, Integer, Numeric, String, Table, insert, inspect, select, update
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.schema import CreateColumn
@@ -163,19 +164,32 @@ def check_database(url: str) -> list[str]:
 
 def run_in_db_transaction(url: str, operation: Callable[[Connection], list[str]]) -> list[str]:
     """Run `operation` in one transaction, converting database errors to SipherdError."""
-    if (file := _sqlite_file(url)) and not file.exists():
+    with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
+        return operation(connection)
+
+
+@contextmanager
+def open_database(url: str) -> Iterator[Engine]:
+    """Yield an engine for a command. Raise SipherdError if an SQLite file is missing."""
+    if (file := sqlite_file(url)) and not file.exists():
         raise SipherdError(f"{file} does not exist: create it with `sipherd db create`")
     engine = make_engine(make_url(url), timeout_s=_MIGRATION_TIMEOUT_S)
     try:
-        with engine.begin() as connection:
-            return operation(connection)
-    except SQLAlchemyError as error:
-        raise SipherdError(f"{redact_url(engine.url)}: {database_error_text(error)}.") from None
+        yield engine
     finally:
         engine.dispose()
 
 
-def _sqlite_file(url: str) -> Path | None:
+@contextmanager
+def report_database_errors(engine: Engine) -> Iterator[None]:
+    """Convert database errors to a SipherdError that names the database."""
+    try:
+        yield
+    except SQLAlchemyError as error:
+        raise SipherdError(f"{redact_url(engine.url)}: {database_error_text(error)}.") from None
+
+
+def sqlite_file(url: str) -> Path | None:
     """Return the file of an SQLite URL, or None for a database server."""
     parts = make_url(url)
     return Path(parts.database or "") if parts.get_backend_name() == "sqlite" else None
@@ -183,7 +197,7 @@ def _sqlite_file(url: str) -> Path | None:
 
 def _ensure_sqlite_file(url: str) -> str:
     """Create the file of an SQLite database if it is missing, and return the URL."""
-    if file := _sqlite_file(url):
+    if file := sqlite_file(url):
         try:
             file.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
             if not file.exists():

@@ -6,15 +6,15 @@ import os
 from pathlib import Path
 from typing import Final
 
-_MAX_ROTATED_FILES: Final = 3  # rotated files to include besides the current one
+RECENT_ROTATED_FILES: Final = 3  # rotated files to include besides the current one
 
 
-def list_recent_rotated_files(path: Path) -> list[Path]:
-    """Return the most recent readable rotated files, oldest first, followed by `path` itself."""
+def list_recent_rotated_files(path: Path, count: int = RECENT_ROTATED_FILES) -> list[Path]:
+    """Return the `count` most recent readable rotated files, oldest first, followed by `path` itself."""
     paths = [
         item
         for item in path.parent.glob(f"{path.name}?*")
         if item.is_file() and os.access(item, os.R_OK, effective_ids=True)
     ]
     paths.sort(key=lambda item: (item.stat().st_mtime_ns, item))
-    return [*paths[-_MAX_ROTATED_FILES:], path]
+    return [*paths[-count:], path]

@@ -11,6 +11,7 @@ from typing import Final
 import cython
 
 from proxy.dialog.duplicate_cdrs import parse_cdr_line
+from workers.runtime.cdr_journal import CdrFilePosition, parse_file_start, record_file_end
 from workers.system.rotated_files import list_recent_rotated_files
 from workers.system.terminal_json import terminal_safe_json
 
@@ -31,8 +32,10 @@ class CdrFile:
     file and does not write the CDR again. It also removes a partly written last line.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, journal: Path | None = None) -> None:
         self.path = path
+        self._journal = journal  # see cdr_journal.py
+        self._end: CdrFilePosition | None = None  # of the open file, after the last append
         self.write_error = ""  # why the last line could not be written
         self._fd = -1
         self._recent_cdr_fingerprints: set[bytes] = set()  # see `_cdr_fingerprint`
@@ -84,7 +87,17 @@ class CdrFile:
             return False
         self.write_error = ""
         self._add_to_duplicate_filter(lines)
+        if self._journal is not None:
+            with contextlib.suppress(OSError):  # the CDRs are safe, and the next append catches up
+                self._update_journal(self._journal, size_before, written)
         return True
+
+    def _update_journal(self, journal: Path, size_before: int, written: int) -> None:
+        if self._end is None or self._end.byte_offset != size_before:  # the file is new, or was truncated
+            self._end = parse_file_start(os.pread(self._fd, CDR_TAIL_READ_BYTES, 0).partition(b"\n")[0])
+        if self._end is not None:
+            self._end = self._end._replace(byte_offset=size_before + written)
+            record_file_end(journal, self._end)
 
     def close(self) -> None:
         """Close the file. The recently written dialog IDs are kept, so duplicate CDRs are still
@@ -92,7 +105,7 @@ class CdrFile:
         """
         if self._fd >= 0:
             os.close(self._fd)
-            self._fd = -1
+            self._fd, self._end = -1, None
 
     def _is_same_file_on_disk(self) -> bool:
         """Return True if the open file has not been renamed or removed."""

@@ -12,6 +12,7 @@ from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
 from proxy.storage.status import persisted_deletions_watermark
 from proxy.versions.hlc import HybridClock
+from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.dialogs import create_dialog_tracker, dialog_tracking_settings_from_config
 from workers.timekeeper.cdr_file import CdrFile
@@ -41,7 +42,10 @@ class DialogMaintenance:
         self._expiry_sweep: DialogExpirySweep | None = None
         if self._dialog_tracker is not None:
             path = process_context.config.dialog.cdr_file
-            file = None if path is None else CdrFile(path)
+            journal = process_context.config.node.runtime_dir / CDR_JOURNAL_FILE
+            file = (
+                None if path is None else CdrFile(path, journal if process_context.config.dialog.cdr_tables else None)
+            )
             variables = process_context.config.dialog.cdr_variables
             self._expiry_sweep = DialogExpirySweep(process_context, self._dialog_tracker, file, variables, history)
         self._answered_call_reporter: AnsweredCallReporter | None = None

@@ -1,0 +1,78 @@
+"""The list of the CDR files that this node has written, by which a gap in a database's CDR tables is detected."""
+
+from __future__ import annotations
+
+import os
+import struct
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from proxy.dialog.duplicate_cdrs import parse_cdr_line
+
+CDR_JOURNAL_FILE: Final = "cdr-files.list"
+MAX_JOURNAL_ENTRIES: Final = 2_000
+_ENTRY: Final = struct.Struct("<64sQQ")
+
+
+class CdrFilePosition(NamedTuple):
+    """A point in the CDR files. The file is identified by its first CDR, which no rotation changes."""
+
+    dialog_id_of_first_cdr: str
+    byte_offset: int
+    # end time of that call; identifies older files once this one is deleted
+    end_time_of_first_cdr_ms: int = 0
+
+
+def parse_file_start(first_line: bytes) -> CdrFilePosition | None:
+    """Return the position of a CDR file's first line, or None if that line is not a CDR."""
+    cdr = parse_cdr_line(first_line)
+    return CdrFilePosition(str(cdr["did"]), 0, round((cdr.get("end") or 0) * 1_000)) if cdr else None
+
+
+def read_journal(path: Path) -> list[CdrFilePosition]:
+    """Return the end position of each CDR file, oldest first."""
+    try:
+        data = path.read_bytes()
+    except FileNotFoundError:
+        return []
+    entries = _ENTRY.iter_unpack(data[: len(data) - len(data) % _ENTRY.size])
+    return [CdrFilePosition(did.rstrip(b"\0").decode(errors="replace"), *rest) for did, *rest in entries if did[0]]
+
+
+def record_file_end(path: Path, end: CdrFilePosition) -> None:
+    """Store how far the current CDR file has been written, with one write. May raise OSError."""
+    entry = _ENTRY.pack(end.dialog_id_of_first_cdr.encode(), end.byte_offset, end.end_time_of_first_cdr_ms)
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+    try:
+        index = os.fstat(fd).st_size // _ENTRY.size
+        if index and os.pread(fd, 64, (index - 1) * _ENTRY.size) == entry[:64]:
+            index -= 1
+        os.pwrite(fd, entry, index * _ENTRY.size)
+    finally:
+        os.close(fd)
+    if index >= MAX_JOURNAL_ENTRIES:
+        shortened = path.with_suffix(".new")
+        shortened.write_bytes(path.read_bytes()[index // 2 * _ENTRY.size :])
+        shortened.rename(path)
+
+
+def find_skipped_files(
+    journal: list[CdrFilePosition], before: CdrFilePosition | None, after: CdrFilePosition | None
+) -> list[CdrFilePosition]:
+    """Return the ends of the files whose CDRs a reader has missed when it went from `before` to `after`.
+
+    Equal positions mean that it found nothing more to read. The journal must have been read before the files.
+    """
+    ids = [end.dialog_id_of_first_cdr for end in journal]
+    start, stop = 0, len(journal)
+    if before is not None and before.dialog_id_of_first_cdr in ids:
+        start = ids.index(before.dialog_id_of_first_cdr)
+        start += before.byte_offset >= journal[start].byte_offset
+    elif before is not None:
+        start = sum(end.end_time_of_first_cdr_ms <= before.end_time_of_first_cdr_ms for end in journal)
+    if after is not None and after != before:
+        if after.dialog_id_of_first_cdr in ids:
+            stop = ids.index(after.dialog_id_of_first_cdr)
+        else:
+            stop = sum(end.end_time_of_first_cdr_ms < after.end_time_of_first_cdr_ms for end in journal)
+    return journal[start:stop]
