@@ -359,7 +359,12 @@ class Request(ProxyRequest, Server):
         return self.forwarded_by
 
     def transfer(
-        self, on_leave: str = "go on", notify: str = "progress", music: StrOrBytes = "", renegotiate: bool = False
+        self,
+        on_leave: str = "go on",
+        notify: str = "progress",
+        music: StrOrBytes = "",
+        renegotiate: bool = False,
+        headers: Collection[str] = (),
     ) -> Awaitable[Request | None]:
         """Perform a call transfer on this server instead of relaying the in-dialog REFER.
 
@@ -371,16 +376,19 @@ class Request(ProxyRequest, Server):
             music: The URI of a music-on-hold server for the transferee, or "hold".
             renegotiate: Ask the transferee for a new SDP offer once the target has answered, or at
                 once if the transferee is sent to a media server.
+            headers: The headers in the Refer-To URI to pass on, besides User-to-User.
 
         Returns:
             An awaitable for the new INVITE to the transfer target. That INVITE needs no
             authentication and is billed to the transferor. The result is None if the REFER was
             rejected or needs no new INVITE.
         """
-        return MissingAwaitDetector("transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate))
+        return MissingAwaitDetector("transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate, headers))
 
-    async def _transfer(self, on_leave: str, notify: str, music: bytes, renegotiate: bool) -> Request | None:
-        transfer = await accept_refer(self, on_leave, notify, music, renegotiate)
+    async def _transfer(
+        self, on_leave: str, notify: str, music: bytes, renegotiate: bool, headers: Collection[str]
+    ) -> Request | None:
+        transfer = await accept_refer(self, on_leave, notify, music, renegotiate, headers)
         if transfer is None:
             return None
         transferee_address = self.source, self.listener

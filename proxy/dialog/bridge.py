@@ -173,6 +173,7 @@ class TransferState(SerializableDialogData):
     # CSeq of the re-INVITE with an offer to a transferor who rejected one without
     transferor_offer_cseq: int = 0
     first_party_ack_cseq: int = 0  # click-to-dial: CSeq of the ACK to a first party that got an offer
+    refer_to_headers: bytes = b""  # header lines from the Refer-To URI, for the INVITE to the target
 
     STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {
         "refer_request": "refer",

@@ -570,6 +570,7 @@ class Request(RequestEditor):
         notify: Literal["progress", "result", "never"] = "progress",
         music: str = "",
         renegotiate: bool = False,
+        headers: Collection[str] = (),
     ) -> Awaitable[None]:
         """Perform the call transfer that an in-dialog REFER requests, with options that override the server's defaults.
 
@@ -581,6 +582,8 @@ class Request(RequestEditor):
                 "never" and a BYE at once.
             music: The URI of a music-on-hold server for the transferee, or "hold".
             renegotiate: Ask the transferee for a new SDP offer.
+            headers: The headers in the Refer-To URI to put into the new INVITE, besides User-to-User, such as
+                `["X-Ticket", "X-Agent-*"]`. Identity and routing headers are never passed on.
 
         Raises:
             ValueError: The request is not an in-dialog REFER, or an option is invalid.
@@ -592,7 +595,7 @@ class Request(RequestEditor):
                 await request.transfer(music="sip:moh@192.0.2.20")
         """
         on_leave = "cancel" if cancel_on_hang_up else "go on"
-        awaitable = transfer_call(self._request, on_leave, notify, music, renegotiate)
+        awaitable = transfer_call(self._request, on_leave, notify, music, renegotiate, headers)
         return MissingAwaitDetector("transfer", awaitable)
 
     def park(self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = "") -> bool:
@@ -741,6 +744,7 @@ async def transfer_call(
     notify: str = "progress",
     music: str = "",
     renegotiate: bool = False,
+    headers: Collection[str] = (),
 ) -> None:
     """Perform the call transfer that a REFER requests.
 
@@ -748,7 +752,7 @@ async def transfer_call(
     `action_on_transferor_hang_up="cancel"`, that INVITE is cancelled if the transferor hangs up
     before it is answered. See `Request.transfer` for the other options.
     """
-    call = await refer.transfer(action_on_transferor_hang_up, notify, music, renegotiate)
+    call = await refer.transfer(action_on_transferor_hang_up, notify, music, renegotiate, headers)
     if call is not None:
         assert call.policy is not None
         await call.policy(call)

@@ -138,6 +138,31 @@ class RequestEditor(RequestFields):
         forwarding.drops_last_route_value = False
         forwarding.remaining_routes = []
 
+    def screen_caller_id(self, number: str = "", *, allowed: Collection[str] = (), name: str | None = None) -> bool:
+        """Present a verified number in From and P-Asserted-Identity, and remove what else the sender claims.
+
+        Call it after `authorize`, and before `change_from` and `attest`. A withheld number is only in
+        P-Asserted-Identity, except in an emergency call. A gateway's request stays as it is, unless `number` or
+        `allowed` is given. docs/trunking.md lists the removed headers.
+
+        Args:
+            number: The number to present. The default is the authenticated user's name, or the user's alias in From.
+                A forwarded or transferred call keeps its original caller if that is verified.
+            allowed: Prefixes of numbers that the sender may choose instead, such as a PBX's number block.
+            name: The display name; "" removes it. By default the sender's stays, unless it contains another number.
+
+        Returns:
+            False if no number is verified. Nothing is then asserted, and From keeps what the sender wrote.
+
+        Raises:
+            ValueError: The request is in a dialog, or `name` has control characters.
+
+        Example:
+            request.screen_caller_id("+49305550", allowed=["+4930555"])
+            await request.relay_to("carriers")
+        """
+        return self._request.screen_caller_id(number, allowed, name)
+
     def remove_identity(self) -> int:
         """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.
 

@@ -179,7 +179,8 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
         invite = with_body(invite, click_to_call.own_offer, SDP_CONTENT_TYPE)
     click_to_call.add_to_running_transfers()
     call = create_invite_on_behalf_of_user(worker, invite, address, 0, user)
-    AcceptedTransfer(click_to_call, transfer_state, invite, user, address).prepare_invite_to_target(call)
+    transfer = AcceptedTransfer(click_to_call, transfer_state, invite, user, address, invite.from_uri)
+    transfer.prepare_invite_to_target(call)
     call.run(core.policy)
     click_to_call.renew_dialog_ownership()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from typing import Final, NamedTuple
-from urllib.parse import unquote_to_bytes
 
 from proxy.core.header_changes import validate_header_value
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
@@ -13,6 +12,8 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
 from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE
+from proxy.features.b2bua.refer_to_headers import split_uri_headers
+from proxy.features.caller_id.evidence import bracket_ipv6_host, user_uri
 from proxy.features.dialog_tracking.identity import header_line
 from proxy.features.redirect.call_forwarding import diversion_value
 from proxy.features.topology_hiding.call_ids import new_call_id_with_same_worker_hash
@@ -20,7 +21,7 @@ from proxy.registrar.domains import Domains
 from proxy.sip.header_ids import REFER_TO, REFERRED_BY
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, escape_user, parse_uri, uri_with
+from proxy.sip.uri import Uri, parse_uri, uri_with
 
 _TARGET_INVITE_CSEQ: Final = 1  # can start at 1 because the From tag is new
 VISUAL_SEPARATORS: Final = b"-.()"  # RFC 3966 §5.1.1
@@ -89,16 +90,12 @@ def _default_domain_uri(refer: Message, domains: Domains) -> Uri | None:
     transferee = parse_uri(refer.to_addr.uri)
     host = domains.local_domain_for_host(transferee.host) if transferee.is_sip else None
     host = host or domains.default_domain or b"".join(domains.configured_domains[:1])
-    return parse_uri(b"sip:" + _bracket_ipv6_host(host)) if host else None
-
-
-def _bracket_ipv6_host(host: bytes) -> bytes:
-    return b"[%b]" % host if b":" in host and not host.startswith(b"[") else host
+    return parse_uri(b"sip:" + bracket_ipv6_host(host)) if host else None
 
 
 def build_aor_uri(user: User) -> bytes:
     """Return the address of record of a local user as a SIP URI."""
-    return b"sip:%b@%b" % (escape_user(user.name), _bracket_ipv6_host(user.domain))
+    return user_uri(user.name, user.domain)
 
 
 def decode_billed_user(text: bytes) -> User | None:
@@ -162,12 +159,10 @@ def _replaces_from_uri_headers(headers: bytes) -> bytes:
 
     Raises ValueError if it contains line breaks or control characters.
     """
-    for part in headers.split(b"&"):
-        name, _, value = part.partition(b"=")
+    for name, value in split_uri_headers(headers):
         if name.lower() == b"replaces":
-            unescaped = unquote_to_bytes(value)
-            validate_header_value(unescaped)
-            return unescaped
+            validate_header_value(value)
+            return value
     return b""
 
 

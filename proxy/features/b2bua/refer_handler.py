@@ -6,7 +6,7 @@ that handled the REFER continues with that INVITE as its request.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -64,8 +64,10 @@ from proxy.features.b2bua.refer import (
     parse_refer_to,
     transferee_name_addr,
 )
+from proxy.features.b2bua.refer_to_headers import allowed_header_patterns, select_refer_to_headers
 from proxy.features.b2bua.stored_transfer import find_transferee
 from proxy.features.b2bua.transfer import SDP_ANSWER_TIMEOUT_S, Transfer
+from proxy.features.caller_id.evidence import verified_party_uri
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
 from proxy.features.gateways.failover import find_source_gateway
@@ -101,6 +103,7 @@ class AcceptedTransfer:
         invite_to_target: Message,
         billed_user: User | None,
         transferee_address: Address,
+        verified_caller_uri: bytes,
     ) -> None:
         self.transfer_handler = transfer_handler
         self.transfer_state = transfer_state
@@ -108,6 +111,7 @@ class AcceptedTransfer:
         self.billed_user = billed_user
         # the transferee's address, for which responses are prepared
         self.transferee_address = transferee_address
+        self.verified_caller_uri = verified_caller_uri  # empty if nothing proves who the transferee is
 
     def route_target_invite_through_policy(self, refer: ServerRequest, call: ServerRequest) -> AsyncOperation:
         """Start the INVITE to the transfer target, and return an awaitable for the policy.
@@ -125,6 +129,7 @@ class AcceptedTransfer:
         transferee.
         """
         transfer = self.transfer_handler
+        call.is_transfer_invite, call.verified_caller_uri = True, self.verified_caller_uri
         transfer.target_invite_server_request, transfer.target_invite = call, self.invite_to_target
         transfer.bridged_calls.channel_to_own_policy.inject_request(call, self.transferee_address, transfer.on_response)
         _track_transfer_call(call, self.transfer_state, self.billed_user, transfer.dialog_key)
@@ -188,6 +193,7 @@ class AcceptedTransfer:
             bridged_calls.channel_to_own_policy.inject_request(call, self.transferee_address, music_on_hold.on_response)
             _track_transfer_call(call, transfer_state, self.billed_user, handler.dialog_key)
             call.forwarding.topology_hiding_state = _inherited_topology_hiding(record, transferee)
+            call.is_transfer_invite = True
             call.run(_relay_to_request_uri)
 
         if transfer_state.needs_transferee_offer or transfer_state.interim_ack_cseq:
@@ -197,22 +203,17 @@ class AcceptedTransfer:
 
 
 async def accept_refer(
-    request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool
+    request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool, headers: Collection[str]
 ) -> AcceptedTransfer | None:
     """Validate a REFER and start the transfer that it requests.
 
     Return the transfer, with the INVITE to the transfer target ready to be routed. Return None if
     the REFER was rejected, or if no INVITE is needed, as in an attended transfer.
 
-    This implements `Request.transfer`, which documents `on_leave`, `notify`,
-    `music` and `renegotiate`.
+    This implements `Request.transfer`, which documents the options.
     """
-    if on_leave not in _TRANSFEROR_HANG_UP_MODES:
-        raise ValueError(f"on_leave must be {' or '.join(_TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}")
-    if notify not in _TRANSFER_NOTIFY_MODES:
-        raise ValueError(f"notify must be {' or '.join(_TRANSFER_NOTIFY_MODES)}, not {notify!r}")
-    if music not in (b"", _HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):
-        raise ValueError(f"music must be a SIP URI or 'hold', not {music!r}")
+    _validate_transfer_options(on_leave, notify, music)
+    patterns = allowed_header_patterns(headers)
     worker = request.worker
     if CallTracker not in worker.features:
         raise RuntimeError("transfer() needs [dialog] enabled = true")
@@ -221,7 +222,7 @@ async def accept_refer(
         raise ValueError("transfer() needs an in-dialog REFER")
     domains = worker.registrar.rules.domains
     refer_target = parse_refer_to(request.message, domains)
-    if refer_target is None:
+    if refer_target is None or (header_lines := select_refer_to_headers(request.message, patterns)) is None:
         request.reply(400, "Bad Refer-To")
         return None
     previous_state = _dialog_transfer_state(request.dialog)
@@ -241,7 +242,7 @@ async def accept_refer(
     transfer_state = TransferState(
         cancels_on_transferor_hangup=int(on_leave == "cancel"), final_notify_only=int(notify == "result")
     )
-    transfer_state.needs_transferee_offer = int(renegotiate)
+    transfer_state.needs_transferee_offer, transfer_state.refer_to_headers = int(renegotiate), header_lines
     transfer_state.sends_bye_to_transferor, transfer_state.moh_uri = int(notify == "never"), music
     consultation = find_consultation_call(bridged_calls, refer_target.replaces, request.message)
     if consultation is None:
@@ -253,6 +254,15 @@ async def accept_refer(
     # let the target's phone process the CANCEL first
     await request.pause(_INVITE_DELAY_AFTER_CANCEL_S)
     return _start_transfer(request, bridged_calls, refer_target, user, transfer_state)
+
+
+def _validate_transfer_options(on_leave: str, notify: str, music: bytes) -> None:
+    if on_leave not in _TRANSFEROR_HANG_UP_MODES:
+        raise ValueError(f"on_leave must be {' or '.join(_TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}")
+    if notify not in _TRANSFER_NOTIFY_MODES:
+        raise ValueError(f"notify must be {' or '.join(_TRANSFER_NOTIFY_MODES)}, not {notify!r}")
+    if music not in (b"", _HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):
+        raise ValueError(f"music must be a SIP URI or 'hold', not {music!r}")
 
 
 async def billed_user(request: ProxyRequest) -> User | None:
@@ -416,13 +426,15 @@ def prepare_call_to_transfer_target(
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
     headers = _referred_by_and_diversion_lines(bridged_calls.worker, transfer_state, user, record, transferee)
+    headers += transfer_state.refer_to_headers
     invite = _build_transfer_invite(
         bridged_calls.worker, transfer_state, transferee, transferee_call, key, refer_target, offer, headers
     )
     address = record.source if transferee.is_caller else party_leg.destination
     # with a media relay, the relay receives the SDP instead
     receiver = None if has_media_relay(transferee_call) else parse_stored_address(address)
-    return AcceptedTransfer(transfer, transfer_state, invite, user, receiver or parse_address(b"127.0.0.1", 0))
+    caller = verified_party_uri(bridged_calls.worker, record, party_leg, transferee.is_caller)
+    return AcceptedTransfer(transfer, transfer_state, invite, user, receiver or parse_address(b"127.0.0.1", 0), caller)
 
 
 def _referred_by_and_diversion_lines(

@@ -7,6 +7,7 @@ from proxy.sip.message cimport Message
 cdef unsigned long long _PARTY_HEADER_BITS, _CLAIM_HEADER_BITS
 cdef frozenset _OTHER_CLAIM_HEADERS
 
+cpdef bint is_unparsed_claim_header(bytes name) except -1
 @cython.locals(message=Message, index=int, header=int, is_claim=bint, name=bytes)
 cpdef remove_received_claims(ForwardingState forwarding)
 

@@ -34,6 +34,11 @@ _OTHER_CLAIM_HEADERS = frozenset(
 )
 
 
+def is_unparsed_claim_header(name: bytes) -> bool:
+    """Return True if a header for which the parser has no ID names a caller or a payer."""
+    return name.lower() in _OTHER_CLAIM_HEADERS
+
+
 def remove_received_claims(forwarding: ForwardingState) -> None:
     """Remove the received lines that name a caller, a diverting user or a payer. Lines that the server added stay."""
     message = forwarding.message
@@ -43,7 +48,7 @@ def remove_received_claims(forwarding: ForwardingState) -> None:
             is_claim = _CLAIM_HEADER_BITS >> header & 1 != 0
         else:
             name = message.data[message.name_start[index] : message.value_start[index]]
-            is_claim = name.rstrip(b": \t\r\n").lower() in _OTHER_CLAIM_HEADERS
+            is_claim = is_unparsed_claim_header(name.rstrip(b": \t\r\n"))
         if is_claim:
             forwarding.header_changes().set_line_value(index, None)
 

@@ -23,8 +23,12 @@ _NOT_DIGITS: Final = bytes(byte for byte in range(256) if byte not in b"01234567
 
 def user_uri(user: bytes, domain: bytes) -> bytes:
     """Return the SIP URI of an unescaped user name or number in a domain."""
-    host = b"[%b]" % domain if b":" in domain and not domain.startswith(b"[") else domain
-    return b"sip:%b@%b" % (escape_user(user), host)
+    return b"sip:%b@%b" % (escape_user(user), bracket_ipv6_host(domain))
+
+
+def bracket_ipv6_host(host: bytes) -> bytes:
+    """Return a host as it is written in a URI."""
+    return b"[%b]" % host if b":" in host and not host.startswith(b"[") else host
 
 
 def account_uri(account: bytes) -> bytes:
