@@ -29,11 +29,12 @@ RELOADABLE_MARK = "↻"
 SAMPLE_OVERRIDES = {
     ("node", "domains"): ["127.0.0.1", "localhost"],
     ("node", "runtime_dir"): "../var",
+    ("node", "protected_mode"): True,
     ("routing", "script"): "routing.py",
 }
 FILE_HEADER = """\
-# All sipherd settings with their defaults. Only `domains`, `runtime_dir` and `script` differ, so
-# keep these three. You can omit any other setting that you do not change.
+# All sipherd settings with their defaults. Only `domains`, `runtime_dir`, `protected_mode` and
+# `script` differ, so keep these four. You can omit any other setting that you do not change.
 # Relative paths are resolved from the directory of this file. `sipherd check -c FILE` reports
 # every error with its line number.
 # Settings marked ↻ take effect on reload. The others need a restart, which preserves registrations

@@ -10,6 +10,7 @@ data:
     [node]
     domains = ["example.com"]
     runtime_dir = "/var/lib/sipherd"
+    protected_mode = true  # only local clients are served until [auth] is enabled
     [listen]
     udp = ["192.0.2.10:5060"]
     [metrics]

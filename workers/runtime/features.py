@@ -21,6 +21,7 @@ from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from proxy.features.toll_fraud.protected_mode import ProtectedMode
 from proxy.shm.location_table import LocationTable
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
@@ -52,6 +53,8 @@ def install_reloadable_features(worker: WorkerContext, config: Config, resources
     """Install, replace or remove the features whose settings a reload can change."""
     worker.features[Ratelimit] = build_rate_limiter(config, resources.rate_limits, worker.counters)
     apply_stir_settings(config.stir, worker, resources.secret, resources.download_certificate)
+    is_protected = config.node.protected_mode and not config.auth.enabled
+    worker.features[ProtectedMode] = ProtectedMode() if is_protected else None
     apply_worker_limits(config, worker)
     worker.features[PolicyServices].tables = build_script_tables(config, resources.script_tables, worker)
     if MediaAnchor in worker.features:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from workers.settings.cluster_rules import find_cluster_config_warnings
+from workers.settings.exposure import open_server_warnings, private_address_warnings
 from workers.settings.file_access import missing_hold_music_warnings
 from workers.settings.ineffective import find_ineffective_settings, find_settings_unused_by_policy
 from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 def find_config_warnings(config: Config, now: float) -> Iterator[str]:
     """Yield the warnings about the settings and the files that they name, at the Unix time `now`."""
+    yield from open_server_warnings(config)
+    yield from private_address_warnings(config)
     yield from _tls_certificate_warnings(config, now)
     yield from _ignored_policy_warnings(config)
     yield from find_likely_mistakes(config)

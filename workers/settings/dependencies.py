@@ -45,7 +45,7 @@ SCRIPT_TABLE: Final = "tables.NAME"
 
 # By section: each requirement, with the names of the settings that have it. A setting may have several.
 REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
-    "node": {NOTHING: "id domains secret runtime_dir", _CLUSTER: "site"},
+    "node": {NOTHING: "id domains secret runtime_dir protected_mode", _CLUSTER: "site"},
     "listen": {NOTHING: "udp tcp tls ws wss receive_buffer"},
     "workers": {NOTHING: "udp inbox_bytes slow_seconds hang_seconds memory_mb drain_seconds grace_seconds pure"},
     "location": {NOTHING: "capacity sharing_tag"},

@@ -1,0 +1,80 @@
+"""Warnings about who can reach the listeners, and about the addresses that they advertise."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
+from typing import TYPE_CHECKING, Final
+
+from proxy.sip.uri import parse_uri
+
+if TYPE_CHECKING:
+    from workers.settings.gateways import GatewaySettings
+    from workers.settings.node import ListenSettings
+    from workers.settings.sections import Config
+    from workers.settings.value_types import Endpoint
+
+# `is_private` of the standard library includes the documentation networks, which stand for public ones.
+_PRIVATE_NETWORKS: Final = tuple(
+    map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16", "fc00::/7"))
+)
+_PRIVATE_NAME_SUFFIXES: Final = (".internal", ".local", ".localdomain", ".lan", ".corp", ".home.arpa", ".svc")
+
+
+def open_server_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning if other hosts can reach a server without authentication, unless the operator allows that."""
+    exposed = [host for host in config.listen.hosts if not ip_address(host).is_loopback]
+    if config.auth.enabled or not exposed:
+        return
+    if config.node.protected_mode:
+        yield (
+            f"protected mode rejects phones on other hosts that send to {exposed[0]}, because authentication is off: "
+            "set [auth] enabled = true, or [node] protected_mode = false if a firewall or the policy restricts access"
+        )
+    elif "protected_mode" not in config.node.model_fields_set:
+        yield (
+            f"authentication is off, so any host that reaches {exposed[0]} may register and call as any user: "
+            "set [auth] enabled = true, or [node] protected_mode = false if a firewall or the policy restricts access"
+        )
+
+
+def private_address_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for each public gateway that would find a private address in our Via and Record-Route."""
+    members = {name: gateway for section in config.gateways.values() for name, gateway in section.members.items()}
+    for name, gateway in members.items():
+        listeners = _listeners_towards_public_gateway(config.listen, gateway)
+        private = [each for each in listeners if _is_private_address((each.advertised or each).host)]
+        if private and private == listeners:
+            yield (
+                f"the gateway {name} is public, but would get the private address {private[0]}, so its BYEs are lost: "
+                f'advertise the public one in [listen], as in "{private[0]}=PUBLIC_IP:{private[0].port}"'
+            )
+        # The routing table cannot choose between two ports of one address.
+        elif any(each.host == other.host for each in private for other in listeners if other not in private):
+            yield (
+                f"the gateway {name} is public, but may get the private address {private[0]}: "
+                "set its `listener` to the one that advertises the public address"
+            )
+
+
+def _listeners_towards_public_gateway(listen: ListenSettings, gateway: GatewaySettings) -> list[Endpoint]:
+    """Return the listeners whose address a gateway may get; none if it is private or gets a host name instead."""
+    uri = parse_uri(gateway.uri.encode())
+    host = uri.host.decode().strip("[]").removesuffix(".")
+    transport = "tls" if uri.scheme == b"sips" else uri.transport.decode().lower() or "udp"
+    listeners = [*(listen.by_transport.get(transport) or listen.udp)]
+    try:
+        is_public = not ip_address(host).is_loopback and not _is_private_address(host)
+        listeners = [each for each in listeners if (":" in each.host) == (":" in host)]
+    except ValueError:
+        is_public = "." in host and not host.endswith(_PRIVATE_NAME_SUFFIXES)
+    if gateway.our_name or not is_public:
+        return []
+    if gateway.listener is not None:
+        on_same_host = [each for each in listeners if each.host == gateway.listener.host]
+        return [each for each in listeners if each == gateway.listener] or on_same_host[:1]
+    return [each for each in listeners if not ip_address(each.host).is_loopback]
+
+
+def _is_private_address(host: str) -> bool:
+    return any(ip_address(host) in network for network in _PRIVATE_NETWORKS)
