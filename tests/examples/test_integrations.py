@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import base64
 import hmac
+import json
 import time
 from pathlib import Path
 
 import pytest
 
+from proxy.dialog.call_detail import build_cdr
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit, credentials
 
 INTEGRATIONS = Path(__file__).resolve().parents[2] / "conf" / "examples" / "integrations"
-CREDIT = "http://127.0.0.1:8080/credit?account=alice%40example.com&number=%2B12125551213"
 LRN = "http://127.0.0.1:8080/lrn/+12125551213"
 
 
@@ -25,9 +26,30 @@ def dial(kit: PolicyKit, number: str = "+12125551213") -> Sent:
     return kit.request("INVITE", f"sip:{number}@example.com", password="secret")[-1]
 
 
-def test_prepaid_call_is_limited_to_the_credit():
+class Billing(dict):
+    """The responses of a billing server as prepaid.py describes it."""
+
+    def __init__(self, kit: PolicyKit, credit: int, **faults: tuple[int, bytes]) -> None:
+        self.asked, self.credit, self.faults, self.reserved = kit.web.asked, credit, faults, {}
+        kit.web.answers = self
+
+    def get(self, url: str) -> tuple[int, bytes]:
+        if url.endswith("/events"):
+            (event,) = json.loads(self.asked[-1][1])["events"]
+            self.reserved.setdefault(event["data"]["did"], event["data"]["duration"])
+            return self.faults.get("reservation", (204, b""))
+        assert "/credit?account=alice%40example.com&number=%2B12125551213&did=" in url
+        state = {"seconds": self.credit - sum(self.reserved.values()), "reserved": bool(self.reserved)}
+        return self.faults.get("query", (200, json.dumps(state).encode()))
+
+    def settle(self, did: str, duration: int) -> None:
+        del self.reserved[did]
+        self.credit -= duration
+
+
+def test_prepaid_credit_is_spent_only_once():
     kit = kit_for("prepaid")
-    kit.web.answers[CREDIT] = (200, b'{"seconds": 300}')
+    billing = Billing(kit, 300)
     invite = dial(kit)
     answer = kit.answer(invite, 200)[-1]
     kit.follow_up(answer, "ACK")
@@ -37,15 +59,28 @@ def test_prepaid_call_is_limited_to_the_credit():
     assert dial(kit).line == "403 One call at a time"
     assert kit.follow_up(answer, "REFER")[-1].message.status == 403
     kit.answer(kit.follow_up(answer, "BYE")[-1], 200)
-    assert dial(kit).line == "INVITE sip:+12125551213@192.0.2.50"
+    for is_settled, outcome in ((False, "402 Payment Required"), (True, "INVITE sip:+12125551213@192.0.2.50")):
+        kit.request("INVITE", "sip:+12125551213@example.com", password="secret")
+        if is_settled:
+            billing.settle(build_cdr(record)["did"], 100)
+        assert [sent.line for sent in kit.advance(1.1 if is_settled else 10.4) if sent.message.status != 100] == [
+            outcome
+        ]
+    assert [*billing.reserved.values()] == [200]
 
 
 @pytest.mark.parametrize(
-    ("response", "status"), [((200, b'{"seconds": 0}'), 402), ((200, b"[]"), 503), ((500, b'{"seconds": 9}'), 503)]
+    ("credit", "faults", "status"),
+    [
+        (-1, {}, 402),
+        (9, {"query": (200, b"[]")}, 503),
+        (9, {"query": (500, b'{"seconds": 9}')}, 503),
+        (99_999, {"reservation": (500, b"")}, 503),
+    ],
 )
-def test_without_credit_only_emergency_calls_go_out(response, status):
+def test_without_reserved_credit_only_emergency_calls_go_out(credit, faults, status):
     kit = kit_for("prepaid")
-    kit.web.answers[CREDIT] = response
+    Billing(kit, credit, **faults)
     assert [dial(kit).message.status for _ in range(2)] == [status, status]
     assert dial(kit, "112").line == "INVITE sip:112@192.0.2.50"
 
