@@ -71,10 +71,8 @@ async def route(request: sipherd.Request) -> None:
         return
 
     # Only this server and the gateway may assert an identity.
-    if not from_gateway:
-        request.remove_identity()
-    if user is not None and request.transferred_by is None:
-        assert_identity(request, user)
+    if not from_gateway and request.transferred_by is None:
+        request.screen_caller_id()
     if method == "INVITE" and not request.create_dialog("B") and not request.is_emergency:
         request.reply(503, headers={"Retry-After": "5"})
         return
@@ -83,6 +81,8 @@ async def route(request: sipherd.Request) -> None:
     if for_us:
         await route_to_user(request, user is not None)
     elif user is not None:
+        if request.transferred_by:  # the user chose this server, which must not learn a withheld number
+            request.remove_identity()
         request.relay()  # a local user calls another domain
 
 
@@ -113,8 +113,9 @@ async def route_to_user(request: sipherd.Request, from_user: bool) -> None:
     elif not from_user:
         request.reply(404)
     else:
-        if request.transferred_by is not None:  # carriers reject identities they do not serve
-            assert_identity(request, request.transferred_by)
+        if user := request.transferred_by:  # carriers reject identities they do not serve
+            request.screen_caller_id()
+            request.headers["P-Asserted-Identity"] = f"<sip:{user.name}@{user.domain}>"
         number = EMERGENCY_NUMBER if request.uri.scheme == "urn" else request.uri.user
         request.relay(f"sip:{number}@{GATEWAY}")
 
@@ -150,8 +151,6 @@ async def on_in_dialog_request(request: sipherd.Request) -> None:
     """Validate an in-dialog request. The server then relays it, or carries out a REFER."""
     if request.dialog is not None and request.validate_dialog() == sipherd.Validity.BAD_CSEQ:
         request.reply(403, "Out of order")
-    elif request.check_source_address(GATEWAY_GROUP) is None:
-        request.remove_identity()
 
 
 @sipherd.on_reply
@@ -160,11 +159,6 @@ def strip_asserted_identity(request: sipherd.Request, reply: sipherd.Reply) -> N
     if reply.source is None or reply.source.host != GATEWAY.partition(":")[0]:
         for name in IDENTITY_HEADERS:
             del reply.headers[name]
-
-
-def assert_identity(request: sipherd.Request, user: sipherd.User) -> None:
-    """Add P-Asserted-Identity for the calling or billed user."""
-    request.headers.add("P-Asserted-Identity", f"<sip:{user.name}@{user.realm}>")
 
 
 def voicemail_uri(request: sipherd.Request) -> str:

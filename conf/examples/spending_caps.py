@@ -63,6 +63,7 @@ async def refer(request: sipherd.Request) -> None:
 
 async def route_call(request: sipherd.Request, account: sipherd.User | None) -> None:
     """Ring registered phones, or call a carrier. `account` is None for a call from a carrier."""
+    request.screen_caller_id()
     if not request.is_same_domain:
         request.remove_auto_answer()
     uri = request.uri

@@ -8,14 +8,14 @@ This follows OpenSIPS' trunking script step by step and fixes these problems in 
   it gets 503 with Retry-After.
 - Any 6xx caused failover, so a callee who declined, or just did not answer, was rung again. Here
   failover happens only on a response timeout, 500, 502, 503 or 504, and never after ringing.
-- The trunk's P-Asserted-Identity was forwarded unchecked. It still is, because a trunk is trusted.
-  But a trunk cannot pose as another customer: X-Trunk is set here.
+- The trunk's caller ID was forwarded unchecked. Here it must be one of the trunk's numbers, and
+  X-Trunk is set by the server, so a trunk cannot pose as another customer.
 - Emergency calls were rejected like any other on a full trunk. Here they always go through.
 - Any response counted as an established call, although the gateway could still fail. Here the core
   tracks the dialog state.
 
 Requires [dialog] with the profile `trunk`, trunks in group 1 of the `address` table with their call
-limit in `context_info`, and gateways in group 2: see trunking.toml.
+limit and numbers in `context_info`, and gateways in group 2: see trunking.toml.
 """
 
 import sipherd
@@ -24,7 +24,7 @@ TRUNK_GROUP = 1
 GATEWAY_GROUP = 2
 GATEWAYS = ("192.0.2.50:5060", "192.0.2.51:5060", "192.0.2.52:5060")
 EMERGENCY_NUMBER = "112"  # number sent to the gateways for urn:service:sos
-DEFAULT_CALL_LIMIT = 10  # call limit if a trunk's context_info is not a number
+DEFAULT_CALL_LIMIT = 10  # call limit if a trunk's context_info does not start with one
 FAILOVER_STATUSES = {408, 500, 502, 503, 504}
 RESPONSE_TIMEOUT = 6.0  # seconds to wait for a gateway's first response
 
@@ -40,10 +40,12 @@ async def on_invite(request: sipherd.Request) -> None:
         request.reply(484, "Address Incomplete")
         return
     name = request.source.host
-    call_limit = int(trunk.context_info) if trunk.context_info.isdecimal() else DEFAULT_CALL_LIMIT
+    limit, *numbers = trunk.context_info.split() or [""]
+    call_limit = int(limit) if limit.isdecimal() else DEFAULT_CALL_LIMIT
     if not request.join_profile("trunk", name, limit=call_limit):  # emergency calls ignore the limit
         request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
         return
+    request.screen_caller_id(numbers[0] if numbers else "", allowed=numbers)
     request.headers["X-Trunk"] = name
     await relay_to_gateways(request)
 

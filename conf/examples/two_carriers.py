@@ -28,12 +28,15 @@ async def route(request: sipherd.Request) -> None:
     if not request.is_same_domain:
         request.remove_auto_answer()
     if phones := request.lookup():
+        if not request.transferred_by:
+            request.screen_caller_id()
         await request.follow_redirect(await request.relay(phones))  # 3xx call forwarding
     elif request.gateway or not to_number:
         request.reply(404)  # no transit between carriers
     elif not request.is_from_us:
         request.reply(403, "Not from here")
     else:
+        request.screen_caller_id()
         result = await request.relay_to("carriers")
         if result.gateway and request.dialog:
             request.dialog.set_variable("carrier", result.gateway.name)

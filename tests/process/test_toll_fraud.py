@@ -70,9 +70,9 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
     machine = Machine(tmp_path / "server", "127.0.1.10", find_free_port(4))
     site = Provider(machine)
     machine.run_sections("Install", "Configure")
-    cdrs = f'[dialog]\ncdr_file = "{machine.directory}/calls.jsonl"\ndelete_delay = 0\n'
+    cdrs = f'{machine.directory}/calls.jsonl"\ndelete_delay = 0'
     for name, old, new in (
-        ("sipherd.toml", "[dialog]\n", cdrs),
+        ("sipherd.toml", f'{machine.directory}/var/lib/sipherd/cdr.jsonl"', cdrs),
         ("sipherd.toml", "calls = 30", "enabled = false"),  # the test does not simulate "north"
         ("routing.py", "request.park(number)", "request.park(number, timeout=1)"),
     ):

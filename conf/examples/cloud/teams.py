@@ -19,6 +19,7 @@ async def on_invite(request: sipherd.Request) -> None:
             request.reply(503)
             return
         request.anchor_media(caller="srtp", callee="rtp")
+        request.screen_caller_id()  # trusts Teams; pass a number and `allowed` to restrict its numbers
         await request.relay_to("carrier")
     else:
         # Teams expects the INVITE of its own transfer back, with its Refer-To as the Request-URI.

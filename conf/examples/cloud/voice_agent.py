@@ -4,6 +4,8 @@ import sipherd
 
 # A caller can talk the agent into a transfer, so only these numbers are allowed as its target.
 STAFF_NUMBERS = {"+4930123456"}
+# Headers in the agent's Refer-To that reach the staff member's system, besides User-to-User.
+HANDOVER_HEADERS = ["X-*"]
 
 
 @sipherd.on_request("OPTIONS")
@@ -24,6 +26,7 @@ async def on_invite(request: sipherd.Request) -> None:
     elif sender != "agent" or not is_transfer(request):
         request.reply(403)
     elif request.uri.user in STAFF_NUMBERS:
+        request.screen_caller_id()
         await request.relay_to("carrier")
     else:
         request.reply(403, "Transfer Target Forbidden")
@@ -33,7 +36,7 @@ async def on_invite(request: sipherd.Request) -> None:
 async def on_refer(request: sipherd.Request) -> None:
     """Accept a REFER only from the voice agent; `on_invite` then routes the transfer."""
     if request.gateway and request.gateway.name == "agent":
-        await request.transfer()
+        await request.transfer(headers=HANDOVER_HEADERS)
     else:
         request.reply(403, "Transfer Forbidden")
 

@@ -26,6 +26,7 @@ async def on_invite(request: sipherd.Request) -> None:
                 request.reply(404)
                 return
             request.change_uri(user=number + await portability_parameters(request, number))
+        request.screen_caller_id()
         await request.relay_to("carriers")
 
 

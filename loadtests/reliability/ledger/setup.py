@@ -57,6 +57,7 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
         (r"tls = .*\n\n\[tls\]\n.*\n.*\n", ""),
         (NODE_IPS[1], VIRTUAL_IP),
         ("/var/lib/sipherd", str(directory / "var")),
+        ("cdr_file = .*\n", ""),
         (r"\[dialog\]\n", f"[dialog]\n{dialog}"),
     ) + _apply_regex_replacements(
         cluster,

@@ -27,9 +27,9 @@ PROGRAMS = {
     "package": "",
     "chown": "",
     "runuser": 'shift 3; exec "$@"',  # -u sipherd --
-    # HOST:FILES DIRECTORY; also rewrites /var in the files to this machine's
-    "scp": 'file=${1#*:} there=${ROOT%/*}/${1%%:*}; cp "$there"${file#"$ROOT"} "$2"\n'
-    'sed -i "s|$there/|$ROOT/|" "$2"/*.toml',
+    # HOST:FILE... . ; also rewrites /var in the files to this machine's
+    "scp": 'there=${ROOT%/*}/${1%%:*}; for file in "${@:1:$#-1}"; do cp "$there${file#*:"$ROOT"}" .; done\n'
+    'sed -i "s|$there/|$ROOT/|" *.toml',
     "sipherd": '[[ $1 == keygen ]] || set -- "$@" -c "$ETC/sipherd/sipherd.toml"\n'
     f'PYTHONPATH={SOURCES} exec {sys.executable} -m workers "$@"',
     "systemctl": '[[ $* != "enable sipherd" && $* != *keepalived ]] || exit 0\n'

@@ -1,0 +1,100 @@
+"""Protected mode, and the warnings about open servers, private addresses and unscreened caller IDs."""
+
+from __future__ import annotations
+
+import shutil
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.support.calls.transcript import EXAMPLES
+from workers.policy_kit import PolicyKit
+from workers.settings.exposure import open_server_warnings, private_address_warnings
+from workers.settings.file import load_config
+from workers.settings.policy_script import load_policy
+from workers.settings.script_analysis import ScriptAnalysis
+from workers.settings.script_caller_id import caller_id_warnings
+
+CONF = EXAMPLES.parent
+REMOTE = "198.51.100.77:5060"
+NAT, PRIVATE = "10.0.0.5:5060=203.0.113.5:5060", "10.0.0.5:5080"
+
+
+def shipped_on_public_address(directory: Path, old: str = "", new: str = "") -> Path:
+    shutil.copy(CONF / "routing.py", directory)
+    text = (CONF / "sipherd.toml").read_text().replace('udp = ["127.0.0.1:5060"]', 'udp = ["192.0.2.10:5060"]')
+    (directory / "sipherd.toml").write_text(text.replace(old, new, 1))
+    return directory / "sipherd.toml"
+
+
+def register(kit: PolicyKit, source: str):
+    headers = {"Contact": f"<sip:alice@{source}>"}
+    aor = "sip:alice@localhost"
+    return kit.request("REGISTER", "sip:localhost", caller=aor, to=aor, source=source, headers=headers)[-1].message
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "status", "warnings"),
+    [
+        ("", "", 403, ["protected mode"]),
+        ("protected_mode = true", "", 200, ["authentication"]),
+        ("protected_mode = true", "protected_mode = false", 200, []),
+        ("\nenabled = false", "\nenabled = true", 401, []),
+    ],
+)
+def test_remote_phone_and_warning(tmp_path, old, new, status, warnings):
+    path = shipped_on_public_address(tmp_path, old, new)
+    assert register(PolicyKit(settings=path), REMOTE).status == status
+    assert [text[:14] for text in open_server_warnings(load_config(path))] == warnings
+
+
+def test_protected_mode_serves_only_this_host_and_trusted_addresses(tmp_path):
+    kit = PolicyKit(settings=shipped_on_public_address(tmp_path))
+    kit.add_address(1, "198.51.100.1")
+    assert {register(kit, f"{host}:5062").status for host in ("127.0.0.2", "192.0.2.10", "198.51.100.1")} == {200}
+    for method in ("INVITE", "MESSAGE", "OPTIONS", "SUBSCRIBE"):
+        (sent,) = kit.request(method, "sip:1@198.51.100.99", caller="sip:alice@localhost", source=REMOTE)
+        assert sent.line == "403 Protected Mode"
+        assert b"[auth] enabled = true" in sent.message.named(b"Warning")[0]
+
+
+def test_every_shipped_configuration_authenticates_or_sets_protected_mode():
+    for path in CONF.rglob("*.toml"):
+        settings = tomllib.loads(path.read_text())
+        assert settings.get("auth", {}).get("enabled") or "protected_mode" in settings["node"], path
+
+
+@pytest.mark.parametrize(
+    ("listeners", "gateway", "warning"),
+    [
+        ([PRIVATE], 'uri = "sip:192.0.2.50"', "would get"),
+        ([PRIVATE, "127.0.0.1", "[2001:db8::5]"], 'uri = "sip:192.0.2.50"', "would get"),
+        ([PRIVATE], 'uri = "sip:sip.carrier.example"', "would get"),
+        ([NAT, PRIVATE], f'uri = "sip:192.0.2.50", listener = "{PRIVATE}"', "would get"),
+        ([NAT], 'uri = "sip:192.0.2.50;transport=tcp"', "would get"),
+        ([NAT, PRIVATE], 'uri = "sip:192.0.2.50"', "may get"),
+        ([NAT, PRIVATE], 'uri = "sip:192.0.2.50", listener = "10.0.0.5:5060"', ""),
+        ([NAT], 'uri = "sip:192.0.2.50"', ""),
+        (["203.0.113.5", PRIVATE], 'uri = "sip:192.0.2.50"', ""),
+        ([PRIVATE], 'uri = "sip:10.0.0.20"', ""),
+        ([PRIVATE], 'uri = "sip:pbx.internal"', ""),
+        ([PRIVATE], 'uri = "sip:192.0.2.50", our_name = "sbc.example.com"', ""),
+    ],
+)
+def test_public_gateway_with_private_address(tmp_path, listeners, gateway, warning):
+    path = tmp_path / "sipherd.toml"
+    path.write_text(f'listen = {{ udp = {listeners}, tcp = ["{PRIVATE}"] }}\ngateways.a.members.b = {{ {gateway} }}')
+    found = [f"{warning} the private address {PRIVATE}" in text for text in private_address_warnings(load_config(path))]
+    assert found == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(
+    "name", ["residential", "two_carriers", "trunking", "least_cost", "spending_caps", "integrations/prepaid"]
+)
+def test_check_warns_once_the_screening_is_removed(tmp_path, name):
+    path, text = tmp_path / "routing.py", (EXAMPLES / f"{name}.py").read_text()
+    for source, count in ((text, 0), (text.replace("request.screen_caller_id", "print"), 1)):
+        path.write_text(source)
+        script = load_policy(path)
+        assert len([*caller_id_warnings(script, ScriptAnalysis(script, path))]) == count
