@@ -9,15 +9,17 @@ from unittest.mock import MagicMock, patch
 from prometheus_client.metrics_core import Metric
 from reference_markdown import code_list, page, table
 
+from proxy.limits.causes import CAUSES
 from workers.control import metrics, statistics
 
 INTRODUCTION = """\
 This page lists every statistic and every Prometheus metric. Statistics have OpenSIPS names, and
 `sipherd ctl get_statistics all` prints them. The `/metrics` endpoint exports the node-wide
-statistics, and also the metrics in [the last section](#other-prometheus-metrics).
+statistics, and also the metrics in [a later section](#other-prometheus-metrics).
 
 Each row shows the name of a statistic and then its Prometheus name. Counters that a policy defines
 are in the group `policy`."""
+CAUSES_INTRODUCTION = "These are the values of `cause` in the history, the log, CDRs and `sipherd_failures_total`."
 
 
 def render_metrics() -> str:
@@ -30,6 +32,8 @@ def render_metrics() -> str:
         blocks += [f"### `{group}`", table(("Statistic and metric", "Type", "Meaning"), rows)]
     blocks.append("## Other Prometheus metrics")
     blocks.append(table(("Metric", "Type", "Labels", "Meaning"), map(_metric, _collect())))
+    causes = [(f"`{name.decode()}`", cause.text, cause.remedy) for name, cause in CAUSES.items()]
+    blocks += ["## Failure causes", CAUSES_INTRODUCTION, table(("Cause", "Meaning", "Likely remedy"), causes)]
     return page("Statistics and metrics reference", blocks)
 
 

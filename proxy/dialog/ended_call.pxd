@@ -7,7 +7,7 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64
 
 cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, END_STATUS_CODE_OFFSET, ENDED_MS_OFFSET
 cdef int END_REASON_OFFSET, FLAGS_OFFSET
-cdef unsigned int FLAG_ACK_MISSING, FLAG_HAS_BRIDGE_STATE, _AUDIO_OVERDUE_MS
+cdef unsigned int FLAG_ACK_MISSING, FLAG_HAS_BRIDGE_STATE, FLAG_USES_MEDIA_RELAY, _AUDIO_OVERDUE_MS
 cdef dict _CAUSE_BY_END_REASON
 cdef int FROM_URI_INDEX, SOURCE_ADDRESS_INDEX, TO_URI_INDEX
 cdef unsigned int FLAG_CALLER_ANONYMOUS, FLAG_CALLER_AUTHENTICATED, STATUS_OK
@@ -21,6 +21,8 @@ cdef Py_ssize_t _MAX_EVENT_TEXT_BYTES, _MAX_CLOCK_STEP_MS
 cpdef bytes encode_call_event(bytes key, bytes encoded_dialog, unsigned int node)
 @cython.locals(p="const unsigned char *", answered_ms="unsigned long long", flags="unsigned int")
 cpdef bytes read_failure_cause(bytes encoded_dialog)
+@cython.locals(p="const unsigned char *")
+cpdef bint awaits_media_statistics(bytes encoded_dialog, unsigned long long now) except -1
 @cython.locals(step=bytes, wall_ms=Py_ssize_t, step_ms=Py_ssize_t)
 cpdef Py_ssize_t read_time_without_clock_jumps_ms(
     bytes encoded_dialog, int timestamp_offset, bytes clock_jump_field

@@ -22,6 +22,7 @@ from proxy.dialog.layout import (
     FLAG_CALLER_ANONYMOUS,
     FLAG_CALLER_AUTHENTICATED,
     FLAG_HAS_BRIDGE_STATE,
+    FLAG_USES_MEDIA_RELAY,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
     SOURCE_ADDRESS_INDEX,
@@ -53,6 +54,7 @@ _CAUSE_BY_END_REASON = {
     int(EndReason.SETUP_TIMEOUT): causes.NO_ACK,
 }
 _AUDIO_OVERDUE_MS = 2_000
+_MEDIA_STATISTICS_WAIT_S = 15
 
 
 def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
@@ -83,6 +85,14 @@ def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
     event = encode_event(_HISTORY_EVENT_KIND_CALL, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node)
     return append_cause(event, read_failure_cause(encoded_dialog))
+
+
+def awaits_media_statistics(encoded_dialog: bytes, now: int) -> bool:
+    """Return True while an ended call's cause may still change, because its media relay has not reported yet."""
+    p = encoded_dialog
+    if not get_u32(p, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY or not get_u64(p, ANSWERED_MS_OFFSET):
+        return False
+    return now < get_u64(p, ENDED_MS_OFFSET) // 1000 + _MEDIA_STATISTICS_WAIT_S
 
 
 def read_failure_cause(encoded_dialog: bytes) -> bytes:

@@ -10,10 +10,11 @@ import os
 import re
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from proxy.errors import ConfigError, ExitStatus
+from proxy.errors import ConfigError, ExitStatus, SipherdError
 from workers.settings.toml_file import parse_config_toml, read_config_text, runtime_dir
 from workers.supervisor.upgrade_environment import UPGRADE_STATE_FD_ENV_VAR
 from workers.system.priority import raise_priority
@@ -58,6 +59,7 @@ def stop(config: Path) -> int:
 
 def reload(config: Path) -> int:
     """Reload the server's configuration and policy, and print the outcome."""
+    from workers.control import client
     from workers.control.reload import reload_server
 
     outcome = reload_server(runtime_dir(config))
@@ -66,6 +68,10 @@ def reload(config: Path) -> int:
         return ExitStatus.FAILED
     changed = outcome.changed.replace(",", ", ")
     print(f"reloaded: edition {outcome.edition}, changed: {changed}")
+    with suppress(SipherdError):  # the reload has succeeded, whatever happens to this command
+        response = client.send_command(runtime_dir(config), "warnings", {})
+        for warning in response.get("result", {}).get("Warnings", ()):
+            print(f"warning: {warning}.", file=sys.stderr)
     return 0
 
 

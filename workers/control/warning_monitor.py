@@ -47,18 +47,20 @@ class WarningMonitor:
         self._context = context
         self._node_warnings: list[str] = []
         self._policy_warnings: list[str] = []
+        self._is_policy_checked = False  # since the last reload
         self._logged_at: dict[str, float] = {}
         self._reloaded = asyncio.Event()
 
     @property
     def warnings(self) -> list[str]:
         """The warnings of the latest check."""
-        return [*self._node_warnings, *self._policy_warnings]
+        return [*self._node_warnings, *(self._policy_warnings if self._is_policy_checked else ())]
 
     async def run(self, runner: ForkedProcessRunner) -> None:
         """Repeat the checks until cancelled. The policy is loaded in a fork, where it can do no harm."""
         while True:
             self._reloaded.clear()
+            self._is_policy_checked = False
             self.check(time.time())
             if await self._wait_for_reload(POLICY_CHECK_DELAY_S):
                 continue
@@ -66,6 +68,7 @@ class WarningMonitor:
                 self._policy_warnings = orjson.loads((await runner.run_in_child_process(self._check_policy))[:])
             except OSError as error:
                 self._context.log.info("cannot check the policy", reason=repr(error))
+            self._is_policy_checked = True
             self._publish(time.time())
             while not await self._wait_for_reload(CHECK_INTERVAL_S):
                 self.check(time.time())
@@ -96,7 +99,7 @@ class WarningMonitor:
 
     def _publish(self, now: float) -> None:
         context, current = self._context, self.warnings
-        for text in self._logged_at.keys() - current:
+        for text in self._logged_at.keys() - {*current, *self._policy_warnings}:
             del self._logged_at[text]
             context.log.notice("warning cleared", problem=text)
         for text in current:

@@ -16,6 +16,7 @@ import orjson
 
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.ended_call import awaits_media_statistics
 from proxy.dialog.removal import finalize_ended_dialogs, is_dialog_removable
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
@@ -77,7 +78,7 @@ class DialogExpirySweep(DialogSweep):
         has cleanup to do, notify the worker instead.
         """
         payload, store = dialog.encoded_record, self._dialog_store
-        if self._event_history_writer is not None:
+        if self._event_history_writer is not None and not awaits_media_statistics(payload, store.wall):
             self._event_history_writer.record_ended_call(dialog.key, payload)
         if is_dialog_removable(payload, store.wall, store.rules.ended_dialog_retention_s):
             self._ended_dialogs.append(dialog)
