@@ -16,6 +16,7 @@ from proxy.dialog.rows import dialog_record_to_sql_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import counters as counter_ids
+from proxy.shm.layout import HEADER_BYTES, TABLE_STATE_OFFSET
 from proxy.shm.table_integrity import (
     init_intact_since_timestamp,
     set_intact_since_timestamp_if_unset,
@@ -192,6 +193,7 @@ def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
 
 
 def test_restored_table_loads_the_calls_that_began_after_its_copy_was_made(mirror):
+    mirror.table.arena.zero(TABLE_STATE_OFFSET, HEADER_BYTES - TABLE_STATE_OFFSET)
     init_intact_since_timestamp(mirror.table, time.time() + STARTED - 50)
     ended, live = call(0, 1), call(0, 2)
     for seconds, record in enumerate((ended, live), 1):
