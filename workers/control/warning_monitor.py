@@ -6,15 +6,22 @@ import asyncio
 import math
 import time
 from collections.abc import Iterable, Iterator
+from itertools import chain
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import orjson
 
 from proxy.errors import ConfigError
 from proxy.limits import counters
-from workers.settings.config_warnings import find_config_warnings, find_policy_warnings
+from workers.control.node_warnings import (
+    outdated_streams_warnings,
+    rejected_reload_warnings,
+    trunk_registration_warnings,
+)
+from workers.runtime.gateways import GatewayDefinitionSource
+from workers.settings.config_warnings import find_config_warnings, find_policy_warnings, without_ignored
 from workers.settings.policy_script import run_script
-from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
 if TYPE_CHECKING:
     from workers.control.child_processes import ForkedProcessRunner
@@ -28,16 +35,8 @@ POLICY_CHECK_DELAY_S: Final = 2.0  # keeps the analysis from competing with a st
 def find_node_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:
     """Yield the warnings that can change while the server runs. A changed text is logged as a new warning."""
     yield from find_config_warnings(context.config, now)
-    yield from _outdated_streams_warnings(context, now)
-
-
-def _outdated_streams_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:
-    table = context.tables.process_table
-    versions = {row.program_version for row in table.occupied_rows() if row.role.startswith(STREAMS_PROCESS_ROLE_NAME)}
-    own = table.read_row(context.process_table_row)
-    # an upgrade replaces the streams processes after this one
-    if versions and own.program_version not in versions and now - own.started_at > CHECK_INTERVAL_S:
-        yield 'the streams process still runs the previous version: see "streams process not upgraded" in the log'
+    yield from outdated_streams_warnings(context, now)
+    yield from rejected_reload_warnings(context)
 
 
 class WarningMonitor:
@@ -50,11 +49,14 @@ class WarningMonitor:
         self._is_policy_checked = False  # since the last reload
         self._logged_at: dict[str, float] = {}
         self._reloaded = asyncio.Event()
+        self._loaded_files: dict[Path, bytes] = {}
+        self._gateways = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
 
     @property
     def warnings(self) -> list[str]:
         """The warnings of the latest check."""
-        return [*self._node_warnings, *(self._policy_warnings if self._is_policy_checked else ())]
+        policy_warnings = self._policy_warnings if self._is_policy_checked else []
+        return without_ignored(self._context.config, self._node_warnings + policy_warnings)
 
     async def run(self, runner: ForkedProcessRunner) -> None:
         """Repeat the checks until cancelled. The policy is loaded in a fork, where it can do no harm."""
@@ -75,12 +77,25 @@ class WarningMonitor:
 
     def on_reload(self) -> None:
         """Start the checks again for a new configuration."""
+        self._loaded_files.clear()
         self._reloaded.set()
 
     def check(self, now: float) -> None:
         """Update all warnings except those about the policy, at the Unix time `now`."""
-        self._node_warnings = _collect(find_node_warnings(self._context, now))
+        trunk_warnings = trunk_registration_warnings(self._context, self._gateways)
+        self._node_warnings = _collect(
+            chain(find_node_warnings(self._context, now), trunk_warnings, self._changed_file_warnings())
+        )
         self._publish(now)
+
+    def _changed_file_warnings(self) -> Iterator[str]:
+        for path in (self._context.config.path, self._context.config.routing.script):
+            try:
+                content = path.read_bytes()
+            except OSError:
+                content = b""
+            if content != self._loaded_files.setdefault(path, content):
+                yield f"{path} has changes that are not in effect: run `sipherd reload`"
 
     async def _wait_for_reload(self, timeout_s: float) -> bool:
         try:

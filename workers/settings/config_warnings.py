@@ -46,6 +46,11 @@ def find_policy_warnings(config: Config, script: RoutingScript) -> Iterator[str]
     yield from find_likely_policy_mistakes(config, script.referenced_identifiers)
 
 
+def without_ignored(config: Config, warnings: list[str]) -> list[str]:
+    """Return the warnings that `[control] ignored_warnings` does not match."""
+    return [text for text in warnings if not any(part in text for part in config.control.ignored_warnings)]
+
+
 def describe_policy(config: Config) -> str:
     """Return the path of the policy in use, marked as the bundled one if the configuration names none."""
     is_named = "script" in config.routing.model_fields_set

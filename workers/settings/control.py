@@ -5,7 +5,7 @@ from typing import Annotated, Final, Self
 
 from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
-from workers.settings.declaration import SettingUnitAnnotation
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import Endpoint, Secret, SettingsSection, SizeInBytes, WholeNumber, parse_endpoint
 
 _CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
@@ -41,6 +41,14 @@ class ControlSettings(SettingsSection):
 
     changes: StrictBool = False
     """Add buttons to the status page that end a call and disable or enable a gateway."""
+
+    ignored_warnings: Annotated[
+        tuple[Annotated[StrictStr, Field(min_length=4)], ...],
+        SettingUnitAnnotation("text"),
+        Field(max_length=64, examples=[["parked callers hear silence"]]),
+        RELOADABLE,
+    ] = ()
+    """Omit the warnings that contain one of these texts; see docs/trouble.md#warnings."""
 
     history_hours: Annotated[WholeNumber, Field(ge=0, le=8_760)] = 24
     """Retention time of the registration and call history; see

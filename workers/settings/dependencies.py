@@ -129,7 +129,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "log": {NOTHING: "level format file"},
     "metrics": {NOTHING: "listen counters"},
     "control": {
-        NOTHING: "http api_token history_hours",
+        NOTHING: "http api_token history_hours ignored_warnings",
         _sibling("http"): "username password changes",
         _sibling("password"): "username",
         _sibling("history_hours"): "history_bytes",

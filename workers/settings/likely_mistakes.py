@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
-from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
 from proxy.constants import SIP_PORT
@@ -29,16 +29,15 @@ def find_likely_mistakes(config: Config) -> Iterator[str]:
     domains = [name for name in config.node.domains if not name.startswith(("localhost", "127."))]
     if domains and config.listen.by_transport == ListenSettings.model_construct().by_transport:
         yield f"[listen] udp is the default, 127.0.0.1, so phones on other hosts cannot reach {domains[0]}"
+    cdr_file = config.dialog.cdr_file
+    if cdr_file and not os.path.isdir(cdr_file.parent) and not config.node.runtime_dir.is_relative_to(cdr_file.parent):
+        yield f"[dialog] cdr_file cannot be written: create the directory {cdr_file.parent}"
     if config.webhook.url and not config.dialog.enabled and _DIALOG_EVENTS.intersection(config.webhook.events):
         yield "[webhook] gets no call_started or call_ended without [dialog] enabled = true: enable it, or set events"
 
 
 def find_likely_policy_mistakes(config: Config, identifiers: frozenset[str]) -> Iterator[str]:
     """Yield the warnings that depend on the `identifiers` which the policy mentions."""
-    hosts = ((item.advertised or item).host for items in config.listen.by_transport.values() for item in items)
-    is_public = any(ip_address(host).is_global for host in hosts)
-    if is_public and "must_authenticate" in identifiers and not config.auth.enabled:
-        yield "anyone on the Internet can register as any user: set [auth] enabled = true"
     if config.dialog.cdr_file and not config.dialog.automatic and "create_dialog" not in identifiers:
         yield "[dialog] cdr_file misses calls, because automatic is false and the policy never calls create_dialog()"
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import time
 
+from proxy.features.gateways.registration import STATE_WRONG_CREDENTIALS
 from proxy.limits.counters import CURRENT_WARNINGS
+from proxy.shm.gateway_table import REGISTRATION_STATE_FIELD
 from tests.support.streams.pki import certificate
 from workers.control.warning_monitor import WarningMonitor
+from workers.runtime.reload_outcome import ReloadOutcome
 from workers.settings.certificates import DAY_S
+from workers.settings.file import load_config
 from workers.settings.streams import TlsSettings
 
 
@@ -33,3 +37,25 @@ def test_certificate_is_reported_from_two_weeks_before_expiry_until_renewal(cont
     certificate(tmp_path, "sip.example.com", days=90)
     assert "warning cleared" in logged_on(31)
     assert logged_on(33) == ""
+
+
+def test_lasting_conditions_are_reported_until_resolved_or_ignored(context, tmp_path):
+    trunk = '[gateways.out.members.north]\nuri = "sip:a.test"\naor = "sip:u@a.test"\nregister_seconds = 60\n'
+    (path := tmp_path / "trunk.toml").write_text(trunk)
+    context.config, gateways = load_config(path), context.tables.gateways
+    monitor = WarningMonitor(context)
+
+    def current() -> list[str]:
+        monitor.check(0)
+        return [text.partition(": ")[2] for text in monitor.warnings]
+
+    assert current() == []
+    gateways.write_u32(gateways.find_or_allocate_row(b"north", 0), REGISTRATION_STATE_FIELD, STATE_WRONG_CREDENTIALS)
+    path.write_text(trunk + '[control]\nignored_warnings = ["gateway north"]')
+    ReloadOutcome(1, 1, 1, refused=("a typo.",)).write(context.tables.reload_outcome)
+    assert current() == ["a typo", "it rejects username or password", "run `sipherd reload`"]
+    context.config_reload_state.ask_processes_to_prepare_reload()
+    context.config_reload_state.commit_or_abort_reload(should_commit=True)
+    context.config = load_config(path)
+    monitor.on_reload()
+    assert current() == []

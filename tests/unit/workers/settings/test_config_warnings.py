@@ -54,10 +54,10 @@ MISTAKES = [
     (f'{TRUNK}uri = "sip:[2001:db8::1]"', "an IPv6 address", ("[di", '[listen]\nudp = ["[::1]"]\n[di')),
     (f'{TRUNK}uri = "sip:127.0.0.1"', "own address", (".1", ".1:5080")),
     (f'{TRUNK}uri = "sip:a.test:5061"', "port of TLS", ("5061", "5061;transport=udp")),
+    ('[dialog]\ncdr_file = "none/c"', "create the directory", ("none", "var")),
     ("[gateways.out]", "has no gateways", ("]", '.members]\nnorth = { uri = "sip:a.test" }')),
     ('[node]\ndomains = ["a.test"]', "cannot reach a.test", ("[node]", '[listen]\nudp = ["192.0.2.1"]\n[node]')),
     ('[webhook]\nurl = "http://a.test"', "no call_started", ("]", ']\nevents = ["registered"]')),
-    ('[listen]\nudp = ["10.0.0.1:5060=1.2.3.4:5060"]', "anyone", ("[listen]", "[auth]\nenabled = true\n[listen]")),
     ('[dialog]\nenabled = true\ncdr_file = "c"\nautomatic = false', "misses calls", ("false", "true")),
     ('[media]\nrtpengine = ["127.0.0.1:2223"]', "never calls anchor_media()", ('"127.0.0.1:2223"', "")),
 ]

@@ -1,0 +1,55 @@
+"""Warnings about lasting conditions of a running server that the log would report only once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from proxy.features.gateways.registration import (
+    FAILED_REGISTRATION_STATES,
+    STATE_REGISTER_TIMEOUT,
+    STATE_WRONG_CREDENTIALS,
+)
+from proxy.shm.gateway_table import REGISTRATION_STATE_FIELD
+from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
+from workers.runtime.reload_outcome import ReloadOutcome
+from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
+
+if TYPE_CHECKING:
+    from workers.runtime.child import ChildProcessContext
+
+_STREAMS_UPGRADE_S: Final = 30.0  # an upgrade replaces the streams processes after the control process
+_REMEDY_BY_REGISTRATION_STATE: Final = {
+    STATE_REGISTER_TIMEOUT: "it does not respond; check uri and the firewall",
+    STATE_WRONG_CREDENTIALS: "it rejects username or password",
+}
+
+
+def rejected_reload_warnings(context: ChildProcessContext) -> Iterator[str]:
+    """Yield a warning if the last reload was rejected, which the sender of a SIGHUP does not see."""
+    outcome = ReloadOutcome.read(context.tables.reload_outcome)
+    # the outcome is outdated after an upgrade, and while a successful reload is being committed
+    if outcome.refused and outcome.edition == context.config_reload_state.committed_revision_number:
+        yield f"the last reload was rejected: {outcome.refused[0].removesuffix('.')}"
+
+
+def trunk_registration_warnings(context: ChildProcessContext, definitions: GatewayDefinitionSource) -> Iterator[str]:
+    """Yield a warning for each gateway that cannot deliver calls, because the registration with it has failed."""
+    table = context.tables.gateways
+    definitions.reload_if_changed(context.config.gateways)
+    for entry in unique_gateway_entries(definitions.gateway_sets):
+        row = table.find_row(entry.name.encode()) if entry.register else -1
+        if row < 0 or table.is_disabled(row):
+            continue
+        if (state := table.read_u32(row, REGISTRATION_STATE_FIELD)) in FAILED_REGISTRATION_STATES:
+            remedy = _REMEDY_BY_REGISTRATION_STATE.get(state, 'see "registration at gateway failed" in the log')
+            yield f"the registration with gateway {entry.name} fails, so its incoming calls are lost: {remedy}"
+
+
+def outdated_streams_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:
+    """Yield a warning if an upgrade could not replace the streams processes."""
+    table = context.tables.process_table
+    versions = {row.program_version for row in table.occupied_rows() if row.role.startswith(STREAMS_PROCESS_ROLE_NAME)}
+    own = table.read_row(context.process_table_row)
+    if versions and own.program_version not in versions and now - own.started_at > _STREAMS_UPGRADE_S:
+        yield 'the streams process still runs the previous version: see "streams process not upgraded" in the log'
