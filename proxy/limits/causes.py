@@ -258,3 +258,9 @@ MAX_DURATION: Final = _declare(
     "the maximum call duration was reached",
     "Raise `[dialog] default_timeout` or the policy's limit, unless this is intended or a BYE was lost.",
 )
+
+PROTECTED_MODE: Final = _declare(
+    b"protected_mode",
+    "protected mode serves only local clients",
+    "Set `[auth] enabled = true`, or `[node] protected_mode = false` if a firewall or the policy restricts access.",
+)

@@ -8,6 +8,7 @@ from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from proxy.limits.causes import PROTECTED_MODE
 
 _WARNING_HEADER: Final = (
     b'Warning: 399 sipherd "Authentication is off, so only local clients are served. '
@@ -40,4 +41,5 @@ def _is_known_sender(request: ProxyRequest) -> bool:
 
 
 async def _reject(request: ProxyRequest) -> None:
+    request.failure_cause = PROTECTED_MODE
     request.reply(403, "Protected Mode", _WARNING_HEADER)
