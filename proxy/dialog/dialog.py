@@ -74,6 +74,7 @@ from proxy.dialog.transitions import (
 from proxy.errors import ShmError, TableFull
 from proxy.limits.bounds import MAX_DIALOG_VARIABLES_BYTES, MAX_ENCODED_DIALOG_VARIABLES_BYTES, MAX_PROFILES_PER_DIALOG
 from proxy.limits.counters import (
+    ANSWERED_DIALOGS,
     CALLS_OVER_DIALOG_PROFILE_LIMIT,
     DIALOG_PROFILE_TABLE_FULL_ERRORS,
     EXPIRED_DIALOGS,
@@ -528,6 +529,8 @@ class Dialog:
         if cas_token > WRITE_FAILED_SENTINEL:
             if store.on_dialog_state_change is not None and payload[STATE_OFFSET] != self.encoded_record[STATE_OFFSET]:
                 store.on_dialog_state_change(self.key, self.encoded_record[STATE_OFFSET], payload)
+            if self.encoded_record[STATE_OFFSET] <= STATE_EARLY < payload[STATE_OFFSET] < STATE_DELETED:
+                store.counters.add(ANSWERED_DIALOGS, 1)
             self.encoded_record = payload
             self.cas_token = cas_token
             self.staged_optional_fields = None

@@ -579,6 +579,8 @@ LATE_ANSWERS: Final = declare_counter("sipherd:late_answers")
 """Answers from a gateway that came after the call had failed or been answered, and were hung up."""
 CHALLENGES_NOT_WATCHED: Final = declare_counter("sipherd:challenges_not_watched")
 """Digest challenges that came too fast to be checked for the cause `no_credentials`. This is normal under load."""
+ANSWERED_DIALOGS: Final = declare_counter("sipherd:answered_dialogs")
+"""Tracked calls that were answered. With `dialog:failed_dialogs`, it gives the answer ratio."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

@@ -1,4 +1,4 @@
-"""Prometheus scrapes two nodes during calls and has data for every Grafana panel."""
+"""Prometheus scrapes two nodes during calls and has data for every query of the Grafana dashboard."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def panels() -> dict[str, list[str]]:
     return queries_by_title
 
 
-def test_every_grafana_panel_has_data(cluster):
+def test_every_grafana_query_has_data(cluster):
     ask = cluster.prometheus.query
     wait_for(lambda: len(ask("count_over_time(sipherd_peer_up[1m]) > 1")) == 2)
     for round in (1, 2):  # a new counter needs a second value to show an increase
@@ -156,10 +156,12 @@ def test_every_grafana_panel_has_data(cluster):
         cluster.call(reject_status=403)
         wait_for(lambda: ask(f"sipherd_gateway_attempts_total == {2 * round}"))  # noqa: B023
     # A late scrape leaves a gap, so all panels are queried at one time without a gap.
-    whole = "count(sipherd_gateway_attempts_total == 4) and sum(up) == 2"
+    whole = "count(sipherd_gateway_attempts_total == 4) and sum(up) == 2 and sum(sipherd_failures_total) == 4"
     ask = partial(ask, at=wait_for(lambda: ask(whole, at := time.time() - 1) and at))
     series_by_title = {title: [ask(query) for query in queries] for title, queries in panels().items()}
-    assert [title for title, series in series_by_title.items() if not any(series)] == []
+    assert [title for title, series in series_by_title.items() if not all(series)] == []
+    assert [sample["value"] for sample in series_by_title["Answer ratio"][0]] == [pytest.approx(1 / 3)]
+    assert {sample["cause"] for sample in series_by_title["Failures by cause"][0]} == {"call_limit", "forbidden"}
     (ratio,) = series_by_title["Answer-seizure ratio"][0]
     assert (ratio["gateway"], ratio["value"]) == ("north", 0.5)
     (failures,) = series_by_title["Gateway failures by status code"][0]

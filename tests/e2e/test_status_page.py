@@ -1,10 +1,10 @@
-"""Finds a phone and ends its call on the status page; `--rewrite` updates the screenshot."""
+"""The status page in Chromium: live updates, the phone layout, a search, and ending a call."""
 
 from __future__ import annotations
 
 import shutil
+from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 import pytest
 
@@ -15,7 +15,6 @@ from tests.e2e.conftest import run_server
 from tests.e2e.page_viewer import Viewer
 
 pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")]
-SCREENSHOT = Path(__file__).parents[2] / "docs" / "pictures" / "page.png"
 SETTINGS = """
 [dialog]
 enabled = true
@@ -30,7 +29,7 @@ http = "127.0.0.1:PORT"
 """
 
 
-def test_status_page_finds_and_ends_a_call(tmp_path, request):
+def test_status_page_finds_and_ends_a_call(tmp_path):
     port = find_free_port()
     settings = SETTINGS.replace("PORT", str(port))
     for server in run_server(tmp_path, settings=settings):
@@ -46,14 +45,13 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
             wait_for(lambda ask=ask: "not reached" in str(ask()))
             viewer.open(f"http://127.0.0.1:{port}/")
             viewer.wait_for_text("Gateways")  # the text above it depends on the machine's load
-            viewer.type("4930111")
+            viewer.send_command("Input.insertText", text="4930")  # which the updates must not erase
+            assert_live_updates(viewer, partial(server.ctl, "dr_gw_status", gw_id="south", status="0"))
+            viewer.type("111")
             viewer.wait_for_text("Active calls")
             viewer.wait_for_text("called 4930333@example.com: not reached: no phone is registered")
-            picture = viewer.screenshot(1_000, 780)
+            viewer.screenshot(1_000, 780)
             viewer.screenshot(380, 1_100, "dark")
-            if request.config.getoption("--rewrite"):
-                SCREENSHOT.parent.mkdir(exist_ok=True)
-                SCREENSHOT.write_bytes(picture)
             assert_cross_origin_blocked(viewer, port)
             for text in ("Active calls", "End this call?"):
                 viewer.wait_for_text(text)
@@ -61,6 +59,20 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
                 viewer.press("Enter", 13, "\r")
             callee.expect(method="BYE")
             caller.expect(method="BYE")
+
+
+def assert_live_updates(viewer: Viewer, disable_gateway: Callable[[], object]) -> None:
+    """Assert that the overview reports a lost connection, then shows a change, and breaks no word at phone width."""
+    viewer.send_command("Network.enable")
+    viewer.send_command("Network.setBlockedURLs", urls=["*"])
+    viewer.wait_for_text("No update from this node since")
+    disable_gateway()
+    viewer.send_command("Network.setBlockedURLs", urls=[])
+    viewer.wait_for_text("disabled")
+    assert viewer.evaluate("document.getElementById('stale').hidden")
+    viewer.screenshot(320, 900)
+    lines = "[...document.querySelectorAll('.gateways :is(a, span)')].map(word => word.getClientRects().length)"
+    assert viewer.evaluate(lines) == [1] * 4
 
 
 def assert_cross_origin_blocked(viewer: Viewer, port: int) -> None:

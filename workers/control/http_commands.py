@@ -33,7 +33,7 @@ from workers.control.http_endpoint import (
     own_host_names,
     request_path,
 )
-from workers.control.markup import STYLESHEET
+from workers.control.markup import SCRIPT, STYLESHEET
 from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
@@ -44,12 +44,14 @@ _OPENSIPS_MI_URL_PATHS: Final = {b"/mi", b"/mi/"}
 _STATUS_PAGE_PATH: Final = b"/"
 JSON_CONTENT_TYPE: Final = "application/json"
 _HTML_CONTENT_TYPE: Final = "text/html; charset=utf-8"
-_STYLESHEET_CSP_HASH: Final = base64.b64encode(hashlib.sha256(STYLESHEET.encode()).digest()).decode()
+_STYLE_HASH, _SCRIPT_HASH = (
+    base64.b64encode(hashlib.sha256(text.encode()).digest()).decode() for text in (STYLESHEET, SCRIPT)
+)
 _SECURITY_HEADERS: Final = (
     (
         "Content-Security-Policy",
-        f"default-src 'none'; style-src 'sha256-{_STYLESHEET_CSP_HASH}'; form-action 'self'; "
-        "frame-ancestors 'none'; base-uri 'none'",
+        f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; script-src 'sha256-{_SCRIPT_HASH}'; "
+        "connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
     ),
     ("X-Frame-Options", "DENY"),
     ("X-Content-Type-Options", "nosniff"),

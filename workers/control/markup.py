@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import html
+import re
 import time
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Final
 from urllib.parse import urlencode
 
@@ -12,56 +14,10 @@ from proxy.shm.event_ring import strip_port
 from proxy.tracing.message_store import TracedMessage
 from workers.control.commands.command import bytes_to_json_safe_str
 from workers.control.event_text import HistoryEventFormatter
-from workers.runtime.metric_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, MetricSample
 
-STYLESHEET: Final = """
-:root{color-scheme:light dark;--ink:#1d2733;--dim:#5c6b7a;--line:#dde3e9;--paper:#fff;
---soft:#f4f6f8;--good:#1b7f4b;--bad:#b3261e;--wait:#9a6700;--link:#1a5fb4}
-@media(prefers-color-scheme:dark){:root{--ink:#e3e8ed;--dim:#9aa8b5;--line:#2f3a45;
---paper:#151b21;--soft:#1e262e;--good:#6fcf97;--bad:#ff8a80;--wait:#e3b341;--link:#8ab8f0}}
-*{box-sizing:border-box}
-body{margin:0 auto;max-width:62rem;padding:1rem 1rem 4rem;background:var(--paper);
-color:var(--ink);font:16px/1.5 system-ui,sans-serif}
-nav{display:flex;flex-wrap:wrap;gap:.2rem 1rem;margin-bottom:1.2rem;font-size:.875rem;
-color:var(--dim)}
-h1{font-size:1.35rem;font-weight:600;margin:0 0 1rem;padding-left:.8rem;
-border-left:.3rem solid var(--good);overflow-wrap:anywhere}
-h1.bad{border-color:var(--bad)}h1 small{display:block;font-size:1rem;font-weight:400}
-h2{font-size:1.05rem;margin:2.2rem 0 .5rem;overflow-wrap:anywhere}
-a{color:var(--link)}p{margin:.4rem 0}.dim{color:var(--dim)}.good{color:var(--good)}
-.bad{color:var(--bad)}.wait{color:var(--wait)}
-form.find{display:flex;gap:.5rem}input,button{font:inherit;color:inherit;border-radius:.4rem}
-input{flex:1;min-width:0;padding:.55rem .8rem;border:1px solid var(--dim);background:var(--paper)}
-button{padding:.3rem .9rem;border:1px solid var(--line);background:var(--soft);cursor:pointer}
-:focus-visible{outline:3px solid var(--link);outline-offset:1px}
-.curves{display:grid;grid-template-columns:repeat(auto-fit,minmax(14rem,1fr));gap:1rem 2rem;
-margin-top:2rem}
-figure{margin:0}figcaption{font-size:.875rem;color:var(--dim)}figcaption b{color:var(--ink);
-font-size:1.15rem;font-weight:600}
-svg{display:block;width:100%;height:3rem;border-bottom:1px solid var(--line);color:var(--link)}
-svg.bad{color:var(--bad)}
-.wide{overflow-x:auto}table{border-collapse:collapse;width:100%}
-th{text-align:left;font-weight:400;color:var(--dim);font-size:.875rem}
-th,td{padding:.4rem 1rem .4rem 0;border-bottom:1px solid var(--line);vertical-align:top;
-overflow-wrap:anywhere}
-th,button,td:first-child{white-space:nowrap}td form{margin:0;text-align:right}
-.past tr.bad td:first-child{box-shadow:inset .2rem 0 var(--bad);padding-left:.6rem}
-.past tr.bad{color:inherit}
-.ladder td{border:0;padding:.15rem .5rem}.ladder td.way{border-bottom:2px solid var(--link);
-text-align:center}.ladder td.way.bad{border-color:var(--bad)}
-.ladder th{text-align:center}summary{cursor:pointer}
-pre{text-align:left;font-size:.8rem;white-space:pre-wrap;margin:.4rem 0;color:var(--ink)}
-@media(max-width:40rem){.past tr,.past td{display:block;border:0;padding:0}
-.past tr{padding:.5rem 0;border-bottom:1px solid var(--line)}
-.past tr.bad{box-shadow:inset .2rem 0 var(--bad);padding-left:.6rem}
-.past tr.bad td:first-child{box-shadow:none;padding:0}
-.past td:first-child{color:var(--dim);font-size:.875rem}}
-"""
+STYLESHEET: Final = Path(__file__).with_name("status_page.css").read_text("utf-8")
+SCRIPT: Final = Path(__file__).with_name("status_page.js").read_text("utf-8")
 HtmlTableRow = Sequence[str]  # each cell is HTML
-_CHART_WIDTH, _CHART_HEIGHT = 288, 40
-# a longer interval between samples is drawn as a gap
-MAX_CHART_SAMPLE_GAP_S: Final = 3 * METRIC_SAMPLE_INTERVAL_S
-_CHART_SERIES: Final = (("Calls", 1, ""), ("Phones", 2, ""), ("Failures", 3, " class=bad"))
 _FAILURE_STATUS_FIRST_DIGITS: Final = b"456"  # first digits of failure status codes
 
 
@@ -69,6 +25,11 @@ def escape_html(value: object) -> str:
     """Escape a value for HTML, writing control and bidi characters as escape codes."""
     characters = (c if c.isprintable() else c.encode("unicode_escape").decode() for c in str(value))
     return html.escape("".join(characters))
+
+
+def render_code_spans(text: str) -> str:
+    """Escape a message for HTML, and mark the parts between backticks as code."""
+    return re.sub(r"`([^`]+)`", r"<code>\1</code>", escape_html(text))
 
 
 def render_search_link(query: str, label: str = "") -> str:
@@ -109,13 +70,15 @@ def render_colored_state(state: str, is_healthy: object) -> str:
 
 
 def render_table(
-    title: str, column_names: Iterable[str], rows: Sequence[HtmlTableRow], css_class: str = "plain"
+    title: str, column_names: Sequence[str], rows: Sequence[HtmlTableRow], css_class: str = "plain"
 ) -> str:
     """Render a titled table of HTML cells, or "" if there are no rows."""
     if not rows:
         return ""
     header_cells = "".join(f"<th scope=col>{name}" for name in column_names)
-    body = "".join(f"<tr>{''.join(f'<td>{cell}' for cell in row)}" for row in rows)
+    # At phone width, each cell but the first shows its column's name.
+    tags = ["<td>", *(f"<td data-label='{name}'>" for name in column_names[1:])]
+    body = "".join("<tr>" + "".join(tag + cell for tag, cell in zip(tags, row, strict=True)) for row in rows)
     return (
         f"<h2>{title}</h2><div class=wide><table class={css_class}>"
         f"<thead><tr>{header_cells}</thead><tbody>{body}</table></div>"
@@ -139,45 +102,6 @@ def render_button_form(label: str, method: str = "post", **fields: str) -> str:
     """
     inputs = "".join(f'<input type=hidden name={name} value="{html.escape(value)}">' for name, value in fields.items())
     return f"<form method={method} action=/>{inputs}<button>{escape_html(label)}</button></form>"
-
-
-def render_charts(samples: Sequence[MetricSample], now: int) -> str:
-    """Render the metric samples of the last 24 hours as small HTML charts with summary captions."""
-    recent = [item for item in samples if now - DAY_S <= item[0] <= now]
-    if not recent:
-        return ""
-    charts = []
-    for name, column, kind in _CHART_SERIES:
-        values = [item[column] for item in recent]
-        maximum, last = max(values), values[-1]
-        number, caption = (sum(values), "in 24 hours") if kind else (last, f"now, peak {maximum:,}")
-        caption = f"<figcaption>{name} <b>{number:,}</b> {caption}</figcaption>"
-        path = render_svg_path([(item[0] - now + DAY_S, item[column]) for item in recent], maximum)
-        charts.append(
-            f"<figure>{caption}<svg{kind} viewBox='0 0 {_CHART_WIDTH} "
-            f"{_CHART_HEIGHT}' preserveAspectRatio=none "
-            f"aria-hidden=true><path d='{path}' fill=none stroke=currentColor stroke-width=1.5 "
-            "vector-effect=non-scaling-stroke /></svg></figure>"
-        )
-    return f"<div class=curves>{''.join(charts)}</div>"
-
-
-def render_svg_path(points: list[tuple[int, int]], maximum: int) -> str:
-    """Return the SVG path data for the line of a 24-hour chart. The line is interrupted where samples are missing.
-
-    Args:
-        points: The samples, as (seconds from the left edge of the chart, value).
-        maximum: The value at the top of the chart.
-    """
-    steps, previous_second = [], -DAY_S
-    for second, value in points:
-        x = second * _CHART_WIDTH / DAY_S
-        y = _CHART_HEIGHT - 1 - value * (_CHART_HEIGHT - 3) / max(maximum, 1)
-        if second - previous_second > MAX_CHART_SAMPLE_GAP_S:
-            steps.append(f"M{max(0, x - 1):.1f} {y:.1f}")
-        steps.append(f"L{x:.1f} {y:.1f}")
-        previous_second = second
-    return "".join(steps)
 
 
 def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:

@@ -1,7 +1,7 @@
 """The HTML status page: current problems, phone history, gateways, limits and nodes.
 
 It is rendered entirely on the server, so every search has a URL and the page works in a text
-browser.
+browser. status_page.js fetches it again every few seconds.
 """
 
 from __future__ import annotations
@@ -18,9 +18,11 @@ from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.dialog.ended_call import extract_user_at_host
 from proxy.dialog.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.errors import ShmError
+from proxy.limits.causes import remedy_for
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from workers.control import markup
+from workers.control.charts import render_day_charts, render_hour_charts
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError, bytes_to_json_safe_str
 from workers.control.commands.history import (
@@ -42,9 +44,9 @@ from workers.control.markup import (
     render_table,
 )
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.metric_samples import DAY_S, load_metric_samples
+from workers.runtime.metric_samples import DAY_S, load_metric_samples, load_traffic_samples
 from workers.system.version import VERSION
-from workers.tables.runtime_dir import DAILY_STATS_FILE, TRACED_MESSAGES_FILE
+from workers.tables.runtime_dir import DAILY_STATS_FILE, HOURLY_STATS_FILE, TRACED_MESSAGES_FILE
 
 MAX_EVENTS_SHOWN: Final = 60
 MAX_FAILURES_SHOWN: Final = 12  # distinct causes of failure to show
@@ -79,6 +81,7 @@ class StatusPage:
         self._shows_action_buttons = process_context.config.control.changes
         self._history_commands = HistoryCommands(process_context)
         self._event_history = self._history_commands.open_event_history()
+        self._explained_causes: set[bytes] = set()  # a page shows each remedy once
         self._now_unix_s = int(time.time())
         self._gateways_rejecting_calls = _find_gateways_rejecting_calls(self._event_history, self._now_unix_s * 1_000)
 
@@ -86,7 +89,7 @@ class StatusPage:
         """Render the status page as HTML.
 
         The URL's query parameters `fields` select the content: `end` or `gateway` a confirmation
-        prompt, `q` search results, and `phones` the phone list. The default is the overview.
+        prompt, `q` search results, `phones` the phone list, and `header` nothing more. The default is the overview.
         """
         query = fields.get("q", "").strip()
         gateways = self._run_command("gateway_list").get("Gateways", [])
@@ -97,14 +100,18 @@ class StatusPage:
         elif "phones" in fields:
             body = self._render_phones(fields["phones"].strip())
         else:
-            body = self._render_overview(gateways)
+            body = "" if "header" in fields else self._render_overview(gateways)
+        report = self._run_command("warnings")
         parts = [
-            "<!doctype html><html lang=en><meta charset=utf-8>"
+            f"<!doctype html><html lang=en data-version='{escape_html(VERSION)}'><meta charset=utf-8>"
             f"<title>{escape_html(query or 'sipherd')}</title>"
             "<meta name=viewport content='width=device-width'>"
-            f"<style>{markup.STYLESHEET}</style><body>",
-            self._render_navigation(),
-            self._render_headline(gateways),
+            f"<style>{markup.STYLESHEET}</style><script type=module>{markup.SCRIPT}</script><body>",
+            "<p id=stale role=alert hidden></p><header id=header>",
+            self._render_navigation(report.get("Policy", "")),
+            self._render_headline(gateways, len(report.get("Warnings", []))),
+            _render_warnings(report.get("Warnings", [])),
+            "</header>",
             "<form class=find role=search><input name=q type=search required "
             f'value="{escape_html(query)}" aria-label="Number, address, gateway or Call-ID" '
             "placeholder='Number, user@domain, IP address, gateway or Call-ID'"
@@ -120,18 +127,20 @@ class StatusPage:
             return result if isinstance(result, dict) else {"": result}
         return {}
 
-    def _render_navigation(self) -> str:
+    def _render_navigation(self, policy: str) -> str:
         started_at = self._process_context.tables.process_table.read_row(0).started_at
         return (
             "<nav><a href=/>Overview</a> <a href='/?phones='>Phones</a> "
             f"<span>node {self._process_context.config.node.id}</span> "
             f"<span>sipherd {escape_html(VERSION)}</span> "
-            f"<span>up {format_duration(self._now_unix_s - started_at)}</span></nav>"
+            f"<span>up {format_duration(self._now_unix_s - started_at)}</span> "
+            f"<span>policy {escape_html(policy)}</span> "
+            f"<span>updated {time.strftime('%H:%M:%S %Z', time.localtime(self._now_unix_s))}</span></nav>"
         )
 
     # -- Headline ---------------------------------------------------------------------------------
 
-    def _render_headline(self, gateways: list[dict[str, Any]]) -> str:
+    def _render_headline(self, gateways: list[dict[str, Any]], warning_count: int) -> str:
         problems = [] if self._node_health.status == 0 else [self._node_health.reason]
         for gateway in gateways:
             name = gateway["name"]
@@ -140,6 +149,8 @@ class StatusPage:
                 problems.append(f"gateway {name} is down{since}: {gateway['reason']}")
             elif gateway["enabled"] and name in self._gateways_rejecting_calls:
                 problems.append(f"gateway {name} {self._gateways_rejecting_calls[name]}")
+        if not problems and warning_count:
+            return f"<h1 class=wait>Serving, with {warning_count} warning{'s' * (warning_count > 1)}.</h1>"
         if not problems:
             return "<h1>No problems detected.</h1>"
         first, *others = (escape_html(item[:1].upper() + item[1:]) for item in problems)
@@ -149,18 +160,20 @@ class StatusPage:
     # -- Overview ---------------------------------------------------------------------------------
 
     def _render_overview(self, gateways: list[dict[str, Any]]) -> str:
-        samples = load_metric_samples(self._process_context.config.node.runtime_dir / DAILY_STATS_FILE)
-        return "\n".join(
-            (
-                markup.render_events("Recent failures", self._recent_failure_rows()),
-                self._render_traced_calls(b""),
-                markup.render_charts(samples, self._now_unix_s),
-                self._render_gateways(gateways),
-                self._render_dialog_profiles(),
-                self._render_nodes(),
-                self._render_databases(),
-            )
+        config, now = self._process_context.config, self._now_unix_s
+        hour = load_traffic_samples(config.node.runtime_dir / HOURLY_STATS_FILE)
+        columns = (
+            self._render_gateways(gateways) + self._render_nodes() + self._render_databases(),
+            markup.render_events("Recent failures", self._recent_failure_rows()),
         )
+        parts = (
+            render_hour_charts(hour, now, config.dialog.enabled),
+            f"<div class=columns>{''.join(f'<section>{column}</section>' for column in columns if column)}</div>",
+            render_day_charts(load_metric_samples(config.node.runtime_dir / DAILY_STATS_FILE), now),
+            self._render_traced_calls(b""),
+            self._render_dialog_profiles(),
+        )
+        return f"<main id=overview>{''.join(parts)}</main>"
 
     def _recent_failure_rows(self) -> Iterator[tuple[str, str, bool]]:
         """Yield the status page's table rows for the failures of the last 24 hours.
@@ -175,14 +188,13 @@ class StatusPage:
         events_by_cause: dict[object, list[HistoryEvent]] = {}
         for event in sorted(failures, key=lambda item: item.last_occurrence_ms, reverse=True):
             user = b"" if event.kind == EventKind.CALL and event.rejected_by else event.user
-            cause = (event.kind, event.code, event.rejected_by, event.phrase, user)
+            cause = (event.kind, event.code, event.rejected_by, event.phrase, event.cause, user)
             events_by_cause.setdefault(cause, []).append(event)
         for first, *history_events in islice(events_by_cause.values(), MAX_FAILURES_SHOWN):
             similar = f" <span class=dim>({len(history_events)} more similar)</span>" if history_events else ""
-            time_cell, description, is_failure = self._event_row(first, b"")
-            yield time_cell, description + similar, is_failure
+            yield self._event_row(first, b"", similar)
 
-    def _event_row(self, event: HistoryEvent, search_term: bytes) -> tuple[str, str, bool]:
+    def _event_row(self, event: HistoryEvent, search_term: bytes, note: str = "") -> tuple[str, str, bool]:
         """Return the table row for a history event, as (time, description, is_failure).
 
         If the event belongs to a call, the time is a link to that call's details.
@@ -190,7 +202,10 @@ class StatusPage:
         time_cell = format_clock_time(event.last_occurrence_ms // 1_000)
         if event.call_id and event.call_id != search_term:
             time_cell = render_search_link(bytes_to_json_safe_str(event.call_id), time_cell)
-        description = describe_history_event(self._event_history, event, search_term, HTML_FORMATTER)
+        description = describe_history_event(self._event_history, event, search_term, HTML_FORMATTER) + note
+        if event.cause not in self._explained_causes and (remedy := remedy_for(event.cause)):
+            self._explained_causes.add(event.cause)
+            description += f"<small class=dim>{markup.render_code_spans(remedy)}</small>"
         return time_cell, description, event.category == EventCategory.FAILURES
 
     def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
@@ -199,16 +214,19 @@ class StatusPage:
             name, state = gateway["name"], self._gateway_state(gateway)
             calls = f"{gateway['calls']} of {gateway['most_calls'] or 'unlimited'}"
             ratio = f"{100 * gateway['answered'] // gateway['tried']} %" if gateway["tried"] else ""
+            delay = "" if gateway.get("post_dial_delay_ms") is None else f"{gateway['post_dial_delay_ms']:,} ms"
             button = ""
             if self._shows_action_buttons:
                 label, new_status = ("Disable", "0") if gateway["enabled"] else ("Enable", "1")
                 # disabling asks for confirmation first
                 method = "get" if gateway["enabled"] else "post"
                 button = markup.render_button_form(label, method, gateway=name, to=new_status)
-            rows.append((render_search_link(name), render_colored_state(state, state == "up"), calls, ratio, button))
+            rows.append(
+                (render_search_link(name), render_colored_state(state, state == "up"), calls, ratio, delay, button)
+            )
         hidden_count = len(gateways) - len(rows)
         footer = f"<p class=dim>{hidden_count} more.</p>" if hidden_count > 0 else ""
-        return render_table("Gateways", ("Name", "State", "Calls", "Answered", ""), rows) + footer
+        return render_table("Gateways", ("Name", "State", "Calls", "Answered", "PDD", ""), rows, "gateways") + footer
 
     def _gateway_state(self, gateway: dict[str, Any]) -> str:
         if not gateway["enabled"]:
@@ -374,6 +392,11 @@ class StatusPage:
         parties = (str(call["account"]) or caller, callee)
         button = markup.render_button_form("End", "get", q=query, end=call["ID"]) if self._shows_action_buttons else ""
         return (render_search_link(call["callid"], since), " → ".join(map(render_search_link, parties)), button)
+
+
+def _render_warnings(warnings: list[str]) -> str:
+    items = "".join(f"<li>{markup.render_code_spans(text)}." for text in warnings)
+    return f"<ul class=warnings aria-label=Warnings>{items}</ul>" if items else ""
 
 
 def _find_gateways_rejecting_calls(history: CallAndRegistrationHistory, now_ms: int) -> dict[str, str]:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:  # keeps control clients from importing the configuration vali
 LOCK_FILE: Final = "sipherd.lock"
 CONTROL_SOCKET: Final = "control.sock"
 EVENT_HISTORY_FILE: Final = "history.ring"
+HOURLY_STATS_FILE: Final = "hour.json"  # traffic of the last hour
 DAILY_STATS_FILE: Final = "day.json"  # statistics of the last 24 hours
 TRACED_MESSAGES_FILE: Final = "messages.ring"  # traced messages for the status page
 WEBHOOK_OUTBOX_FILE: Final = "webhook.ring"  # events queued for `[webhook] url`

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Final
 
-import orjson
-
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.metric_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples
+from workers.runtime.metric_samples import (
+    DAY_S,
+    METRIC_SAMPLE_INTERVAL_S,
+    count_calls_and_users,
+    load_metric_samples,
+    save_samples,
+)
 from workers.tables.runtime_dir import DAILY_STATS_FILE
 
 _SAMPLE_UPDATE_INTERVAL_S: Final = 10
@@ -37,9 +40,7 @@ class DailyMetricsSampler:
         if self._next_update_at - _SAMPLE_UPDATE_INTERVAL_S <= wall_time < self._next_update_at:
             return
         self._next_update_at = wall_time + _SAMPLE_UPDATE_INTERVAL_S
-        tables = self._process_context.tables
-        calls = 0 if tables.dialogs is None else sum(tables.dialogs.count_early_and_active())
-        now = [calls, tables.location.count_aors_and_bindings()[0]]
+        now = count_calls_and_users(self._process_context)
         samples = [item for item in self._samples if wall_time - DAY_S < item[0] <= wall_time]
         if samples and wall_time < samples[-1][0] + METRIC_SAMPLE_INTERVAL_S:
             sample_time, *_, failures = samples.pop()
@@ -49,13 +50,4 @@ class DailyMetricsSampler:
         self.failure_events_since_update = 0
         if self._samples[-1:] != [sample]:
             self._samples = [*samples, sample]
-            self._write()
-
-    def _write(self) -> None:
-        """Replace the sample file atomically; on failure, only log a warning."""
-        path = self._sample_file_path.with_suffix(".new")
-        try:
-            path.write_bytes(orjson.dumps(self._samples))
-            os.replace(path, self._sample_file_path)
-        except OSError as error:
-            self._process_context.log.warning("cannot write status page graphs", reason=error.strerror)
+            save_samples(self._process_context, self._sample_file_path, self._samples)

@@ -26,6 +26,7 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper.daily_metrics import DailyMetricsSampler
 from workers.timekeeper.event_files import open_event_file
+from workers.timekeeper.traffic_samples import TrafficSampler
 from workers.timekeeper.webhook import MAX_OUTBOX_OPEN_FAILURES, WebhookOutboxWriter
 
 if not cython.compiled:
@@ -61,6 +62,7 @@ class EventHistoryWriter:
         self._file_size_bytes = max(MIN_FILE_BYTES, file_bytes)
         self.webhook = WebhookOutboxWriter(process_context)
         self.daily_metrics_sampler = DailyMetricsSampler(process_context)
+        self._traffic_sampler = TrafficSampler(process_context)
         self._history: CallAndRegistrationHistory | None = None
         self._next_file_open_attempt_at = self._last_tick_at = 0.0
         self._file_open_failure_count = 0
@@ -74,6 +76,7 @@ class EventHistoryWriter:
         """Open the files, record queued events and expire old ones; called once a second."""
         self.webhook.tick(now)
         self.daily_metrics_sampler.tick(wall_ms // 1_000)
+        self._traffic_sampler.tick(wall_ms // 1_000)
         if self._retention_hours == 0:
             self._path.unlink(missing_ok=True)
         elif self._history is None and now >= self._next_file_open_attempt_at:

@@ -137,8 +137,8 @@ def test_status_page_has_security_and_no_store_headers(context):
         "Content-Type: text/html; charset=utf-8",
         "Content-Length: ",
         "Connection: close",
-        "Content-Security-Policy: default-src 'none'; style-src 'sha256-'; form-action 'self'; "
-        "frame-ancestors 'none'; base-uri 'none'",
+        "Content-Security-Policy: default-src 'none'; style-src 'sha256-'; script-src 'sha256-'; "
+        "connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
         "X-Frame-Options: DENY",
         "X-Content-Type-Options: nosniff",
         "Cross-Origin-Resource-Policy: same-origin",

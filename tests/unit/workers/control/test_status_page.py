@@ -11,30 +11,30 @@ import pytest
 
 from proxy.dialog import rejection_sources
 from proxy.gateways import health
+from proxy.limits.counters import ANSWERED_DIALOGS, CREATED_DIALOGS, FAILED_DIALOGS
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from tests.support.workers.changed_settings import with_setting
+from workers.control.charts import DAY, render_day_charts, render_hour_charts, svg_path
 from workers.control.commands import CommandRegistry
 from workers.control.event_text import format_clock_time, format_event_sentence, format_rejection_sentence
 from workers.control.health import HealthCheckResult, HealthStatus
 from workers.control.markup import (
     HTML_FORMATTER,
-    MAX_CHART_SAMPLE_GAP_S,
-    render_charts,
     render_colored_state,
     render_ladder_diagram,
     render_search_link,
-    render_svg_path,
 )
 from workers.control.number_matching import matches_phone_number, normalize_phone_number
 from workers.control.status_page import StatusPage, run_button_action
-from workers.runtime.metric_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples
+from workers.runtime.metric_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples, load_traffic_samples
 from workers.settings.sections import Config
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 from workers.timekeeper.daily_metrics import DailyMetricsSampler
 from workers.timekeeper.history import EventHistoryWriter
+from workers.timekeeper.traffic_samples import TrafficSampler
 
 NOW = int(time.time())
 ALICE, BOB = b"4930555100@example.com", b"4930111222@example.com"
@@ -355,7 +355,8 @@ def test_page_shows_top_profile_values_and_status_of_older_version(context, monk
         cluster_status={"Clusters": [{}, {"nodes": {"<n>": "late"}}]},
         db_status={"databases": [{"state": "unknown"}]},
     )
-    assert "Calls <p> bb 2 Other nodes Node State <n> late Databases" in visible_text(text)
+    assert "Other nodes Node State <n> late Databases" in visible_text(text)
+    assert visible_text(text).endswith("Calls <p> bb 2")
     assert render_colored_state("unknown", False) in text
 
 
@@ -412,22 +413,54 @@ def test_day_view_has_three_graphs(context, timekeeper):
     assert len(load_metric_samples(path)) == DAY_S // METRIC_SAMPLE_INTERVAL_S
     assert DailyMetricsSampler(context)._samples == load_metric_samples(path), "the samples survive a restart"
     html = page(context)
-    assert html.count("<svg") == 3
-    half = DAY_S // 2
-    points = [(0, 0), (half, 5), (half + MAX_CHART_SAMPLE_GAP_S, 10), (half + 2 * MAX_CHART_SAMPLE_GAP_S + 1, 0)]
-    assert render_svg_path(points, 10) == ("M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0")
+    half, gap = DAY_S // 2, DAY.max_gap_s
+    points = [(0, 0), (half, 5), (half + gap, 10), (half + 2 * gap + 1, 0)]
+    assert (
+        svg_path(points, 10, DAY, DAY_S) == "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
+    )
     assert "Failures 432 in 24 hours" in visible_text(html)
     samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4_000]]
-    charts = render_charts([*samples, [now + 1, 9, 9, 9]], now)
-    expected = "Calls 5 now, peak 1,200 Phones 8 now, peak 8 Failures 4,003 in 24 hours"
-    assert visible_text(f"<body>{charts}") == expected
-    assert render_svg_path([(0, 2), (DAY_S, 8)], 8) in charts
+    charts = render_day_charts([*samples, [now + 1, 9, 9, 9]], now)
+    expected = ["Concurrent calls 5 peak 1,200", "Registered users 8 peak 8", "Failures 4,003 in 24 hours"]
+    assert captions(charts) == expected
+    assert svg_path([(0, 2), (DAY_S, 8)], 8, DAY, DAY_S) in charts
     path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")
     assert load_metric_samples(path) == [[1, 2, 3, 4]], "samples written by an older and a newer version"
     path.write_text("[1, null]")
     assert load_metric_samples(path) == []
     path.write_text('{"no": "samples"}')
-    assert "<svg" not in page(context)
+    assert "Last 24 hours" not in page(context)
+
+
+def captions(html: str) -> list[str]:
+    return [visible_text(f"<body>{text}") for text in re.findall("<figcaption>(.*?)</figcaption>", html)]
+
+
+def test_hour_graphs_follow_the_counters_across_a_reset_and_a_restart(context):
+    settings = {**context.config.model_dump(exclude_unset=True), "control": {"http": "127.0.0.1:8888"}}
+    context.config, table = Config.model_validate(settings), context.tables.process_table
+    sampler, row = TrafficSampler(context), table.counters(context.process_table_row)
+    for second in range(0, 4_001, 5):
+        answered = 15 if second <= 3_640 else 5
+        for column, count in ((CREATED_DIALOGS, 20), (ANSWERED_DIALOGS, answered), (FAILED_DIALOGS, 20 - answered)):
+            row.add(column, count)
+        if second == 1_005:
+            table.reset_counter(CREATED_DIALOGS)
+        elif second == 2_000:
+            sampler = TrafficSampler(context)
+        sampler.tick(NOW + second)
+    samples = load_traffic_samples(context.config.node.runtime_dir / "hour.json")
+    assert (len(samples), {sample.attempts for sample in samples}) == (360, {0, 20, 40})
+    current, stalled = (captions(render_hour_charts(samples, NOW + second, True))[1:3] for second in (4_000, 4_040))
+    assert current == ["Calls per second 4.0 peak 4.0", "Answer ratio 25 % 70 % in the hour"]
+    assert stalled[0] == "Calls per second \N{EN DASH} peak 4.0"
+
+
+def test_warnings_and_policy_are_at_the_top(context):
+    html = page_with_results(context, warnings={"Policy": "/etc/<a>.py", "Warnings": ["set `<b>`", "renew it"]})
+    header = visible_text(html.partition("</header>")[0])
+    assert "policy /etc/<a>.py" in header
+    assert header.endswith("Serving, with 2 warnings. set <b> . renew it.")
 
 
 def test_rejected_registrations_do_not_count_as_calls_of_a_gateway(context, timekeeper):

@@ -1,0 +1,112 @@
+"""The graphs of the status page, as inline SVG."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from workers.runtime.metric_samples import (
+    DAY_S,
+    HOUR_S,
+    METRIC_SAMPLE_INTERVAL_S,
+    TRAFFIC_SAMPLE_INTERVAL_S,
+    MetricSample,
+    TrafficSample,
+)
+
+_WIDTH, _HEIGHT = 288, 40
+_ANSWER_RATIO_SAMPLES: Final = 60 // TRAFFIC_SAMPLE_INTERVAL_S  # one interval has too few calls for a ratio
+Points = Sequence[tuple[int, float]]  # Unix time and value
+
+
+class Period(NamedTuple):
+    """The time axis of a graph. Samples that are more than `max_gap_s` apart are not connected."""
+
+    seconds: int
+    max_gap_s: int
+    start_label: str
+
+
+HOUR: Final = Period(HOUR_S, 3 * TRAFFIC_SAMPLE_INTERVAL_S, "1 h ago")
+DAY: Final = Period(DAY_S, 3 * METRIC_SAMPLE_INTERVAL_S, "24 h ago")
+
+
+def render_hour_charts(samples: Sequence[TrafficSample], now: int, tracks_calls: bool) -> str:
+    """Render the concurrent calls, calls per second, answer ratio and registrations of the last hour."""
+    samples = [each for each in samples if now - HOUR_S <= each.at <= now]
+    phones = _render_level("Registered users", [(each.at, each.users) for each in samples], HOUR, now)
+    if not tracks_calls:
+        return _render_group("Last hour", phones) + "<p class=dim>Graphs of calls need [dialog] enabled = true.</p>"
+    rates = [(each.at, each.attempts / (each.at - old.at)) for old, each in pairwise(samples) if each.at > old.at]
+    answered, failed = sum(each.answered for each in samples), sum(each.failed for each in samples)
+    ratios = [*_answer_ratios(samples)]
+    average = f"{100 * answered / (answered + failed):.0f} % in the hour" if ratios else "no calls"
+    return _render_group(
+        "Last hour",
+        _render_level("Concurrent calls", [(each.at, each.calls) for each in samples], HOUR, now),
+        _render_level("Calls per second", rates, HOUR, now, "{:,.1f}"),
+        _render_figure(
+            "Answer ratio", _latest(ratios, HOUR, now, "{:.0f} %"), average, svg_path(ratios, 100, HOUR, now), HOUR
+        ),
+        phones,
+    )
+
+
+def render_day_charts(samples: Sequence[MetricSample], now: int) -> str:
+    """Render the concurrent calls, registrations and failures of the last 24 hours; "" without samples."""
+    recent = [each for each in samples if now - DAY_S <= each[0] <= now]
+    if not recent:
+        return ""
+    calls, users, failures = ([(each[0], each[column]) for each in recent] for column in (1, 2, 3))
+    counts = [count for _, count in failures]
+    return _render_group(
+        "Last 24 hours",
+        _render_level("Concurrent calls", calls, DAY, now),
+        _render_level("Registered users", users, DAY, now),
+        _render_figure("Failures", f"{sum(counts):,}", "in 24 hours", svg_path(failures, max(counts), DAY, now), DAY),
+    )
+
+
+def svg_path(points: Points, maximum: float, period: Period, now: int) -> str:
+    """Return the path data of a line with `maximum` at the top, interrupted where samples are missing."""
+    steps, previous_at = [], None
+    for at, value in points:
+        x = _WIDTH - (now - at) * _WIDTH / period.seconds
+        y = _HEIGHT - 1 - value * (_HEIGHT - 3) / (maximum or 1)
+        if previous_at is None or at - previous_at > period.max_gap_s:
+            steps.append(f"M{max(0, x - 1):.1f} {y:.1f}")
+        steps.append(f"L{x:.1f} {y:.1f}")
+        previous_at = at
+    return "".join(steps)
+
+
+def _answer_ratios(samples: Sequence[TrafficSample]) -> Iterator[tuple[int, float]]:
+    """Yield the answered percentage of the calls that were answered or failed in the minute before each sample."""
+    for end, sample in enumerate(samples, 1):
+        window = samples[max(0, end - _ANSWER_RATIO_SAMPLES) : end]
+        if decided := sum(each.answered + each.failed for each in window):
+            yield sample.at, 100 * sum(each.answered for each in window) / decided
+
+
+def _latest(points: Points, period: Period, now: int, pattern: str) -> str:
+    """Format the newest value, or a dash if it is too old to pass for the current one."""
+    return pattern.format(points[-1][1]) if points and now - points[-1][0] <= period.max_gap_s else "&ndash;"
+
+
+def _render_level(title: str, points: Points, period: Period, now: int, pattern: str = "{:,}") -> str:
+    peak = max((value for _, value in points), default=0)
+    path = svg_path(points, peak, period, now)
+    return _render_figure(title, _latest(points, period, now, pattern), f"peak {pattern.format(peak)}", path, period)
+
+
+def _render_figure(title: str, value: str, note: str, path: str, period: Period) -> str:
+    return (
+        f"<figure><figcaption>{title} <b>{value}</b> {note}</figcaption>"
+        f"<svg viewBox='0 0 {_WIDTH} {_HEIGHT}' preserveAspectRatio=none aria-hidden=true><path d='{path}'/></svg>"
+        f"<div class=axis><span>{period.start_label}</span> <span>now</span></div></figure>"
+    )
+
+
+def _render_group(title: str, *figures: str) -> str:
+    return f"<h2>{title}</h2><div class=charts>{''.join(figures)}</div>"
