@@ -282,7 +282,7 @@ STARTERS = {
 }
 # These run in the command line or in a fork of the control process, and open the databases with
 # the code of the storage process.
-DATABASE_CLIENTS = ("workers.provisioning.", "workers.control.api.")
+DATABASE_CLIENTS = ("workers.backup.", "workers.cli.cdr_replay", "workers.provisioning.", "workers.control.api.")
 
 
 def import_graph(types: bool = False) -> dict[str, set[str]]:

@@ -290,6 +290,39 @@ def show_supervisor_pid(config: Path) -> int:
     return quick_commands.print_supervisor_pid(config)
 
 
+@register_subcommand(
+    "backup",
+    _declare_argument("archive", type=Path, help="the file to write, such as sipherd.tar.gz"),
+    _declare_argument("--include", action="append", type=Path, default=[], metavar="FILE", help="a further file"),
+    CONFIG_ARGUMENT,
+)
+def back_up_node(archive: Path, include: list[Path], config: Path) -> None:
+    """Write the node's configuration and state to an archive. The server may be running."""
+    from workers.backup.create import create_backup
+
+    print(*create_backup(_load_config_file(config), archive, include), sep="\n")
+
+
+@register_subcommand(
+    "restore",
+    _declare_argument("archive", type=Path, help="a file that `sipherd backup` has written"),
+    _declare_argument("--check", action="store_true", help="only verify the archive"),
+    _declare_argument("--first-node", action="store_true", help="also restore replicated data, which no peer has"),
+    _declare_argument(
+        "--all-files", action="store_true", help="also restore files outside the configuration's directory"
+    ),
+    CONFIG_ARGUMENT,
+)
+def restore_node(archive: Path, check: bool, first_node: bool, all_files: bool, config: Path) -> None:
+    """Restore a stopped node from an archive. Existing configuration and CDR files are kept."""
+    from workers.backup.restore import restore_backup, verify_backup
+
+    if check:
+        print(verify_backup(archive))
+    else:
+        restore_backup(archive, config, print, first_node, all_files)
+
+
 @register_subcommand("db create", CONFIG_ARGUMENT)
 def db_create(config: Path) -> None:
     """Create missing tables in each database of [storage] urls."""

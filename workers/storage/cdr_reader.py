@@ -14,11 +14,10 @@ from typing import Final
 
 from proxy.dialog.duplicate_cdrs import CdrFields, parse_cdr_line
 from workers.runtime.cdr_journal import CdrFilePosition, parse_file_start
-from workers.system.rotated_files import RECENT_ROTATED_FILES, list_recent_rotated_files
+from workers.system.rotated_files import MAX_ROTATED_FILES, RECENT_ROTATED_FILES, list_recent_rotated_files
 
 CDRS_PER_SQL_TRANSACTION: Final = 500
 MAX_LINE_BYTES: Final = 1 << 20
-_MAX_ROTATED_FILES: Final = 400  # searched for the position of a database that is far behind
 _DAMAGED_GZIP_ERRORS: Final = (EOFError, gzip.BadGzipFile, zlib.error)
 
 
@@ -93,7 +92,7 @@ class CdrFileReader:
         recent = self._open_files(stack, True)
         if any(start.dialog_id_of_first_cdr == wanted for start, _, _ in recent):
             return recent
-        files = self._open_files(stack, True, _MAX_ROTATED_FILES)
+        files = self._open_files(stack, True, MAX_ROTATED_FILES)
         if any(start.dialog_id_of_first_cdr == wanted for start, _, _ in files):
             return files
         if self._followed_fd >= 0:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 RECENT_ROTATED_FILES: Final = 3  # rotated files to include besides the current one
+MAX_ROTATED_FILES: Final = 400  # for a search that goes further back
 
 
 def list_recent_rotated_files(path: Path, count: int = RECENT_ROTATED_FILES) -> list[Path]:

@@ -19,7 +19,7 @@ from workers.settings.phones import AuthSettings
 from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 from workers.tables.persistent import create_table_file, open_shared_file_or_quarantine
 
-_DB_QUERY_CACHE_FILE: Final = "answers.table"
+DB_QUERY_CACHE_FILE: Final = "answers.table"
 _NONCES_FILE: Final = "nonces.table"
 DOMAIN_AND_ADDRESS_LISTS_FILE: Final = "lists.page"
 DIALPLAN_LIST_FILE: Final = "dialplan.page"  # lists added in later versions
@@ -69,9 +69,7 @@ def _open_query_cache(context: TableSetupContext) -> QueryCacheTable | None:
     capacity = context.config.auth.cache
     attach = partial(QueryCacheTable.open_and_recover, boot_id=context.boot_id)
     create = partial(create_table_file, context, QueryCacheTable, capacity)
-    return _reuse_or_create_file(
-        context, _DB_QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
-    )
+    return _reuse_or_create_file(context, DB_QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity)
 
 
 def _open_db_table_copies(name: str, count: int, context: TableSetupContext) -> SharedDatabaseTableCache | None:
@@ -141,7 +139,7 @@ def _reuse_or_create_file(
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
         "query_cache",
-        _DB_QUERY_CACHE_FILE,
+        DB_QUERY_CACHE_FILE,
         _open_query_cache,
         make_reopen_function_for_upgrade(QueryCacheTable),
         is_persistent=True,

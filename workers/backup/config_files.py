@@ -1,0 +1,59 @@
+"""Finds the files that a configuration needs: the policy with its modules and data, certificates, keys and secrets."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from workers.settings.sections import Config
+from workers.settings.toml_file import parse_config_toml, read_config_text
+
+_URL_PARAMETER_VALUE: Final = re.compile(r"[?&]\w+=([^&]+)")  # such as a database's CA file
+_QUOTED_FILE_NAME: Final = re.compile(r"""(?<=["'])[\w./-]+\.\w+(?=["'])""")
+
+
+def find_config_files(config: Config, extra_files: Iterable[Path]) -> dict[str, Path]:
+    """Return the files by the path under which they are restored, which may be relative to the configuration file."""
+    directory, script = config.path.parent, config.routing.script
+    settings = parse_config_toml(config.path, read_config_text(config.path))
+    names = [
+        name
+        for text in _iter_strings(settings)
+        for name in (text.removeprefix("file:"), *_URL_PARAMETER_VALUE.findall(text))
+    ]
+    if script_name := settings.get("routing", {}).get("script"):
+        names += (os.path.join(os.path.dirname(script_name), name) for name in _find_policy_files(script))
+    paths = {os.path.normpath(name): Path(os.path.normpath(directory / name)) for name in names}
+    paths = {
+        name: path
+        for name, path in paths.items()
+        if os.path.isfile(path) and path not in (config.path, config.log.file, config.dialog.cdr_file)
+    }
+    for path in map(Path.absolute, extra_files):
+        paths[str(path.relative_to(directory) if path.is_relative_to(directory) else path)] = path
+    return paths
+
+
+def _iter_strings(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _iter_strings(item)
+
+
+def _find_policy_files(script: Path) -> Iterator[str]:
+    """Yield the modules and packages next to a policy, and the names in their code that may be files next to it."""
+    directory = script.parent
+    packages = [marker.parent for marker in directory.glob("*/__init__.py")]
+    for module in sorted(
+        {script, *directory.glob("*.py"), *(file for package in packages for file in package.rglob("*.py"))}
+    ):
+        if module.is_file():
+            yield str(module.relative_to(directory))
+            for name in _QUOTED_FILE_NAME.findall(module.read_text(errors="replace")):
+                if Path(os.path.normpath(directory / name)).is_relative_to(directory):
+                    yield name

@@ -1,0 +1,243 @@
+"""`sipherd restore`: installs a backup on a node that is not running.
+
+The archive is verified first. Then the new state is prepared next to the old, and only then are files renamed. The old
+state is kept under another name. Existing configuration and CDR files are never replaced.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from proxy.dialog.layout import DIALOG_ID_EPOCH_OFFSET, DIALOG_ID_NODE_OFFSET, DIALOG_ID_OFFSET
+from proxy.errors import SipherdError
+from proxy.shm import table_ids
+from proxy.shm.little_endian import get_u16, get_u32, get_u64
+from proxy.storage import schema
+from workers.backup.archive import Access, Manifest, Member, hash_file, sync_to_disk, unpack_archive
+from workers.backup.databases import describe_other_databases, empty_tables, list_sqlite_files
+from workers.backup.table_dump import TABLE_CLASS_BY_ID, list_table_files, load_table, read_dump
+from workers.cli.cdr_reader import CdrReader
+from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
+from workers.settings.file import load_config
+from workers.settings.replicated_data import REPLICATED_DATA_KINDS
+from workers.settings.sections import Config
+from workers.system.rotated_files import MAX_ROTATED_FILES, list_recent_rotated_files
+from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
+from workers.tables.users import DB_QUERY_CACHE_FILE, DIALPLAN_LIST_FILE, DOMAIN_AND_ADDRESS_LISTS_FILE
+
+_SQLITE_SUFFIXES: Final = ("", "-wal", "-shm", "-journal")
+_DATABASE_CACHES: Final = (DB_QUERY_CACHE_FILE, DOMAIN_AND_ADDRESS_LISTS_FILE, DIALPLAN_LIST_FILE, "gateways-*.book")
+_MIRROR_BY_TABLE_ID: Final = {
+    table_ids.LOCATION_TABLE_ID: schema.location_table,
+    table_ids.DIALOGS_TABLE_ID: schema.dialog_table,
+}
+Report = Callable[[str], object]
+
+
+def verify_backup(archive: Path) -> str:
+    """Return a description of an archive; raise SipherdError if it is damaged."""
+    with TemporaryDirectory(prefix="sipherd-restore-") as directory:
+        return _describe(archive, unpack_archive(archive, Path(directory))[0])
+
+
+def restore_backup(
+    archive: Path, config_path: Path, report: Report, is_first_node: bool = False, restores_all_files: bool = False
+) -> None:
+    """Restore a node from an archive.
+
+    Args:
+        config_path: The node's configuration file. It is taken from the archive if it does not exist.
+        report: Gets each line for the operator.
+        is_first_node: Also restore what a cluster replicates, because no peer has it.
+        restores_all_files: Also create missing files outside the configuration's directory.
+    """
+    config_path = Path(os.path.abspath(config_path))
+    with TemporaryDirectory(prefix="sipherd-restore-") as directory:
+        manifest, files = unpack_archive(archive, Path(directory))
+        members = list(zip(manifest.members, files, strict=True))
+        report(_describe(archive, manifest))
+        for member, content in members:
+            if member.kind in ("config", "file"):
+                target = (
+                    config_path if member.kind == "config" else Path(os.path.normpath(config_path.parent / member.name))
+                )
+                is_allowed = restores_all_files or target.is_relative_to(config_path.parent)
+                report(f"  {target}: {_restore_config_file(member, content, target, is_allowed)}")
+        config = load_config(config_path)
+        _make_directory(config.node.runtime_dir, manifest.runtime_dir_access)
+        lock = lock_runtime_dir(config.node.runtime_dir)
+        try:
+            _StateRestore(config, members, is_first_node, report).run()
+        finally:
+            os.close(lock)
+    for note in describe_other_databases(config):
+        report(note)
+
+
+def _describe(archive: Path, manifest: Manifest) -> str:
+    date = time.strftime("%F %T UTC", time.gmtime(manifest.created_at))
+    return f"{archive} is an intact backup of node {manifest.node_id} from {date}, with {len(manifest.members)} files."
+
+
+def _make_directory(path: Path, access: Access) -> None:
+    if not path.exists():
+        path.mkdir(parents=True)
+        access.apply(path)
+
+
+def _staging_path(target: Path) -> Path:
+    """Create and return a private, empty file from which `target` can be installed by a rename."""
+    staged = target.with_name(f".{target.name}.restoring")
+    staged.unlink(missing_ok=True)
+    staged.touch(0o600, exist_ok=False)
+    return staged
+
+
+def _restore_config_file(member: Member, content: Path, target: Path, is_allowed: bool) -> str:
+    """Create a file if it is missing, and return what was done."""
+    if target.exists():
+        return (
+            "unchanged"
+            if hash_file(target) == member.sha256
+            else "KEPT, but differs; to restore it, move it away first"
+        )
+    if not is_allowed:
+        return "NOT restored, because it is outside the configuration's directory; use --all-files"
+    target.parent.mkdir(parents=True, exist_ok=True)
+    shutil.copyfile(content, staged := _staging_path(target))
+    member.access.apply(staged)
+    sync_to_disk(staged)
+    staged.rename(target)
+    return "restored"
+
+
+def _cdr_dialog_id(record: bytes) -> str:
+    """Return the `did` that the CDR of a dialog record has."""
+    node, epoch = get_u16(record, DIALOG_ID_NODE_OFFSET), get_u32(record, DIALOG_ID_EPOCH_OFFSET)
+    return f"{node:x}.{epoch:x}.{get_u64(record, DIALOG_ID_OFFSET):x}"
+
+
+def _find_ended_calls(dialog_dump: Path, cdr_files: Iterable[Path]) -> set[str]:
+    """Return the IDs of the dumped dialogs that have a CDR, and would get a second one if they were restored."""
+    dialog_ids = {_cdr_dialog_id(record.payload) for record in read_dump(dialog_dump)[1].records}
+    ended: set[str] = set()
+    for path in cdr_files if dialog_ids else ():
+        with path.open("rb") as file:
+            ended |= dialog_ids.intersection(str(cdr["did"]) for cdr in CdrReader(file, None, lambda _: None))
+    return ended
+
+
+class _StateRestore:
+    """Restores the tables, databases and CDR files, while `runtime_dir` is locked.
+
+    In a cluster, replicated data is left to the peers. They may have forgotten what was deleted since the backup, and
+    would take it for new.
+    """
+
+    def __init__(self, config: Config, members: list[tuple[Member, Path]], is_first_node: bool, report: Report) -> None:
+        self._config, self._members, self._report = config, members, report
+        self._runtime_dir = config.node.runtime_dir
+        self._has_peers = config.cluster.is_clustering_enabled and not is_first_node
+        self._tables_of_peers = {
+            kind.table_id
+            for kind in REPLICATED_DATA_KINDS
+            if self._has_peers and config.is_data_kind_replicated(kind.name)
+        }
+        cdr_files = (
+            list_recent_rotated_files(config.dialog.cdr_file, MAX_ROTATED_FILES) if config.dialog.cdr_file else []
+        )
+        self._own_cdr_files = [path for path in cdr_files if path.is_file() and path.stat().st_size]
+        self._staged: dict[Path, Path] = {}  # by target
+
+    def run(self) -> None:
+        """Prepare all files, and then install them."""
+        self._give_to_server(self._runtime_dir / LOCK_FILE)
+        try:
+            for member, content in self._members:
+                if (target := self._choose_target(member)) is not None:
+                    self._prepare(member, content, target)
+            self._install()
+        finally:
+            for staged in self._staged.values():
+                staged.unlink(missing_ok=True)
+        if self._own_cdr_files:
+            self._report("The node has CDR files, so those in the archive were not restored; `tar -x` extracts them.")
+        if self._has_peers:
+            self._report(
+                "Replicated data will come from the peers. If no node has it any more, restore again with --first-node."
+            )
+
+    def _choose_target(self, member: Member) -> Path | None:
+        """Return where a member belongs, or None if it is not restored here."""
+        config, path = self._config, self._runtime_dir / member.name
+        if member.kind == "table":
+            table_id = list_table_files(config).get(member.name)
+            return None if table_id is None or table_id in self._tables_of_peers else path
+        if member.kind == "runtime":
+            return None if member.name == CDR_JOURNAL_FILE and path.exists() else path
+        if member.kind == "cdr" and config.dialog.cdr_file and not self._own_cdr_files:
+            return Path(f"{config.dialog.cdr_file}{member.name}")
+        if member.kind == "database":
+            databases = {str(number): file for number, file in enumerate(list_sqlite_files(config))}
+            if member.name not in databases:
+                raise SipherdError(f"the archive has more SQLite databases than [storage] urls in {config.path}")
+            return databases[member.name]
+        return None
+
+    def _prepare(self, member: Member, content: Path, target: Path) -> None:
+        _make_directory(target.parent, Access.of(self._runtime_dir))
+        staged = self._staged[target] = _staging_path(target)
+        if member.kind == "table":
+            self._prepare_table(member, content, staged)
+        else:
+            shutil.copyfile(content, staged)
+        if member.kind == "database" and self._has_peers:
+            mirrors = [
+                table.name for table_id, table in _MIRROR_BY_TABLE_ID.items() if table_id in self._tables_of_peers
+            ]
+            empty_tables(
+                staged, [*mirrors, *self._config.cluster.provisioned, schema.provisioned_row_versions_table.name]
+            )
+        staged.chmod(member.access.mode & 0o777)
+        self._give_to_server(staged)
+        os.utime(staged, (member.modified_at, member.modified_at))  # rotated files are ordered by it
+        sync_to_disk(staged)
+
+    def _prepare_table(self, member: Member, dump: Path, staged: Path) -> None:
+        table_id = list_table_files(self._config)[member.name]
+        ended: set[str] = set()
+        if table_id == table_ids.DIALOGS_TABLE_ID:
+            archived = [content for other, content in self._members if other.kind == "cdr"]
+            newer = [path for path in self._own_cdr_files if path.stat().st_mtime >= member.modified_at]
+            ended = _find_ended_calls(dump, [*archived[-2:], *newer])
+        load_table(
+            TABLE_CLASS_BY_ID[table_id],
+            dump,
+            staged,
+            lambda record: not ended or _cdr_dialog_id(record.payload) not in ended,
+        )
+
+    def _give_to_server(self, path: Path) -> None:
+        owner = self._runtime_dir.stat()
+        with suppress(PermissionError):
+            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+    def _install(self) -> None:
+        for cache in [path for pattern in _DATABASE_CACHES for path in self._runtime_dir.glob(pattern)]:
+            cache.unlink()
+        mark = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+        for target, staged in self._staged.items():
+            kept = target.with_name(f"replaced-{mark}-{target.name}")
+            for suffix in _SQLITE_SUFFIXES:  # an old write-ahead log would corrupt the restored database
+                with suppress(FileNotFoundError):
+                    os.rename(f"{target}{suffix}", f"{kept}{suffix}")
+            staged.rename(target)
+            sync_to_disk(target.parent)
+            self._report(f"  {target}: restored" + (f"; the previous file is {kept.name}" if kept.exists() else ""))
