@@ -18,7 +18,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} cannot write CDRs ({{ $labels.cause }})."
+          summary: "{{ $labels.instance }} cannot write CDRs, or its database lacks some ({{ $labels.cause }})."
       - alert: SipherdProvisioningOutdated
         expr: sipherd_impaired{cause=~"provisioning|gateways"} == 1
         for: 2m
@@ -68,17 +68,45 @@ groups:
         annotations:
           summary: "The gateway {{ $labels.gateway }} is down."
       - alert: SipherdLocationTableAlmostFull
-        expr: sipherd_usrloc_registered_users / sipherd_location_capacity > 0.9
+        expr: sipherd_table_fill_ratio{table="location"} > 0.9
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "Raise [location] capacity on {{ $labels.instance }}."
       - alert: SipherdDialogTableAlmostFull
-        expr: (sipherd_dialog_active_dialogs + sipherd_dialog_early_dialogs) / sipherd_dialog_capacity > 0.9
+        expr: sipherd_table_fill_ratio{table=~"dialogs|subscriptions"} > 0.9
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "Raise [dialog] capacity on {{ $labels.instance }}."
+      - alert: SipherdTableAlmostFull
+        expr: sipherd_table_fill_ratio{table!~"location|dialogs|subscriptions"} > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.table }}.table is almost full on {{ $labels.instance }}."
+      - alert: SipherdRejectingRecords
+        expr: increase(sipherd_table_rejected_records_total{table!="answers"}[10m]) > 0 or increase(sipherd_pipes_full_total[10m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A full table rejects registrations, calls or subscriptions on {{ $labels.instance }}."
+      - alert: SipherdEvictingRecords
+        expr: increase(sipherd_tables_full_total[10m]) > 0 or increase(sipherd_nonces_evicted_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A policy table or the nonce table evicts live records on {{ $labels.instance }}."
+      - alert: SipherdMemoryAlmostExhausted
+        expr: sipherd_process_memory_bytes / sipherd_process_memory_capacity_bytes > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.process }} on {{ $labels.instance }} is near its memory limit."
+      - alert: SipherdDnsFailing
+        expr: rate(sipherd_dns_failures_total[5m]) / rate(sipherd_dns_queries_total[5m]) > 0.5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "DNS fails on {{ $labels.instance }}, which uses the last known addresses."
       - alert: SipherdLosingMessages
         expr: rate(sipherd_receive_drops_total[5m]) > 0 or rate(sipherd_inbox_full_total[5m]) > 0
         labels: { severity: warning }

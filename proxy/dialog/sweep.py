@@ -199,7 +199,10 @@ class DialogSweep:
     def is_dialog_table_nearly_full(self) -> bool:
         """True if more than three quarters of the dialog table is in use."""
         table = self.dialog_tracker.store.table
-        return _NEARLY_FULL_FREE_SPACE_DIVISOR * table.count > (_NEARLY_FULL_FREE_SPACE_DIVISOR - 1) * table.capacity
+        return (
+            _NEARLY_FULL_FREE_SPACE_DIVISOR * table.count
+            > (_NEARLY_FULL_FREE_SPACE_DIVISOR - 1) * table.usable_capacity
+        )
 
     def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
         """Delete one batch of the markers of deleted dialogs (tombstones) whose version is below
@@ -216,7 +219,7 @@ class DialogSweep:
         early_cutoff = cutoff_version
         if self.is_dialog_table_nearly_full:
             early_cutoff = max(cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * _VERSION_CLOCK_TICKS_PER_SECOND)
-        has_capacity = table.count < MAX_DIALOG_TABLE_FILL_FRACTION * table.capacity
+        has_capacity = table.count < MAX_DIALOG_TABLE_FILL_FRACTION * table.usable_capacity
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
         for key, scanned_payload in rows:

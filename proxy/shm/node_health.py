@@ -13,6 +13,7 @@ from proxy.shm.named_integers import NamedSharedIntegers
 # No job can have these names.
 USES_SUBSCRIBER_DB_KEY: Final = b"@subscribers"  # 1 if workers take passwords from the database
 CDR_FILE_ERRNO_KEY: Final = b"@cdr-errno"  # why the CDR file cannot be written; 0 if it can
+FULL_TABLES_KEY: Final = b"@full-tables"  # one bit for each shared table that is nearly full
 # As in policy_events.py: the low bits belong to the jobs, and the top bit prevents reuse.
 _STATUS_VALUE_BIT_SHIFT: Final = 16
 _ENTRY_RESERVED_BIT: Final = 1 << 62

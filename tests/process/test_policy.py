@@ -74,6 +74,8 @@ async def on_request(request):
         import os
         while not os.path.exists("ENOUGH"):
             pass
+    if request.uri.user == b"leak":
+        globals().setdefault("leaked", []).append(bytes(30_000_000))
     if request.uri.user == b"hoard":
         kept = []
         while True:
@@ -96,7 +98,7 @@ def test_slow_policy_is_logged_with_its_stack(make_server: ServerFactory, tmp_pa
     assert server.ctl("get_statistics", "slow_turns") == {"sipherd:slow_turns": 1}
 
 
-def test_policy_out_of_memory_fails_only_its_request(make_server: ServerFactory) -> None:
+def test_policy_out_of_memory_fails_only_its_request_unless_it_has_leaked(make_server: ServerFactory) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nmemory_mb = 256")
     server = make_server(settings, "sip", RUNAWAY_POLICY).start()
     before = server.workers()
@@ -109,6 +111,12 @@ def test_policy_out_of_memory_fails_only_its_request(make_server: ServerFactory)
     assert server.ctl("get_statistics", "policy_errors") == {"sipherd:policy_errors": 3}
     wait_for(lambda: "MemoryError" in server.log)
     assert server.workers() == before
+    with OptionsPhone(server) as phone:
+        for number in range(20):
+            phone.send_options("leak", f"l{number}")
+    wait_for(
+        lambda: "out of memory" in server.log and len(server.workers()) == len(before) and server.workers() != before
+    )
 
 
 OUTBOUND_POLICY = """

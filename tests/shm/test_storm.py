@@ -17,6 +17,7 @@ import zlib
 from functools import partial
 
 from proxy.errors import LockTimeout
+from proxy.shm.compaction import compact_table
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from tests.support.shm.processes import child_processes, spawn, wait
@@ -102,6 +103,7 @@ def test_no_committed_record_is_lost_or_torn_under_kills(make_table):
             last[victim] = number
             if kills % 10 == 0:
                 reclaim_leaked_slots(table, 1000)
+                compact_table(table, os.sched_yield)
         assert os.waitpid(readers[0], os.WNOHANG) == (0, 0), "the reader found a torn record"
     for pipe in (end for pair in pipes for end in pair):
         os.close(pipe)

@@ -37,6 +37,7 @@ from proxy.shm.gateway_table import (
     RESPONSE_TIMEOUTS_COUNTER,
 )
 from proxy.shm.process_table import ProcessTable
+from proxy.shm.script_records import SharedKeyValueStore
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.health import HealthStatus, collect_health_check_inputs, evaluate_current_health
 from workers.control.http_endpoint import (
@@ -347,6 +348,7 @@ class NodePrometheusCollector(Collector):
         yield collect_kernel_drops(self._process_context.config.listen.udp)
         yield from self._health_metrics()
         yield from self._process_metrics()
+        yield from self._table_metrics()
         yield from self._worker_metrics()
         yield from self._dialog_profile_metrics()
         yield from self._gateway_collector.collect()
@@ -419,6 +421,21 @@ class NodePrometheusCollector(Collector):
         yield _build_gauge(
             "configuration_edition", "Current configuration revision.", [({}, committed_revision_number)]
         )
+
+    def _table_metrics(self) -> Iterator[Metric]:
+        tables = self._process_context.tables.hash_tables
+        yield _build_gauge(
+            "table_fill_ratio",
+            "Used fraction of a shared table's records or of its bytes, whichever is higher.",
+            [({"table": name}, table.fill_level) for name, table in tables.items()],
+        )
+        rejected = CounterMetricFamily(
+            "sipherd_table_rejected_records", "Records that did not fit into a shared table.", labels=["table"]
+        )
+        for name, table in tables.items():
+            if not isinstance(table, SharedKeyValueStore):  # it evicts instead
+                rejected.add_metric([name], table.rejected_write_count)
+        yield rejected
 
     def _worker_metrics(self) -> Iterator[Metric]:
         """Yield gauges of the active workers and of the calls that draining workers still handle.

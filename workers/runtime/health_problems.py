@@ -9,10 +9,13 @@ from __future__ import annotations
 import enum
 import os
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.node_health import CDR_FILE_ERRNO_KEY, read_health_indicator
+from proxy.shm.node_health import CDR_FILE_ERRNO_KEY, FULL_TABLES_KEY, publish_health_value, read_health_indicator
+
+if TYPE_CHECKING:
+    from proxy.shm.table import SharedHashTable
 
 # in the storage process's status: the reasons, by name
 STATUS_KEY_FOR_HEALTH_PROBLEMS: Final = "impairments"
@@ -40,6 +43,15 @@ SEVERITY_BY_HEALTH_PROBLEM: Final = {
     "cdr_file": HealthProblemSeverity.DEGRADED_SERVICE,
     # the file has the CDRs, and the tables catch up from it
     "cdr_tables": HealthProblemSeverity.NONE,
+    "capacity": HealthProblemSeverity.NONE,  # a peer has the same records
+}
+_NEARLY_FULL_LEVEL: Final = 0.9
+# The shared tables that reject requests when they are full, in the order of their bits.
+_CAPACITY_SETTING_BY_TABLE: Final = {
+    "location": "[location] capacity",
+    "dialogs": "[dialog] capacity",
+    "subscriptions": "[dialog] capacity",
+    "waking": "[push] calls",
 }
 
 
@@ -58,12 +70,24 @@ def list_health_problems(
     Args:
         storage_status: The storage process's status report, which lists the database faults.
         conditions: The node's health values in shared memory, which show whether the CDR file can
-            be written. None skips that check.
+            be written and which tables are nearly full. None skips those checks.
     """
     reasons = dict(storage_status.get(STATUS_KEY_FOR_HEALTH_PROBLEMS, {}))
     if conditions is not None and (errno := read_health_indicator(conditions, CDR_FILE_ERRNO_KEY)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
+    if conditions is not None and (bits := read_health_indicator(conditions, FULL_TABLES_KEY)):
+        reasons["capacity"] = "; ".join(
+            f"{name}.table is more than {_NEARLY_FULL_LEVEL:.0%} full: raise {setting}"
+            for bit, (name, setting) in enumerate(_CAPACITY_SETTING_BY_TABLE.items())
+            if bits >> bit & 1
+        )
     return tuple(NodeHealthProblem(name, reasons[name]) for name in SEVERITY_BY_HEALTH_PROBLEM if name in reasons)
+
+
+def publish_fill_levels(conditions: NamedSharedIntegers, tables: Mapping[str, SharedHashTable]) -> None:
+    """Tell the health check which of the shared tables are nearly full."""
+    is_full = (name in tables and tables[name].fill_level > _NEARLY_FULL_LEVEL for name in _CAPACITY_SETTING_BY_TABLE)
+    publish_health_value(conditions, FULL_TABLES_KEY, sum(value << bit for bit, value in enumerate(is_full)))
 
 
 def worst_severity(health_problems: Iterable[NodeHealthProblem]) -> HealthProblemSeverity:

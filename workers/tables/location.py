@@ -28,6 +28,7 @@ def create_process_local_location_table(config: Config, name: str) -> LocationTa
     path.unlink(missing_ok=True)
     table = LocationTable.create(str(path), _PRIVATE_LOCATION_TABLE_CAPACITY, bytes_per_record=2_048)
     path.unlink()
+    table.slabs.preferred_free_list = 0  # no other process competes for it
     return table
 
 

@@ -1,4 +1,4 @@
-"""The timekeeper: removes expired records and reclaims slots left by crashed writers.
+"""The timekeeper: removes expired records, compacts the tables and reclaims slots left by crashed writers.
 
 It also logs certain errors for the whole node. Workers only count those errors, because they can
 occur in floods.
@@ -31,6 +31,7 @@ from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage.modes import MIRRORED_TO_DB_MODES
 from proxy.storage.status import persisted_deletions_watermark
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.health_problems import publish_fill_levels
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.replicated_data import CLUSTER_CONTENTS_GATEWAY_STATES, CLUSTER_CONTENTS_SCRIPT_TABLES
 from workers.timekeeper.cdr_probe import CdrFileHealthCheck
@@ -103,9 +104,9 @@ class TableSweeper:
         self._sweep_schedule = ExpirySweepSchedule(process_context, self._location_table)
         self._next_sweep_at = self._next_tombstone_sweep_at = 0.0
         self._error_logger = ErrorCounterLogger(process_context)
+        self._hash_tables = process_context.tables.hash_tables
         self._maintenance = [
-            TableMaintenance(table, process_context.heartbeat_and_yield_cpu)
-            for table in process_context.tables.hash_tables.values()
+            TableMaintenance(table, process_context.heartbeat_and_yield_cpu) for table in self._hash_tables.values()
         ]
 
     def compact_growing_tables(self, now: float) -> bool:
@@ -127,6 +128,7 @@ class TableSweeper:
         dialogs = self._process_context.tables.dialogs
         repairs = self._location_table.lock_recovery_count + (0 if dialogs is None else dialogs.lock_recovery_count)
         self._counters.set(counters.LOCKS_RECOVERED_AFTER_CRASH, repairs)
+        publish_fill_levels(self._process_context.tables.periodic_task_runs, self._hash_tables)
         self._error_logger.tick(now)
         self._process_context.heartbeat_and_yield_cpu()
         if now >= self._next_sweep_at:
@@ -275,6 +277,7 @@ class ErrorCounterLogger:
                 counters.DATAGRAMS_DROPPED_BY_KERNEL,
                 counters.CORRUPT_SHM_RECORDS,
                 counters.RATE_LIMIT_TABLE_FULL_ERRORS,
+                counters.SCRIPT_TABLE_EVICTIONS,
                 counters.TOMBSTONES_DROPPED_UNREPLICATED,
             )
         }
@@ -298,6 +301,8 @@ class ErrorCounterLogger:
             log.warning("tombstones dropped early", records=lost_removals, capacity=table.capacity)
         if rejected := self._increase_since_last_logged(counters.RATE_LIMIT_TABLE_FULL_ERRORS, now):
             log.error("pipe table full", refused=rejected)
+        if evicted := self._increase_since_last_logged(counters.SCRIPT_TABLE_EVICTIONS, now):
+            log.warning("policy table full", evicted=evicted)
 
     def _increase_since_last_logged(self, column: int, now: float) -> int:
         """Return by how much an error counter has grown since it was last logged.

@@ -32,6 +32,7 @@ from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.location_table import LocationTable
+from proxy.shm.maintenance import TableMaintenance
 from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, publish_health_value
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.policy_events import publish_subscribed_event_names
@@ -252,6 +253,8 @@ class UdpWorker:
         sql_only_client = _setup_sql_only_location_client(process_context, worker, self.storage_client)
         if sql_only_client is not None:
             loop.timeout_check_callbacks.append(sql_only_client.expire_fetched_records)
+            private_table = TableMaintenance(worker.registrar.location_table, pause=lambda: None)
+            loop.timeout_check_callbacks.append(private_table.compact_if_due)
         self.database_lists = setup_database_access(process_context, worker, self.storage_client.query)
         if self.database_lists is not None:
             loop.once_per_second_tasks.append(self.database_lists.tick)

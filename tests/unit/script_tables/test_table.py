@@ -19,6 +19,7 @@ from proxy.script_tables.record import (
 from proxy.script_tables.table import (
     KeyValueTableContext,
     ScriptTable,
+    delete_excess_tombstones,
     delete_expired_records,
     write_record_evicting_if_full,
 )
@@ -265,3 +266,18 @@ def test_key_value_and_lifetime_limits(bench):
     for seconds in (-1, 2**64 // 1_000, float("nan")):
         with pytest.raises(ValueError, match="invalid lifetime"):
             table.set("a", 1, seconds=seconds)
+
+
+@pytest.mark.parametrize("live_count", [1, 50, 99])
+def test_removed_keys_evict_no_live_one(bench, live_count):
+    for number in range(live_count):
+        bench.table.increment(f"account{number}")
+    for number in range(300):
+        bench.now_ms += 1
+        bench.table.set(f"call{number}", "north")
+        assert bench.table.remove(f"call{number}")
+    assert bench.counters.get(counter_ids.SCRIPT_TABLE_EVICTIONS) == 0
+    for replicated_version, records in ((0, 100), (1 << 63, live_count)):
+        delete_excess_tombstones(bench.records, replicated_version, lambda: None)
+        assert bench.records.count == records
+    assert {bench.table.get(f"account{number}") for number in range(live_count)} == {1}

@@ -35,6 +35,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_REPLAYED, NonceTable
 from proxy.shm.outbox import EventOutbox, UndeliveredEvent
+from proxy.shm.pages import move_record
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_counts import DialogProfileCountChangeDetector
@@ -667,3 +668,23 @@ def test_profile_sweep_spares_a_member_that_is_joining(case):
         other.resume()
         assert (members.member_count(key, now), len(members.list_members(key))) == (after, after)
     assert store > 4
+
+
+@pytest.mark.parametrize("observe", [read, scan])
+def test_reader_finds_a_record_that_is_moved_and_whose_old_slot_is_zeroed(location, observe):
+    arena, moves = location.arena, []
+    put(location, b"alice", OLD)
+
+    def move() -> None:
+        use(location, arena)
+        offset = (location.read_with_cas_token(b"alice")[1] & 0xFFFF_FFFF) << 5
+        moves.append(move_record(location, offset, 0))
+        arena.zero(offset, 128)
+
+    for load in itertools.count(1):
+        interrupted(location, ("u32", *LOADS), load).interrupt = move
+        assert observe(location) == OLD
+        use(location, arena)
+        if len(moves) < load:
+            break
+    assert moves.count(True) == len(moves) > 5
