@@ -26,7 +26,7 @@ _PRIVACY_ID: Final = b"Privacy: id\r\n"
 def store_caller_id_headers(forwarding_state: ForwardingState) -> None:
     """Store the caller ID headers of an initial INVITE in its dialog record, including the policy's changes to them.
 
-    An identity or a diversion from an untrusted source is not stored (RFC 3325 §5).
+    An asserted identity from an untrusted source is not stored (RFC 3325 §5), nor is a diversion that a user claims.
     """
     message, dialog = forwarding_state.message, forwarding_state.dialog
     if dialog is None:
@@ -35,7 +35,8 @@ def store_caller_id_headers(forwarding_state: ForwardingState) -> None:
     is_source_trusted = is_trusted_address(forwarding_state.worker, forwarding_state.source)
     lines = _privacy_header_if_requested(changes)
     for name in (*IDENTITY_HEADERS, b"Diversion", b"History-Info"):
-        untrusted = [] if is_source_trusted else message.named(name)
+        is_claim = name in IDENTITY_HEADERS or forwarding_state.authenticated_caller
+        untrusted = message.named(name) if is_claim and not is_source_trusted else []
         for value in changes.values_after_changes(name):
             line = header_line(name, value)
             if value not in untrusted and len(lines) + len(line) <= _MAX_CALLER_ID_HEADERS_BYTES:
