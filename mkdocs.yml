@@ -55,6 +55,7 @@ nav:
       - Installation: install.md
       - Upgrades and rollback: upgrade.md
       - Running sipherd: operate.md
+      - Backup, restore and file rotation: backup.md
       - Write a routing policy: policy.md
       - Authentication: authentication.md
       - Provisioning: provisioning.md

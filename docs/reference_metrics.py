@@ -64,6 +64,7 @@ def _collect() -> Iterator[Metric]:
     child.tables.process_table.occupied_rows.return_value = [MagicMock()]
     child.tables.process_table.counter_total.return_value = 1
     child.tables.worker_table.active_slots.return_value = [0]
+    child.tables.hash_tables = {"location": MagicMock()}
     child.tables.gateways.find_row.return_value = 0
     child.tables.gateways.failures_by_code.return_value = {503: 1}
     row: dict[str, object] = defaultdict(int)

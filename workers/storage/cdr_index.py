@@ -33,10 +33,10 @@ _RowIdentity = tuple[str, ...]
 class DuplicateCheck(enum.Enum):
     """What shows that a database already has a call."""
 
-    NONE = enum.auto()
-    INDEX = enum.auto()  # for new calls
-    INDEX_AND_ROWS = enum.auto()  # either; the index may have expired, or an earlier version did not write it
-    ROWS = enum.auto()  # for a replay, because rows may have been lost without their index entries
+    NONE = 0
+    INDEX = 1  # for new calls
+    INDEX_AND_ROWS = 2  # either; the index may have expired, or an earlier version did not write it
+    ROWS = 3  # for a replay, because rows may have been lost without their index entries
 
 
 class CdrRow(NamedTuple):

@@ -29,10 +29,10 @@ def set_memory_limit(megabytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
 
 
-def private_bytes(pid: int | str = "self") -> int:
-    """Return how much of its memory limit a process uses, or 0 if it has exited."""
+def private_bytes() -> int:
+    """Return how much of its memory limit this process uses, or 0 if /proc cannot be read."""
     try:
-        with open(f"/proc/{pid}/statm", "rb", buffering=0) as file:
+        with open("/proc/self/statm", "rb", buffering=0) as file:
             return int(file.read(256).split()[5]) * resource.getpagesize()
     except OSError:
         return 0
