@@ -55,6 +55,10 @@ class Leg:
         """True from the 2xx until the dialog ends."""
         return self.invite_final_status == 200 and not self.ended_at
 
+    @property
+    def local_tag(self) -> str:
+        return self.from_header.rpartition("=")[2]
+
     def end(self, cause: str) -> None:
         """Record the end of the leg, unless it has already ended."""
         if not self.ended_at:
@@ -116,15 +120,15 @@ class UserAgent:
 
     # -- Requests that this agent sends ------------------------------------------------------------
 
-    def register(self, on_response: ResponseHandler) -> None:
-        """Register this agent's contact for an hour, and pass the result to `on_response`."""
+    def register(self, on_response: ResponseHandler, expires_s: int = 3_600) -> None:
+        """Register this agent's contact, and pass the result to `on_response`."""
         leg = self._new_leg(f"<sip:{self.user}@{DOMAIN}>", f"sip:{DOMAIN}")
-        self.send_request(leg, "REGISTER", on_response, "Expires: 3600\r\n")
+        self.send_request(leg, "REGISTER", on_response, f"Expires: {expires_s}\r\n")
 
     def dial(self, number: str, host: str, headers: str = "") -> Leg:
         """Send an INVITE and return the caller's leg."""
         leg = self._new_leg(f"<sip:{number}@{host}>", f"sip:{number}@{host}")
-        self._legs[leg.call_id, leg.from_header.rpartition("=")[2]] = leg
+        self._legs[leg.call_id, leg.local_tag] = leg
         self.send_request(leg, "INVITE", partial(self._on_invite_response, leg), headers)
         return leg
 
@@ -296,11 +300,11 @@ class UserAgent:
         if leg.invite is not None and not leg.invite_final_status:
             self._respond(leg.invite, 180)
 
-    def send_final_response(self, leg: Leg, status: int) -> None:
+    def send_final_response(self, leg: Leg, status: int, headers: str = "") -> None:
         """Answer or reject an incoming call that has no final response yet."""
         if leg.invite is not None and not leg.invite_final_status:
             leg.invite_final_status, leg.final_response_at = status, self.scheduler.now
-            self._respond(leg.invite, status)
+            self._respond(leg.invite, status, headers)
             if status != 200:
                 leg.end("CANCEL" if status == 487 else "rejection")
 

@@ -14,12 +14,10 @@ from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
 from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, ServerFailed, Sipherd, wait_until
 from loadtests.reliability.ledger import setup
-from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
-from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, SUBSCRIBER_PREFIX, VIRTUAL_IP
+from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP
 from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
-from workers.storage.setup import create_tables, run_in_db_transaction
-from workers.storage.subscribers import build_password_update, write_users
+from workers.storage.setup import create_tables
 
 _ROUTER_IP: Final = "192.0.2.1"
 _NODE_STATE_CHANGE_TIMEOUT_S: Final = 60.0
@@ -45,12 +43,6 @@ class HighAvailabilityNode(Sipherd):
         self.config_path.write_text(f"{text}[workers]\nudp = 2\n{NO_LOAD_SHEDDING_TOML}")
         (self.directory / "routing.py").write_text(setup.build_policy())
         create_tables(self.database_url)
-
-    def add_users(self, count: int) -> None:
-        """Add subscribers for the first `count` phone numbers that the test calls use."""
-        names = [f"{SUBSCRIBER_PREFIX}{serial:05}" for serial in range(1, count + 1)]
-        users = [build_password_update(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
-        run_in_db_transaction(self.database_url, lambda db: [user.value for user in write_users(db, users, False)])
 
     def erase_disk(self) -> None:
         """Simulate a replaced disk: empty the node's runtime directory and recreate the database tables."""
@@ -158,7 +150,7 @@ class ActiveStandbyPair:
         """Start both servers with `users` subscribers, and wait until those have been replicated to the standby."""
         self.active_node.configure(self.standby_node)
         self.standby_node.configure(self.active_node)
-        self.active_node.add_users(users)
+        setup.add_users(self.active_node.database_url, users)
         for node in self.nodes:
             self._boot(node)
         if not self._uses_keepalived:

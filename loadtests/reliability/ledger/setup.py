@@ -7,7 +7,10 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import PROJECT_ROOT
-from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, VIRTUAL_IP
+from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, SUBSCRIBER_PREFIX, VIRTUAL_IP
+from workers.storage.setup import run_in_db_transaction
+from workers.storage.subscribers import build_password_update, write_users
 
 NODE_IPS: Final = {1: "192.0.2.10", 2: "192.0.2.11"}
 _IN_DIALOG_PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
@@ -18,11 +21,13 @@ _TOPOLOGY_HIDING_LINES: Final = (
 )
 
 
-def _read_tutorial(language: str) -> list[str]:
-    return re.findall(rf"(?s)```{language}\n(.*?)```", (PROJECT_ROOT / "docs/provider.md").read_text())
+def read_code_blocks(language: str, page: str = "provider.md") -> list[str]:
+    """Return the code blocks of a page of the manual."""
+    return re.findall(rf"(?s)```{language}\n(.*?)```", (PROJECT_ROOT / "docs" / page).read_text())
 
 
-def _apply_regex_replacements(text: str, *changes: tuple[str, str]) -> str:
+def replace_patterns(text: str, *changes: tuple[str, str]) -> str:
+    """Apply regular expressions with their replacements, each of which must match."""
     for pattern, replacement in changes:
         text, count = re.subn(pattern, replacement, text)
         assert count, f"docs/provider.md no longer has {pattern!r}"
@@ -31,8 +36,8 @@ def _apply_regex_replacements(text: str, *changes: tuple[str, str]) -> str:
 
 def build_policy() -> str:
     """Return the policy of docs/provider.md, extended to hide the topology of calls that request it with a header."""
-    return _apply_regex_replacements(
-        _read_tutorial("python")[0],
+    return replace_patterns(
+        read_code_blocks("python")[0],
         (re.escape(_LINE_AFTER_TOPOLOGY_HIDING), _TOPOLOGY_HIDING_LINES + _LINE_AFTER_TOPOLOGY_HIDING),
     )
 
@@ -44,14 +49,14 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     other node's public key. Without it, the cluster link is not encrypted and subscribers are not
     replicated. `is_anycast` selects anycast instead of active/standby.
     """
-    server, cluster = _read_tutorial("toml")
+    server, cluster = read_code_blocks("toml")
     dialog = f'cdr_file = "{directory / CDR_FILE}"\n'
     dialog += f"options_ping_interval = {_IN_DIALOG_PING_INTERVAL_S}\n"
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
     peer = 3 - node
     secure = [("peer_keys = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]
     insecure = [("peer_keys = .*\nkey_file = .*", "insecure = true"), ("provisioned = .*", "")]
-    return _apply_regex_replacements(
+    return replace_patterns(
         server,
         ("id = 1", f"id = {node}"),
         (r"tls = .*\n\n\[tls\]\n.*\n.*\n", ""),
@@ -59,10 +64,17 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
         ("/var/lib/sipherd", str(directory / "var")),
         ("cdr_file = .*\n", ""),
         (r"\[dialog\]\n", f"[dialog]\n{dialog}"),
-    ) + _apply_regex_replacements(
+    ) + replace_patterns(
         cluster,
         ("bind = .*", f'bind = "tcp://{NODE_IPS[node]}:5555"'),
         ("peers = .*", f'peers = {{ {peer} = "tcp://{NODE_IPS[peer]}:5555" }}'),
         *(secure if peer_key else insecure),
         ("tags = .*", "anycast = true" if is_anycast else r"\g<0>"),
     )
+
+
+def add_users(database_url: str, count: int) -> None:
+    """Add subscribers for the first `count` phone numbers that the test calls use."""
+    names = [f"{SUBSCRIBER_PREFIX}{serial:05}" for serial in range(1, count + 1)]
+    users = [build_password_update(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
+    run_in_db_transaction(database_url, lambda db: [user.value for user in write_users(db, users, False)])

@@ -23,6 +23,8 @@ from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import InterProcessQueue
 from workers.clusterer import process as clusterer
 from workers.clusterer import tag_watch
+from workers.notifier import process as notifier
+from workers.storage import process as storage
 from workers.tables import dialogs as dialog_files
 from workers.tables import persistent, shared_files
 from workers.tables.file_specs import make_non_persistent_file_spec
@@ -89,7 +91,7 @@ class Machine:
             self.close_file(fd)
 
     @contextmanager
-    def installed(self) -> Iterator[None]:
+    def installed(self, table_capacity: int = TABLE_CAPACITY) -> Iterator[None]:
         """Replace the system calls. Nothing else may run in this interpreter meanwhile."""
         idle = SimpleNamespace(tick=lambda _now: None, has_load_based_rate_limits=False)
         replacements: dict[Any, dict[str, Any]] = {
@@ -110,19 +112,20 @@ class Machine:
                 "LoadSheddingSocketFilter": lambda *_: SimpleNamespace(update_filters=_do_nothing),
             },
             clusterer: {"ClusterBus": lambda *_: self.node.open_bus(), "STATUS_REPORT_INTERVAL_MS": 1_000},
-            tag_watch: {"NetlinkAddressWatcher": lambda: self.node.address_watcher},
+            **{x: {"NetlinkAddressWatcher": lambda: self.node.address_watcher} for x in (tag_watch, storage)},
+            notifier: {"run_periodic_loop": lambda _context, tick, _fd: tick},
             timekeeper: {
                 "run_periodic_loop": lambda _context, tick: tick,
                 **dict.fromkeys(("SystemLoadSampler", "ProcessCpuSampler"), lambda _child: idle),
             },
         }
         with ExitStack() as stack:
-            for module, values in (replacements | _shrink_shared_files()).items():
+            for module, values in (replacements | _shrink_shared_files(table_capacity)).items():
                 stack.enter_context(mock.patch.multiple(module, **values))
             yield
 
 
-def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
+def _shrink_shared_files(table_capacity: int) -> dict[Any, dict[str, Any]]:
     """Return replacements that make the files of fixed size small, and so quick to create."""
     small = [
         make_non_persistent_file_spec("change_ring", "changes.ring", ChangeLogRingBuffer, 4_096),
@@ -138,7 +141,7 @@ def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
         shared_files: {"SHARED_FILE_SPECS": tuple(files.values())},
         persistent: {
             "open_and_resize_table": lambda opening, name, kind, _capacity: open_table(
-                opening, name, kind, TABLE_CAPACITY
+                opening, name, kind, table_capacity
             )
         },
     }

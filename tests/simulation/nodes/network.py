@@ -57,13 +57,13 @@ class Network:
         arrives = node.is_connected and node.has_address and node.tables is not None
         self._record_datagram(node, agent, "sends", data, arrives)
         if arrives:
-            node.receive_datagram(_sockaddr(agent.address), data)
+            node.receive_datagram(to_sockaddr(agent.address), data)
 
     def send_from_node(self, node: SimulatedNode, data: bytes, address: Address) -> None:
         """Deliver a node's datagram, if the node is connected and has the virtual IP."""
         if address == (VIRTUAL_IP, 5060):
             if node.has_address:
-                self.scheduler.call_later(0.0, node.receive_datagram, _sockaddr(address), data)
+                self.scheduler.call_later(0.0, node.receive_datagram, to_sockaddr(address), data)
             return
         agent = self.traffic.agents.get(address)
         if agent is None:
@@ -74,12 +74,11 @@ class Network:
         if arrives:
             self.scheduler.call_later(LATENCY_S, agent.receive, data)
 
-    def send_frame(self, sender: SimulatedNode, frame: bytes) -> None:
+    def send_frame(self, sender: SimulatedNode, peer: int, frame: bytes) -> None:
         """Deliver a cluster frame to the other node, if the link works."""
         if self.can_replicate:
-            peer = self.nodes[2 - sender.number]
-            self.scheduler.call_later(CLUSTER_LATENCY_S, peer.receive_frame, frame)
+            self.scheduler.call_later(CLUSTER_LATENCY_S, self.nodes[peer - 1].receive_frame, frame)
 
 
-def _sockaddr(address: Address) -> bytes:
+def to_sockaddr(address: Address) -> bytes:
     return parse_address(address[0].encode(), address[1]).sockaddr

@@ -13,20 +13,22 @@ from hashlib import md5
 from itertools import count
 from math import inf
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 import orjson
 
+from loadtests.reliability.layouts.definitions import Settings, format_toml, merge_settings
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
-from loadtests.reliability.ledger.traffic import VIRTUAL_IP
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address
 from proxy.storage import queries
 from tests.simulation.nodes.machine import Crash, Machine
 from workers.clusterer.process import ClustererProcess
+from workers.notifier import process as notifier
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW, SharedLogLevels
@@ -36,45 +38,43 @@ from workers.runtime.revision import ConfigReloadCoordinator
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
+from workers.storage.process import StorageProcess
 from workers.tables.shared_files import SharedTables, open_shared_tables
 from workers.timekeeper import process as timekeeper
 from workers.udp.process import UdpWorker
 
-if TYPE_CHECKING:
-    from tests.simulation.nodes.network import Network
-
-TIMEKEEPER, CLUSTERER = "timekeeper", "clusterer"
+TIMEKEEPER, CLUSTERER, NOTIFIER, STORAGE = "timekeeper", "clusterer", "notifier", "storage"
 WORKERS: Final = ("udp worker 1", "udp worker 2")
-ROWS: Final = {TIMEKEEPER: 1, CLUSTERER: 2, **dict(zip(WORKERS, count(FIRST_WORKER_PROCESS_TABLE_ROW)))}
+ROWS: Final = {
+    TIMEKEEPER: 1,
+    CLUSTERER: 2,
+    NOTIFIER: 3,
+    STORAGE: 4,
+    **dict(zip(WORKERS, count(FIRST_WORKER_PROCESS_TABLE_ROW))),
+}
 IDLE_S: Final = 1.0  # real processes wake up more often, but only for work that can wait
 CLUSTERER_TIMER_S: Final = 0.5  # its timers fire this coarsely, which saves most of the CPU time
 WAKE_UP_S: Final = 0.000_2
 MAX_REPLICATION_DELAY_S: Final = 0.02  # the clusterer's sleep under load
-SMALL_TABLES: Final = """
-[location]
-capacity = 128
-[ratelimit]
-capacity = 16
-[control]
-history_hours = 0
-[workers]
-udp = {workers}
-inbox_bytes = 262_144
-"""
+SMALL_TABLES: Final = {
+    "location": {"capacity": 128},
+    "dialog": {"capacity": 128},
+    "auth": {"cache": 128, "nonces": 1_024},
+    "storage": {"list_bytes": 4_096},
+    "ratelimit": {"capacity": 16},
+    "control": {"history_hours": 0},
+    "workers": {"inbox_bytes": 262_144},
+}
 STORAGE_STATUS: Final = orjson.dumps(
     {"loaded": True, "lists": True, "away": False, "tables": [], "databases": [{"state": "up"}]}
 )
 
 
 @cache
-def _load_settings(directory: Path, node: int, is_anycast: bool, workers: int) -> tuple[Config, bytes]:
+def _load_settings(directory: Path, config: str, policy: str) -> tuple[Config, bytes]:
     """Return a node's configuration and its compiled policy."""
-    text = setup.build_config(node, directory, is_anycast=is_anycast)
-    text = text.replace("[dialog]\n", "[dialog]\ncapacity = 128\n")
-    text = text.replace("[auth]\n", "[auth]\ncache = 128\nnonces = 1_024\n")
-    text = text.replace("[storage]\n", "[storage]\nlist_bytes = 4_096\n")
-    (directory / "sipherd.toml").write_text(text + SMALL_TABLES.format(workers=workers))
-    (directory / "routing.py").write_text(setup.build_policy())
+    (directory / "sipherd.toml").write_text(config)
+    (directory / "routing.py").write_text(policy)
     return load_config(directory / "sipherd.toml"), compile_script(directory / "routing.py")
 
 
@@ -85,6 +85,19 @@ def _shared_resources() -> tuple[SharedLogLevels, ConfigReloadCoordinator, list[
     return SharedLogLevels("notice"), ConfigReloadCoordinator(), fds
 
 
+class NodeNetwork(Protocol):
+    """What a node needs from the simulation around it."""
+
+    machine: Machine
+    random: Random
+
+    def trace(self, text: str) -> None: ...
+
+    def send_from_node(self, node: SimulatedNode, data: bytes, address: tuple[str, int]) -> None: ...
+
+    def send_frame(self, sender: SimulatedNode, peer: int, frame: bytes) -> None: ...
+
+
 class _Started(BaseException):
     """Leaves `UdpWorker.serve` when its start-up is complete."""
 
@@ -92,14 +105,19 @@ class _Started(BaseException):
 class SimulatedNode:
     """A machine that runs sipherd. Each process runs one loop iteration at a time."""
 
-    def __init__(self, number: int, directory: Path, network: Network, is_anycast: bool, workers: int) -> None:
+    def __init__(self, number: int, directory: Path, network: NodeNetwork, settings: Settings, policy: str) -> None:
         self.number, self.directory, self._network = number, directory, network
         self._machine: Machine = network.machine
         directory.mkdir(exist_ok=True)
-        self.config, self._policy = _load_settings(directory, number, is_anycast, workers)
-        self.workers = WORKERS[:workers]
+        self.config, self._policy = _load_settings(
+            directory, format_toml(merge_settings(SMALL_TABLES, settings)), policy
+        )
+        self.workers = WORKERS[: settings["workers"]["udp"]]
+        self.helpers = [TIMEKEEPER, CLUSTERER]  # without STORAGE, every user exists
+        self.idle_s = IDLE_S
+        self.http_requests: list[bytes] = []
         self.clock_offset_s = 0.0
-        self.has_address = is_anycast
+        self.has_address = self.config.cluster.anycast
         self.is_connected = True
         self.tables: SharedTables | None = None  # None while the server is not running
         self.pids: dict[str, int] = {}  # of the running processes, by role
@@ -111,6 +129,7 @@ class SimulatedNode:
         self.address_watcher = SimpleNamespace(
             fd=_shared_resources()[2][4],
             read_pending_messages=lambda: None,
+            read_until_all_addresses_known=lambda: None,
             table=SimpleNamespace(is_initial_netlink_dump_complete=True, has_address=lambda _: self.has_address),
         )
         self._next_pid = count(number * 100_000)
@@ -127,11 +146,12 @@ class SimulatedNode:
         """Open the shared files and start all processes."""
         self._machine.node, self._machine.pid = self, next(self._next_pid)
         self.tables = open_shared_tables(self.config, self._create_log("supervisor"))
-        self.tables.storage_status.write(STORAGE_STATUS)
+        if STORAGE not in self.helpers:
+            self.tables.storage_status.write(STORAGE_STATUS)
         self._mailbox = IpcMailbox.open(1 << 18)
         self._sockets = _shared_resources()[2][5 : 5 + len(self.workers)]
         self.queues = {fd: deque() for fd in self._sockets}
-        for role in (*self.workers, TIMEKEEPER, CLUSTERER):
+        for role in sorted((*self.workers, *self.helpers), key=STORAGE.__ne__):
             self.start_process(role)
 
     def kill(self, is_clean: bool = False) -> None:
@@ -162,6 +182,9 @@ class SimulatedNode:
             for cluster in clusterer.clusters_by_id.values():
                 cluster.announce_shutdown(has_stopped_routing_calls=True)
             clusterer.send_frames()
+        if (storage := self._processes.get(STORAGE)) is not None:
+            self._machine.node = self
+            storage.shut_down()
         self.kill(is_clean=True)
 
     def erase_disk(self) -> None:
@@ -180,6 +203,12 @@ class SimulatedNode:
         self.erase_disk()
         for name, data in snapshot.items():
             (self.config.node.runtime_dir / name).write_bytes(data)
+
+    def count_dialogs(self) -> int:
+        """Return the number of ringing and established calls."""
+        assert self.tables is not None
+        assert self.tables.dialogs is not None
+        return sum(self.tables.dialogs.count_early_and_active())
 
     def set_destination_address(self, has_address: bool) -> None:
         """Add or remove the virtual IP."""
@@ -204,6 +233,10 @@ class SimulatedNode:
         elif role == CLUSTERER:
             self.frames.clear()
             self._processes[role] = ClustererProcess(context)
+        elif role == NOTIFIER:
+            self._processes[role] = notifier.run(context)
+        elif role == STORAGE:
+            self._processes[role] = StorageProcess(context)
         else:
             self._processes[role] = self._start_worker(context)
         self._wake(role, WAKE_UP_S)
@@ -232,6 +265,7 @@ class SimulatedNode:
         assert self.tables is not None
         levels, reload_state, (stop_fd, supervisor_liveness_fd, wakeup_fd, eventfd, *_) = _shared_resources()
         index = WORKERS.index(role) if role in WORKERS else 0
+        lookups: Any = SimpleNamespace(put=lambda request: self.http_requests.extend([request]) is None)
         return ChildProcessContext(
             lambda: None,
             config=self.config,
@@ -241,11 +275,11 @@ class SimulatedNode:
             process_table_row=ROWS[role],
             sockets=[[self._sockets[index]]],
             other_worker_sockets_by_fd=[[]],
-            listeners=[Address.parse(VIRTUAL_IP.encode(), 5060)],
+            listeners=[Address.parse(self.config.listen.udp[0].host.encode(), 5060)],
             listener_ids_by_draining_worker={},
             inbox_eventfds=[eventfd] * len(self.tables.inboxes),
             eventfds_of_change_readers=[eventfd] * MAX_RING_READERS,
-            lookups_mailbox=None,
+            lookups_mailbox=lookups,
             clusterer_mailbox=self._mailbox,
             stream_tables=None,
             wakeup_fd=wakeup_fd,
@@ -278,7 +312,10 @@ class SimulatedNode:
         return worker  # type: ignore[no-any-return]
 
     def _answer_queries(self, context: ChildProcessContext) -> None:
-        """Act as the storage process of a database in which every user exists."""
+        """Run the storage process, or act as that of a database in which every user exists."""
+        if STORAGE in self._processes:
+            self._processes[STORAGE].tick(self._machine.monotonic())
+            return
         for *_, message in context.tables.storage_query_inbox.pop_batch(100):
             query, rows = queries.decode_storage_query(message), []
             if query.kind == queries.QueryKind.SUBSCRIBER:
@@ -310,6 +347,11 @@ class SimulatedNode:
         elif role == TIMEKEEPER:
             process[1](self._machine.monotonic(), self._machine.time_ns() // 1_000_000)
             sleep_s = IDLE_S + WAKE_UP_S
+        elif role == NOTIFIER:
+            process(self._machine.monotonic(), self._machine.time_ns() // 1_000_000)
+            sleep_s = self.idle_s / 2
+        elif role == STORAGE:
+            sleep_s = 0.0 if process.tick(self._machine.monotonic()) else self.idle_s
         else:
             sleep_s = self._run_worker(role, process)
         self._wake(role, max(sleep_s, WAKE_UP_S))
@@ -328,7 +370,7 @@ class SimulatedNode:
         if has_more or worker.transaction_layer.outbox:
             return 0.0
         deadline = worker.transaction_layer.timers.next_deadline() or inf
-        return min(IDLE_S + WAKE_UP_S, max(deadline - self._machine.monotonic(), 0.01))
+        return min(self.idle_s + WAKE_UP_S, max(deadline - self._machine.monotonic(), 0.01))
 
     def _wake_readers(self, writer: str) -> None:
         """Wake the processes for which another one has left work in shared memory."""
@@ -339,6 +381,8 @@ class SimulatedNode:
         if not self._mailbox.inbox.is_empty:
             self._wake(CLUSTERER, WAKE_UP_S)
         position, self._ring_position = self._ring_position, self.tables.change_ring.head_position
+        if position != self._ring_position:
+            self._wake(STORAGE, MAX_REPLICATION_DELAY_S)
         if position != self._ring_position and writer != CLUSTERER:
             self._clusterer_events.add(_shared_resources()[2][3])
             self._wake(CLUSTERER, self._network.random.uniform(0, MAX_REPLICATION_DELAY_S))
@@ -384,5 +428,5 @@ class SimulatedNode:
             traffic_counters=Counter(),
             is_sending_to_any_peer_failing=False,
             receive=receive,
-            send=lambda _peer, _channel, frame: self._network.send_frame(self, frame),
+            send=lambda peer, _channel, frame: self._network.send_frame(self, peer, frame),
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -62,10 +63,11 @@ class Simulation:
         machine.reset(scenario.seed)
         self.scenario, self._machine = scenario, machine
         self.network = network = Network(machine, scenario.seed, is_tracing)
-        network.nodes = [
-            SimulatedNode(node_ip, directory / str(node_ip), network, scenario.is_anycast, scenario.workers)
-            for node_ip in setup.NODE_IPS
-        ]
+        for number in setup.NODE_IPS:
+            home = directory / str(number)
+            settings = tomllib.loads(setup.build_config(number, home, is_anycast=scenario.is_anycast))
+            settings["workers"] = {"udp": scenario.workers}
+            network.nodes.append(SimulatedNode(number, home, network, settings, setup.build_policy()))
         self.faults = Faults(network, scenario.is_anycast)
         self.calls = network.traffic.calls
 
@@ -117,7 +119,7 @@ class Simulation:
         busy_at, deadline = scheduler.now, scheduler.now + MAX_WAIT_S
         while scheduler.now < min(busy_at + SETTLE_S, deadline):
             self._wait(1.0)
-            has_calls = any(_count_dialogs(node) for node in self.network.nodes)
+            has_calls = any(node.count_dialogs() for node in self.network.nodes)
             if has_calls or not all(call.has_ended for call in self.calls.values()):
                 busy_at = scheduler.now
 
@@ -157,15 +159,9 @@ class Simulation:
             assert node.tables is not None
             assert node.tables.dialog_profiles is not None
             self._machine.node = node
-            if stuck := _count_dialogs(node):
+            if stuck := node.count_dialogs():
                 yield Violation(f"stuck dialogs: {stuck} on node {node.number}")
             for key in keys:
                 if calls := node.tables.dialog_profiles.member_count(key, int(self._machine.time())):
                     yield Violation(f"stuck count: {calls} for {key!r} on node {node.number}")
             yield from (Violation(f"error logged: node {node.number}: {x}") for x in node.errors)
-
-
-def _count_dialogs(node: SimulatedNode) -> int:
-    assert node.tables is not None
-    assert node.tables.dialogs is not None
-    return sum(node.tables.dialogs.count_early_and_active())

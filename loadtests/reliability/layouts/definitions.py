@@ -1,0 +1,142 @@
+"""The high availability layouts, each built from the configuration on its page of the manual."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from loadtests.reliability.ledger import setup
+
+Settings = dict[str, Any]
+NAT_PING_INTERVAL_S: Final = 10
+PICKUP_PREFIX: Final = "*8"
+_PICKUP_LINES: Final = f"""\
+    elif number.startswith("{PICKUP_PREFIX}"):
+        if not await request.pick_up(number[2:]):
+            request.reply(404)
+"""
+
+
+@dataclass(frozen=True)
+class Layout:
+    """A set of nodes. A *place* is where a party's datagrams arrive: a site, or a node with an anycast address."""
+
+    name: str
+    title: str
+    page: str
+    faults: tuple[str, ...]
+    node_ips: tuple[str, ...] = ("10.0.0.1", "10.0.0.2")  # of the nodes 1, 2, …
+    places: tuple[tuple[int, ...], ...] = ((1, 2),)  # the nodes of each place
+    sip_ips: tuple[str, ...] = ("10.0.0.10",)  # of each place
+    has_shared_database: bool = False
+    is_cold: bool = False
+    lost_in_failover: Mapping[str, str] = field(default_factory=dict)  # the reason, by `Scenario.state`
+
+    @property
+    def nodes(self) -> range:
+        return range(1, len(self.node_ips) + 1)
+
+    @property
+    def is_anycast(self) -> bool:
+        return len(set(self.sip_ips)) < len(self.sip_ips)
+
+    def place_of(self, node: int) -> int:
+        return next(place for place, nodes in enumerate(self.places) if node in nodes)
+
+    def sip_ip_of(self, node: int) -> str:
+        return self.sip_ips[self.place_of(node)]
+
+    def build_settings(self, node: int, directory: Path, database_url: str) -> Settings:
+        """Return the provider tutorial's settings with those of the layout's page, adapted to a node."""
+        service, page = (tomllib.loads(setup.read_code_blocks("toml", name)[0]) for name in ("provider.md", self.page))
+        del service["tls"], service["listen"]
+        own = {
+            "node": {"id": node, "runtime_dir": str(directory / "var")},
+            "listen": {"udp": [f"{self.sip_ip_of(node)}:5060"]},
+            "dialog": {"profiles": service["dialog"]["profiles"], "cdr_file": str(directory / setup.CDR_FILE)},
+            "storage": {"urls": [database_url]},
+            "nat": {"ping": NAT_PING_INTERVAL_S},
+        }
+        settings = merge_settings(service, page, own)
+        if self.is_cold:
+            del settings["cluster"], settings["dialog"]["sharing_tag"]
+        else:
+            self._adapt_cluster(node, settings["cluster"])
+        return settings
+
+    def _adapt_cluster(self, node: int, cluster: Settings) -> None:
+        urls = {peer: f"tcp://{self.node_ips[peer - 1]}:5555" for peer in self.nodes}
+        cluster["bind"], cluster["provisioned"] = urls.pop(node), not self.has_shared_database
+        cluster["peers"] = {peer: url for peer, url in urls.items() if self.sip_ip_of(peer) == self.sip_ip_of(node)}
+        for further in cluster.get("further", ()):
+            further["peers"] = urls
+            cluster |= {"id": self.place_of(node) + 1, "tags": {"vip": {"address": self.sip_ip_of(node)}}}
+
+
+_PAIR_FAULTS: Final = ("power cut", "shutdown", "blackout")
+LAYOUTS: Final = {
+    layout.name: layout
+    for layout in (
+        Layout("pair", "Virtual IP", "ha-virtual-ip.md", _PAIR_FAULTS),
+        Layout("own-database", "Database per node", "ha-database-per-node.md", _PAIR_FAULTS),
+        Layout(
+            *("shared-database", "Shared database", "ha-shared-database.md", (*_PAIR_FAULTS, "database outage")),
+            has_shared_database=True,
+        ),
+        Layout(
+            *("cold-standby", "Cold standby", "ha-shared-database.md", _PAIR_FAULTS),
+            has_shared_database=True,
+            is_cold=True,
+            lost_in_failover={
+                **dict.fromkeys(("call setup", "push"), "The database holds no ringing calls. The caller dials again."),
+                "subscription": "The database holds no subscriptions. BLF keys work again when the phone resubscribes.",
+            },
+        ),
+        Layout(
+            *("sites", "Two data centres", "ha-data-centres.md", (*_PAIR_FAULTS, "site link")),
+            node_ips=("10.0.0.1", "10.0.0.2", "10.1.0.1", "10.1.0.2"),
+            places=((1, 2), (3, 4)),
+            sip_ips=("10.0.0.10", "10.1.0.10"),
+        ),
+        Layout(
+            *("anycast", "Anycast", "ha-anycast.md", _PAIR_FAULTS),
+            node_ips=("10.1.0.1", "10.1.0.2"),
+            places=((1,), (2,)),
+            sip_ips=("10.0.0.10", "10.0.0.10"),
+        ),
+    )
+}
+
+
+def build_policy() -> str:
+    """Return the provider tutorial's policy, with call pickup and with a parking slot for every test."""
+    return setup.replace_patterns(
+        setup.build_policy(),
+        ("PARKING = .*", "PARKING = {str(slot) for slot in range(70_000, 80_000)}"),
+        ("    elif number in PARKING", _PICKUP_LINES + r"\g<0>"),
+    )
+
+
+def merge_settings(*layers: Mapping[str, Any]) -> Settings:
+    """Return the union of nested tables, in which the last value of each setting wins."""
+    result: Settings = {}
+    for layer in layers:
+        for name, value in layer.items():
+            result[name] = merge_settings(result.get(name, {}), value) if isinstance(value, dict) else deepcopy(value)
+    return result
+
+
+def format_toml(settings: Settings) -> str:
+    """Return the text of a configuration file."""
+    return "".join(f"{name} = {_format_value(section)}\n" for name, section in settings.items())
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, dict):
+        return "{" + ", ".join(f'"{name}" = {_format_value(item)}' for name, item in value.items()) + "}"
+    return "[" + ", ".join(map(_format_value, value)) + "]" if isinstance(value, list) else json.dumps(value)

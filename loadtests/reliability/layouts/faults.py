@@ -1,0 +1,97 @@
+"""The faults of the layouts. Each is a context manager that strikes at the last place and repairs it on exit."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from typing import Final, NamedTuple
+
+from loadtests.reliability.layouts.definitions import Layout
+from loadtests.reliability.layouts.deployment import Deployment, Sleep
+
+_DETECTION_S: Final = 1.0
+_TAKEOVER_S: Final = 3.0  # until the peers count a node as down
+_BLACKOUT_S: Final = 15.0
+
+
+class Fault(NamedTuple):
+    """A fault, with the cases that must survive it."""
+
+    inject: Callable[[Deployment], AbstractAsyncContextManager[None]]
+    # tells from a scenario's state and its parties' places whether it must continue after its checkpoint
+    preserves: Callable[[Layout, str, Sequence[int]], bool]
+    needs_real_processes: bool = False
+
+
+@asynccontextmanager
+async def _fail_node(deployment: Deployment, is_clean: bool) -> AsyncIterator[None]:
+    layout, place, node = deployment.layout, len(deployment.serving) - 1, deployment.serving[-1]
+    successor = next(peer for peer in layout.nodes if peer != node and layout.sip_ip_of(peer) == layout.sip_ips[place])
+    if not is_clean:
+        deployment.power_off(node)
+        await Sleep(_DETECTION_S)
+    deployment.route(place, successor)
+    if is_clean:
+        await deployment.stop(node)
+    await (deployment.start_all([successor]) if layout.is_cold else Sleep(_TAKEOVER_S))
+    yield
+    if not layout.is_cold:
+        await deployment.start_all([node])
+    if layout.is_anycast:
+        deployment.route(place, node)
+
+
+def _survives_failover(layout: Layout, state: str, _places: Sequence[int]) -> bool:
+    return state != "outage" and state not in layout.lost_in_failover
+
+
+@asynccontextmanager
+async def _black_out(deployment: Deployment) -> AsyncIterator[None]:
+    """Cut the power of all nodes that have the last SIP address."""
+    layout = deployment.layout
+    nodes = [x for x in layout.nodes if layout.sip_ip_of(x) == layout.sip_ips[-1] and deployment.is_serving(x)]
+    for node in nodes:
+        deployment.power_off(node)
+    yield
+    await Sleep(_BLACKOUT_S)
+    await deployment.start_all(nodes)
+
+
+def _survives_blackout(layout: Layout, state: str, places: Sequence[int]) -> bool:
+    is_down = [layout.sip_ips[place] == layout.sip_ips[-1] for place in places]
+    return {"outage": is_down[0], "flows": not is_down[0]}.get(state, not any(is_down))
+
+
+@asynccontextmanager
+async def _separate_sites(deployment: Deployment) -> AsyncIterator[None]:
+    deployment.set_site_link(False)
+    await Sleep(_TAKEOVER_S)
+    yield
+    deployment.set_site_link(True)
+    await Sleep(_BLACKOUT_S)
+
+
+def _survives_separation(_layout: Layout, state: str, places: Sequence[int]) -> bool:
+    return state == "flows" or (state != "outage" and len(set(places)) == 1)
+
+
+@asynccontextmanager
+async def _fail_database_and_node(deployment: Deployment) -> AsyncIterator[None]:
+    deployment.set_database(False)
+    async with _fail_node(deployment, is_clean=False):
+        yield
+        deployment.set_database(True)
+
+
+def _survives_without_database(_layout: Layout, state: str, _places: Sequence[int]) -> bool:
+    return state not in ("outage", "user", "push")  # in write-through mode, a REGISTER gets 503
+
+
+FAULTS: Final = {
+    "power cut": Fault(partial(_fail_node, is_clean=False), _survives_failover),
+    "shutdown": Fault(partial(_fail_node, is_clean=True), _survives_failover),
+    "blackout": Fault(_black_out, _survives_blackout),
+    "site link": Fault(_separate_sites, _survives_separation),
+    "database outage": Fault(_fail_database_and_node, _survives_without_database, needs_real_processes=True),
+}

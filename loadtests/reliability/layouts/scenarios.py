@@ -1,0 +1,243 @@
+"""The features that must work in every layout. A fault strikes while a scenario waits at its checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+from loadtests.reliability.layouts.case import REPLICATION_S, Case
+from loadtests.reliability.layouts.definitions import NAT_PING_INTERVAL_S, PICKUP_PREFIX
+from loadtests.reliability.layouts.deployment import Failure, Sleep, expect
+from loadtests.reliability.layouts.parties import Party
+from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from loadtests.reliability.ledger.traffic import SUBSCRIBER_PREFIX
+
+_RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
+_PROVISIONING_S: Final = 10.0  # for a row to reach the databases of all nodes
+
+
+class Scenario(NamedTuple):
+    """A row of the matrix."""
+
+    feature: str  # its row in the manual's table, which several scenarios may share
+    party_count: int
+    state: str  # what the nodes must keep at the checkpoint
+    run: Callable[[Case], Awaitable[None]]
+    needs_real_processes: bool = False
+
+
+async def _expect_keepalive(phone: Party, server: str) -> None:
+    phone.keepalive_sources.clear()
+    await expect(f"a keepalive from {server}", lambda: server in phone.keepalive_sources, 2.5 * NAT_PING_INTERVAL_S)
+
+
+async def register(case: Case) -> None:
+    caller, callee = await case.phone(0), await case.phone(1)
+    await case.checkpoint()
+    await _expect_keepalive(callee, callee.server)
+    await case.talk(*await case.connect(caller, callee))
+
+
+async def register_everywhere(case: Case, uses_outbound: bool) -> None:
+    phone, servers = case.new_phone(1), case.deployment.layout.sip_ips
+    for flow, server in enumerate(sorted(servers, key=phone.server.__eq__), 1):
+        if uses_outbound:
+            phone.set_contact_parameters(of_header=f';+sip.instance="<urn:uuid:{phone.user[1:]}>";reg-id={flow}')
+        phone.server = server
+        await case.register(phone)
+    await case.checkpoint()
+    await _expect_keepalive(phone, case.carrier(0).server)
+    await case.talk(*await case.connect(case.carrier(0), phone))
+    if phone.incoming_calls:
+        raise Failure("the phone rang twice")
+
+
+async def call(case: Case) -> None:
+    caller = await case.phone(0)
+    local, outgoing = await case.connect(caller, await case.phone(1)), await case.connect(caller)
+    await case.checkpoint()
+    await case.talk(*local)
+    await case.talk(*outgoing[::-1])
+
+
+async def fork(case: Case) -> None:
+    desk = await case.phone(1)
+    softphone = await case.phone(2, desk.user)
+    caller = case.dial(case.carrier(0), desk.user)
+    winner, loser = await case.ringing(desk), await case.ringing(softphone)
+    await case.checkpoint()
+    await case.answer(winner)
+    await expect("a CANCEL at the other phone", lambda: loser.end_cause == "CANCEL")
+    await case.talk(caller, winner)
+
+
+async def voicemail(case: Case) -> None:
+    phone = await case.phone(1)
+    caller, callee = case.dial(case.carrier(0), phone.user), await case.ringing(phone)
+    await case.checkpoint()
+    box = await case.answer(await case.ringing("box", phone.user, _RING_TIMEOUT_S + 5))
+    if abs(box.started_at - callee.started_at - _RING_TIMEOUT_S) > 5:
+        raise Failure(f"voicemail was called after {box.started_at - callee.started_at:.0f} s")
+    await expect("a CANCEL at the phone", lambda: callee.end_cause == "CANCEL")
+    await case.talk(caller, box)
+
+
+async def forward(case: Case) -> None:
+    phone, mobile = await case.phone(1), case.new_number()
+    caller, callee = case.dial(case.carrier(0), phone.user), await case.ringing(phone)
+    await case.checkpoint()
+    phone.send_final_response(callee, 302, f"Contact: <sip:{mobile}@192.168.7.2>\r\n")
+    await case.talk(caller, await case.answer(await case.ringing("south", mobile), phone))
+
+
+async def transfer_blind(case: Case) -> None:
+    """Transfer to a phone, or without a third party to a mobile number."""
+    phone, target = await case.phone(1), await case.phone(2) if case.places[2:] else None
+    transferee, transferor = await case.connect(case.carrier(0), phone)
+    await case.checkpoint()
+    number = case.new_number() if target is None else target.user
+    await case.refer(transferor, number)
+    answered = await case.answer(await case.ringing(target or "south", number), phone)
+    await expect("the transferor to leave", lambda: transferor.ended_at)
+    await case.talk(transferee, answered)
+
+
+async def transfer_attended(case: Case, is_answered: bool = True) -> None:
+    """Consult a phone, or without a third party a mobile number, and transfer after or before its answer."""
+    phone, target = await case.phone(1), await case.phone(2) if case.places[2:] else None
+    transferee, transferor = await case.connect(case.carrier(0), phone)
+    number = case.new_number() if target is None else target.user
+    if not is_answered:
+        await case.checkpoint()
+    consultation, consulted = case.dial(phone, number), await case.ringing(target or "south", number)
+    if is_answered:
+        await case.answer(consulted, phone)
+    await case.checkpoint()
+    replaces = f"{consultation.call_id};to-tag={consulted.local_tag};from-tag={consultation.local_tag}"
+    await case.refer(transferor, number, "?Replaces=" + quote(replaces))
+    if not is_answered:
+        consulted = await case.answer(await case.ringing(target or "south", number), phone)
+    await expect("the transferor to leave both calls", lambda: transferor.ended_at and consultation.ended_at)
+    await case.talk(consulted, transferee)
+
+
+async def park(case: Case) -> None:
+    phone, colleague, slot = await case.phone(1), await case.phone(2), case.new_number("7", 4)
+    parked, transferor = await case.connect(case.carrier(0), phone)
+    await case.refer(transferor, slot)
+    await expect("the call to be parked", lambda: transferor.ended_at)
+    await case.checkpoint()
+    await case.talk(case.dial(colleague, slot), parked)
+
+
+async def pick_up(case: Case, is_from_carrier: bool) -> None:
+    phone, colleague = await case.phone(1), await case.phone(2)
+    origin = case.carrier(0) if is_from_carrier else await case.phone(0)
+    caller, callee = case.dial(origin, phone.user), await case.ringing(phone)
+    await case.checkpoint()
+    pickup = case.dial(colleague, PICKUP_PREFIX + phone.user)
+    replacement = await case.ringing(colleague if is_from_carrier else origin)
+    await expect("a CANCEL at the called phone", lambda: callee.end_cause == "CANCEL")
+    await case.talk(caller if is_from_carrier else pickup, replacement)
+
+
+async def busy_lamp(case: Case) -> None:
+    phone, watcher = await case.phone(1), await case.phone(2)
+
+    async def expect_state(state: str) -> None:
+        await expect(f"the BLF state {state}", lambda: watcher.blf_state == state)
+
+    await case.request("SUBSCRIBE", partial(watcher.subscribe, phone.user))
+    await expect_state("terminated")
+    await case.checkpoint()
+    caller, callee = case.dial(case.carrier(0), phone.user), await case.ringing(phone)
+    await expect_state("early")
+    await case.answer(callee)
+    await expect_state("confirmed")
+    await case.talk(caller, callee)
+    await expect_state("terminated")
+
+
+async def limit(case: Case) -> None:
+    desk = await case.phone(0)
+    softphone = await case.phone(1, desk.user)
+    first, second = await case.connect(desk), await case.connect(softphone)
+    await case.checkpoint()
+    third = case.dial(desk, case.new_number())
+    await expect("486 for the third call", lambda: third.invite_final_status == 486)
+    await case.talk(*second)
+    await Sleep(REPLICATION_S)
+    await case.talk(*await case.connect(desk))
+    await case.talk(*first)
+
+
+async def push(case: Case) -> None:
+    app = case.new_phone(1)
+    parameters = f";pn-provider=fcm;pn-param=project;pn-prid=token{app.user[1:]}"
+    app.set_contact_parameters(parameters)
+    await case.register(app)
+    app.is_offline = True
+    caller = case.dial(case.carrier(0), app.user)
+    await expect("a push notification", lambda: case.deployment.was_pushed(f"token{app.user[1:]}"))
+    await case.checkpoint()
+    woken = case.new_phone(2, app.user)
+    woken.set_contact_parameters(parameters)
+    await case.register(woken)
+    await case.talk(caller, await case.answer(await case.ringing(woken)))
+
+
+async def provision(case: Case) -> None:
+    phone = case.new_phone(1, case.new_number(SUBSCRIBER_PREFIX + "9"))
+
+    async def change_user(method: str, body: object, status: int) -> None:
+        node = case.deployment.serving[case.places[0]]
+        if (result := await case.deployment.call_api(node, method, f"users/{phone.user}@{DOMAIN}", body)) != status:
+            raise Failure(f"{method} got {result}")
+        await Sleep(_PROVISIONING_S)
+
+    await change_user("PUT", {"password": PASSWORD}, 201)
+    await case.checkpoint()
+    await case.register(phone)
+    await change_user("DELETE", None, 204)
+    await case.register(phone, 401)
+
+
+async def hang_up_unseen(case: Case) -> None:
+    """One of two calls ends while all its nodes are down. It is not billed for the outage, and frees its channel."""
+    phone = await case.phone(0)
+    ended, surviving = await case.connect(phone), await case.connect(phone)
+    await Sleep(5)
+    await case.checkpoint()
+    for leg in ended:
+        leg.end("lost BYE")
+    deployment = case.deployment
+    await expect("the nodes to return", lambda: deployment.is_serving(deployment.serving[phone.place]), 200)
+    await Sleep(8)
+    await case.talk(*await case.connect(case.new_phone(1, phone.user)))
+    await case.talk(*surviving)
+
+
+SCENARIOS: Final = {
+    "register": Scenario("Registration, NAT keepalives", 2, "binding", register),
+    "two-servers": Scenario("Several flows", 2, "flows", partial(register_everywhere, uses_outbound=False)),
+    "outbound": Scenario("Several flows", 2, "flows", partial(register_everywhere, uses_outbound=True)),
+    "call": Scenario("Calls, hold, CDRs", 2, "call", call),
+    "fork": Scenario("Parallel forking", 3, "call setup", fork),
+    "voicemail": Scenario("Voicemail on no answer", 2, "call setup", voicemail),
+    "302": Scenario("Call forwarding by 302", 2, "call setup", forward),
+    "blind": Scenario("Blind transfer", 3, "call", transfer_blind),
+    "blind-out": Scenario("Blind transfer", 2, "call", transfer_blind),
+    "attended": Scenario("Attended transfer", 3, "call", transfer_attended),
+    "attended-out": Scenario("Attended transfer", 2, "call", transfer_attended),
+    "semi-attended": Scenario("Attended transfer", 2, "call", partial(transfer_attended, is_answered=False)),
+    "park": Scenario("Park and retrieve", 3, "call", park),
+    "pickup": Scenario("Call pickup", 3, "call setup", partial(pick_up, is_from_carrier=False)),
+    "pickup-in": Scenario("Call pickup", 3, "call setup", partial(pick_up, is_from_carrier=True)),
+    "blf": Scenario("BLF", 3, "subscription", busy_lamp),
+    "limit": Scenario("Concurrent call limits", 2, "call", limit),
+    "push": Scenario("Push notifications", 3, "push", push),
+    "rest": Scenario("REST provisioning", 2, "user", provision, needs_real_processes=True),
+    "unseen-end": Scenario("An outage is not billed", 2, "outage", hang_up_unseen),
+}
