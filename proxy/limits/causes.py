@@ -222,7 +222,9 @@ INVALID_REQUEST: Final = _declare(
     "Turn off the SIP ALG in the sender's router, or update its firmware.",
 )
 POLICY_REJECTION: Final = _declare(
-    b"policy_rejection", "the policy rejected the request", "Search the policy for the status code and reason phrase."
+    b"policy_rejection",
+    "the policy rejected the request",
+    "Search the policy for the status code and reason phrase. After a 404, compare the number's format with its rules.",
 )
 POLICY_ERROR: Final = _declare(
     b"policy_error",
@@ -263,4 +265,10 @@ PROTECTED_MODE: Final = _declare(
     b"protected_mode",
     "protected mode serves only local clients",
     "Set `[auth] enabled = true`, or `[node] protected_mode = false` if a firewall or the policy restricts access.",
+)
+
+WRONG_TRANSPORT: Final = _declare(
+    b"wrong_transport",
+    "the connection carried no readable SIP",
+    "Check the client's transport and port, because it may be using TLS or WebSocket on the port for plain TCP.",
 )
