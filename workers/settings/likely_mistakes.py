@@ -26,7 +26,7 @@ def find_likely_mistakes(config: Config) -> Iterator[str]:
         for name, gateway in gateway_set.members.items():
             for problem in (*_credential_mistakes(gateway), *_address_mistakes(config, gateway)):
                 yield f"[gateways.{set_name}] {name}: {problem}"
-    domains = [name for name in config.node.domains if not name.startswith(("localhost", "127."))]
+    domains = [name for name in config.node.domains if not name.startswith(("localhost", "127.", "example."))]
     if domains and config.listen.by_transport == ListenSettings.model_construct().by_transport:
         yield f"[listen] udp is the default, 127.0.0.1, so phones on other hosts cannot reach {domains[0]}"
     cdr_file = config.dialog.cdr_file

@@ -53,6 +53,9 @@ class QuietLog:
 
     info = error = debug
 
+    def add_to_event_history(self, event: object) -> None:
+        pass
+
     def warning(self, event: str, **details: Any) -> None:
         self.warnings.append((event, details))
 
