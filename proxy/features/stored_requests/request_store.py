@@ -40,6 +40,7 @@ ROWS_PER_SCAN_BATCH: Final = 500  # rows per scan step
 # Like a 3xx, these are invalid without a header that only the callee's own response has.
 _STATUSES_WITH_REQUIRED_HEADERS: Final = (401, 405, 407, 415, 420, 421, 422, 423)
 _NEXT_ITERATION_DELAY_S: Final = 0.001  # a timer of 0 s would fire before the outbox is sent
+_MAX_WRITE_ATTEMPTS = 3  # compaction may move a record between the read and the write
 
 
 class StoredRequest(NamedTuple):
@@ -178,11 +179,13 @@ class RequestStore(Feature):
         """Write a stored request, encoded as `binding`, to the shared table; return False on failure."""
         binding.replication_version = self.worker.record_version_clock.next_version(self.worker.wall_ms, 0)
         try:
-            return commit_bindings(
-                self.shared_request_table, key, self.shared_request_table.read_with_cas_token(key)[1], [binding]
-            )
+            for _ in range(_MAX_WRITE_ATTEMPTS):
+                cas_token = self.shared_request_table.read_with_cas_token(key)[1]
+                if commit_bindings(self.shared_request_table, key, cas_token, [binding]):
+                    return True
         except ShmError:
             return False
+        return False
 
     def delete_expired_requests(self, expiry_cutoffs: BindingExpiryCutoffs) -> None:
         """Delete the requests that were stored for crash recovery and have expired."""
