@@ -6,6 +6,7 @@ use_directory_urls: false
 strict: true
 hooks:
   - docs/site_hooks.py
+  - docs/site_diagrams.py
 exclude_docs: |
   *.py
   __pycache__/
@@ -24,7 +25,6 @@ theme:
   features:
     - content.code.copy
     - navigation.footer
-    - navigation.sections
     - search.highlight
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -48,55 +48,64 @@ markdown_extensions:
 
 nav:
   - Overview: index.md
-  - Tutorials:
+  - Getting started:
       - Your first call: first-call.md
       - A provider with two nodes: provider.md
-  - How-to guides:
       - Installation: install.md
-      - Upgrades and rollback: upgrade.md
-      - Running sipherd: operate.md
-      - Backup, restore and file rotation: backup.md
+      - Scope and limitations: scope.md
+  - Routing:
       - Write a routing policy: policy.md
-      - Authentication: authentication.md
-      - Provisioning: provisioning.md
-      - TCP, TLS and WebSocket (WebRTC): transports.md
-      - PBX edge proxy: edge-proxy.md
       - Gateways and load balancing: gateways.md
       - SIP trunking: trunking.md
       - Least-cost routing (LCR): lcr.md
+      - PBX edge proxy: edge-proxy.md
+      - STIR/SHAKEN: stir-shaken.md
+  - Calls:
+      - Dialog tracking: dialogs.md
+      - Billing and CDRs: billing.md
+      - Call transfer: transfers.md
+      - Parking and pickup: parking.md
+      - BLF, presence and MWI: blf.md
       - Topology hiding and B2BUA mode: topology-hiding.md
+  - Reaching phones:
+      - TCP, TLS and WebSocket (WebRTC): transports.md
+      - NAT traversal: nat.md
       - Media relay with rtpengine: media.md
       - Mobile push notifications: mobile.md
-      - Call transfer, parking and pickup: transfers.md
-      - BLF, presence and MWI: blf.md
-      - Billing and CDRs: billing.md
-      - STIR/SHAKEN: stir-shaken.md
-      - Rate limits and flood protection: limits.md
+  - Users and data:
+      - Authentication: authentication.md
+      - Multi-tenancy: multi-tenancy.md
+      - Provisioning: provisioning.md
       - SQL databases and Redis: storage.md
-      - High availability (HA) and clustering: cluster.md
-      - HA with a virtual IP: ha-virtual-ip.md
-      - HA with a shared database: ha-shared-database.md
-      - HA with a database per node: ha-database-per-node.md
-      - HA with two data centres: ha-data-centres.md
-      - HA with anycast: ha-anycast.md
-      - Monitoring: monitoring.md
       - Webhooks: webhook.md
-      - SIP tracing: tracing.md
+  - Operations:
+      - Running sipherd: operate.md
+      - Upgrades and rollback: upgrade.md
+      - Backup, restore and file rotation: backup.md
+      - Monitoring: monitoring.md
       - Troubleshooting: trouble.md
-      - Migrate from OpenSIPS or Kamailio: migrate.md
+      - SIP tracing: tracing.md
+      - Rate limits and flood protection: limits.md
+  - High availability:
+      - Clustering: cluster.md
+      - What survives which failure: ha-failover.md
+      - Virtual IP: ha-virtual-ip.md
+      - Shared database: ha-shared-database.md
+      - Database per node: ha-database-per-node.md
+      - Two data centres: ha-data-centres.md
+      - Anycast: ha-anycast.md
+  - Migration:
+      - Convert the routing script: migrate.md
+      - From OpenSIPS: migrate-opensips.md
+      - From Kamailio: migrate-kamailio.md
+      - Known differences after a conversion: converter-differences.md
   - Reference:
       - Policy API: reference/policy-api.md
       - Settings: reference/settings.md
       - Control commands: reference/commands.md
       - Statistics and metrics: reference/metrics.md
       - REST API: reference/rest-api.md
-      - Known differences after a conversion: converter-differences.md
       - The first policy API: policy-first-api.md
       - Supported RFCs and interoperability: interop.md
       - Performance: performance.md
-  - Concepts:
-      - Scope and limitations: scope.md
-      - What survives which failure: ha-failover.md
-      - Dialog tracking: dialogs.md
-      - NAT traversal: nat.md
       - Glossary: glossary.md

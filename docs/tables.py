@@ -231,7 +231,7 @@ COMMON_SCRIPT_NAMES = {
         nat_uac_test fix_nated_contact force_rport rtpengine_manage www_authorize auth_check
         create_dialog dlg_manage set_dlg_profile
         uac_replace_from strip prefix is_myself check_source_address allow_source_address
-        alias_db_lookup pike_check_req rl_check ds_select_dst load_balance
+        pike_check_req rl_check ds_select_dst load_balance
         do_routing setflag isflagset dp_translate""",
 }
 

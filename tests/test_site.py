@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -57,6 +58,14 @@ def test_mermaid_blocks_become_diagrams(site):
     written = sum(page.read_text().count("```mermaid") for page in DOCS.glob("*.md"))
     rendered = sum(page.read_text().count('<pre class="mermaid">') for page in site.glob("*.html"))
     assert rendered == written > 0
+
+
+@pytest.mark.skipif(not shutil.which("npm"), reason="needs npm")
+def test_pages_with_diagrams_load_mermaid_from_the_site(site):
+    for page in site.rglob("*.html"):
+        html = page.read_text()
+        scripts = re.findall(r'<script src="([^"]*mermaid[^"]*)"', html)
+        assert [(page.parent / path).is_file() for path in scripts] == [True] * ('<pre class="mermaid">' in html), page
 
 
 def build_one_page(project: Path, text: str) -> subprocess.CompletedProcess[str]:

@@ -234,7 +234,7 @@ def _disable_storage_in_kamailio_tables(builder: SettingsBuilder) -> list[str]:
             note, setting = f"Kamailio's table {table} is not written", f"[{section}] {key}"
             builder.set_setting(setting, off, note)
             builder.report_overridden_setting(section, key, f"{note}, so {setting} is {off}")
-            remarks.append(f"{note}, so {setting} is {off}: see docs/migrate.md#kamailios-database.")
+            remarks.append(f"{note}, so {setting} is {off}: see docs/migrate-kamailio.md#kamailios-database.")
     return remarks
 
 

@@ -6,7 +6,7 @@
 
 Each benchmark case is one row of the results. Both servers are started once per row and loaded in
 alternating rounds. The cost is the CPU time of all processes of all nodes, including the work that
-follows seconds after a call. The results are Markdown tables; docs/performance.md describes the
+follows seconds after a call. The results are Markdown tables; loadtests/README.md describes the
 set-ups and the method.
 
 `--rows` takes names of rows and of these groups:

@@ -213,7 +213,7 @@ class Request(RequestEditor):
             resource: Count only this load_balancer resource.
 
         Raises:
-            ValueError: There is no such set.
+            ValueError: There is no such `[gateways.NAME]` section. A table's set without rows gives 404 instead.
 
         Example:
             await request.relay_to("agents" if request.has_free_gateway("agents") else "voicemail")
