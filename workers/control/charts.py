@@ -59,10 +59,10 @@ def render_day_charts(samples: Sequence[MetricSample], now: int) -> str:
     if not recent:
         return ""
     calls, users, failures = ([(each[0], each[column]) for each in recent] for column in (1, 2, 3))
-    counts = [count for _, count in failures]
+    counts, peak = [count for _, count in failures], max(count for _, count in calls)
     return _render_group(
         "Last 24 hours",
-        _render_level("Concurrent calls", calls, DAY, now),
+        _render_figure("Concurrent calls", f"{peak:,}", "at the peak", svg_path(calls, peak, DAY, now), DAY),
         _render_level("Registered users", users, DAY, now),
         _render_figure("Failures", f"{sum(counts):,}", "in 24 hours", svg_path(failures, max(counts), DAY, now), DAY),
     )

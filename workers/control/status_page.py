@@ -191,7 +191,8 @@ class StatusPage:
             cause = (event.kind, event.code, event.rejected_by, event.phrase, event.cause, user)
             events_by_cause.setdefault(cause, []).append(event)
         for first, *history_events in islice(events_by_cause.values(), MAX_FAILURES_SHOWN):
-            similar = f" <span class=dim>({len(history_events)} more similar)</span>" if history_events else ""
+            count = sum(event.occurrences for event in history_events)
+            similar = f" <span class=dim>({count:,} more similar)</span>" if count else ""
             yield self._event_row(first, b"", similar)
 
     def _event_row(self, event: HistoryEvent, search_term: bytes, note: str = "") -> tuple[str, str, bool]:

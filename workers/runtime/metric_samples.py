@@ -14,7 +14,7 @@ METRIC_SAMPLE_INTERVAL_S: Final = 300
 TRAFFIC_SAMPLE_INTERVAL_S: Final = 10
 HOUR_S: Final = 3_600
 DAY_S: Final = 24 * HOUR_S
-# start time (s); calls and registered phones at the end; failures during it
+# start time (s); peak of concurrent calls; registered users at the end; failures during it
 MetricSample = list[int]
 
 

@@ -40,13 +40,13 @@ class DailyMetricsSampler:
         if self._next_update_at - _SAMPLE_UPDATE_INTERVAL_S <= wall_time < self._next_update_at:
             return
         self._next_update_at = wall_time + _SAMPLE_UPDATE_INTERVAL_S
-        now = count_calls_and_users(self._process_context)
+        calls, users = count_calls_and_users(self._process_context)
         samples = [item for item in self._samples if wall_time - DAY_S < item[0] <= wall_time]
         if samples and wall_time < samples[-1][0] + METRIC_SAMPLE_INTERVAL_S:
-            sample_time, *_, failures = samples.pop()
-            sample = [sample_time, *now, failures + self.failure_events_since_update]
+            sample_time, peak, _, failures = samples.pop()
+            sample = [sample_time, max(peak, calls), users, failures + self.failure_events_since_update]
         else:
-            sample = [wall_time, *now, self.failure_events_since_update]
+            sample = [wall_time, calls, users, self.failure_events_since_update]
         self.failure_events_since_update = 0
         if self._samples[-1:] != [sample]:
             self._samples = [*samples, sample]

@@ -421,7 +421,7 @@ def test_day_view_has_three_graphs(context, timekeeper):
     assert "Failures 432 in 24 hours" in visible_text(html)
     samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4_000]]
     charts = render_day_charts([*samples, [now + 1, 9, 9, 9]], now)
-    expected = ["Concurrent calls 5 peak 1,200", "Registered users 8 peak 8", "Failures 4,003 in 24 hours"]
+    expected = ["Concurrent calls 1,200 at the peak", "Registered users 8 peak 8", "Failures 4,003 in 24 hours"]
     assert captions(charts) == expected
     assert svg_path([(0, 2), (DAY_S, 8)], 8, DAY, DAY_S) in charts
     path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")
