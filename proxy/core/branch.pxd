@@ -25,11 +25,12 @@ cdef class BranchEventHandler:
     cdef public unsigned int original_cseq
     cdef public int forwarding_attempt_number
     cdef public long long final_response_deadline_ms
-    cdef bytes dialog_key, dialog_id
+    cdef public bytes dialog_key, dialog_id, answered_tag, billed_user
     cdef public ReplyRewriter response_rewriter
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
     cpdef on_branch_resolved(self, Branch branch, object dns_result)
+    cpdef bint intercept_late_answer(self, Branch branch, Message message, double now) except -1
     cpdef on_branch_response_overdue(self, double now)
     cpdef on_branch_failed(self, Branch branch, int status, double now)
     cpdef on_response_timeout(self, Branch branch, double now)
@@ -45,7 +46,7 @@ cdef class Branch(TransactionUser):
     cdef public bytes forwarded_response
     cdef public bytes responder_address
     cdef public tuple response_header_edits
-    cdef public bint has_provisional_response
+    cdef public bint has_provisional_response, is_gateway
     cdef public double ringing_since
     cdef public BranchEventHandler fork
     cdef readonly int max_breadth

@@ -54,6 +54,8 @@ class BranchEventHandler:
     original_cseq: int  # the original CSeq if the request was forwarded with another, else 0
     dialog_key: bytes  # key of the tracked dialog, set after the first 2xx
     dialog_id: bytes
+    answered_tag: bytes  # this and the next are set when a gateway answers, in case it answers a second time
+    billed_user: bytes
     response_rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
     forwarding_attempt_number: int  # counts the `relay()` calls that have used this fork
     final_response_deadline_ms: int  # wall-clock time at which the latest `relay()` times out; 0 for never
@@ -64,6 +66,10 @@ class BranchEventHandler:
         Raise BadMessage, without changing any state, if the response has no Via left once this
         server's is removed.
         """
+
+    def intercept_late_answer(self, branch: Branch, message: Message, now: float) -> bool:
+        """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
+        return False
 
     def on_unusable_response(self, branch: Branch, message: Message, error: BadMessage, now: float) -> None:
         """Handle a response that cannot be forwarded upstream, for example because it has no Via
@@ -107,6 +113,7 @@ class Branch(TransactionUser):
         # header edits that pass `responder_address` on to the caller
         self.response_header_edits: tuple[tuple[int, bytes | None], ...] = ()
         self.has_provisional_response = False
+        self.is_gateway = False  # set by dialog tracking, for an initial INVITE
         self.ringing_since = 0.0  # time of the first 18x that counts as ringing
         self.fork: BranchEventHandler | None = fork
         self.max_breadth = max_breadth
@@ -153,7 +160,10 @@ class Branch(TransactionUser):
         if client is not self.client_transaction or fork is None:
             return
         try:
-            fork.on_branch_response(self, response, now)
+            if not (
+                self.is_gateway and 200 <= response.status < 300 and fork.intercept_late_answer(self, response, now)
+            ):
+                fork.on_branch_response(self, response, now)
         except BadMessage as error:
             fork.on_unusable_response(self, response, error, now)
 

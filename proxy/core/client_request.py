@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from proxy.core.context import WorkerContext
+from proxy.core.next_hop.leg_route import LegRoute
 from proxy.core.next_hop.locate import NextHopResult, copy_uri_with_default_transport, next_hop
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.counters import CLIENT_TRANSACTIONS_CREATED, REJECTED_AT_TRANSACTION_LIMIT
@@ -23,7 +24,9 @@ STATUS_TIMEOUT = 408
 STATUS_UNREACHABLE = 503
 STATUS_FORBIDDEN = 403
 NULL_TRANSACTION_USER = TransactionUser()
-_SEND_CANCEL_TIMER_ID = 1  # timer ID
+_SEND_CANCEL_TIMER_ID = 1
+_NEXT_ADDRESS_TIMER_ID = 2
+_NEXT_ADDRESS_DELAY_S = 0.1
 
 # Builds a request from (method, Via line, our Contact URI without `sip:`).
 RequestBuilder = Callable[[str, bytes, bytes], bytes]
@@ -65,6 +68,9 @@ class UacRequest(TransactionUser):
         self.is_finished = False
         # if set, it must approve the destination before the request is sent
         self.is_destination_allowed: Callable[[Address], bool] | None = None
+        # if set, it is called instead of reporting 503 when no address accepts the request
+        self.on_undeliverable: Callable[[], None] | None = None
+        self._tries_all_addresses = False
 
     @property
     def via_branch(self) -> bytes:
@@ -107,12 +113,33 @@ class UacRequest(TransactionUser):
             return
         self.worker.next_hop_resolver(hop.host, hop.port, hop.transport, self._on_dns_resolved)
 
+    def send_on_leg(self, route: LegRoute) -> None:
+        """Send an in-dialog request to the first address of its leg that has no transport error."""
+        self.advertised_name, self._tries_all_addresses = route.peer.our_name, True
+        self.preferred_listener = self.worker.server_identity.listener_by_socket.get(route.leg.socket, -1)
+        route.resolve(self._on_dns_resolved)
+
     def _on_dns_resolved(self, dns_result: NextHopResult) -> None:
         self.addresses = dns_result.targets
         if self.addresses:
             self._send(self.addresses[self.address_index % len(self.addresses)])
         else:
+            self._on_address_failed()
+
+    def _on_address_failed(self) -> None:
+        if self.is_finished:
+            return
+        if self._tries_all_addresses and self.address_index + 1 < len(self.addresses):
+            self.address_index += 1
+            # after the failed transaction, which has the same branch, has been removed
+            self.worker.transaction_layer.timers.start(
+                self.worker.now, _NEXT_ADDRESS_DELAY_S, self, _NEXT_ADDRESS_TIMER_ID
+            )
+        elif self.on_undeliverable is None:
             self.report_final_status(STATUS_UNREACHABLE)
+        else:
+            self.is_finished = True
+            self.on_undeliverable()
 
     def _send(self, address: Address) -> None:
         worker = self.worker
@@ -123,8 +150,10 @@ class UacRequest(TransactionUser):
         listener = worker.server_identity.select_listener(address, self.preferred_listener, 0)
         if layer.is_full():
             worker.counters.add(REJECTED_AT_TRANSACTION_LIMIT, 1)
-        if listener < 0 or layer.is_full():
             self.report_final_status(STATUS_UNREACHABLE)
+            return
+        if listener < 0:
+            self._on_address_failed()
             return
         local_hostport = worker.server_identity.contact_address(listener, self.advertised_name)
         datagram = self.request_builder(self.method, self._build_via_line(listener, b""), local_hostport)
@@ -160,15 +189,19 @@ class UacRequest(TransactionUser):
         self.report_final_status(STATUS_TIMEOUT)
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
-        """Report 503 as the request's final status, because it could not be sent."""
-        self.report_final_status(STATUS_UNREACHABLE)
+        """Try the next address, or else report that the request could not be sent."""
+        self._on_address_failed()
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Drop the reference to the terminated transaction."""
         self.client_transaction = None
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Cancel an INVITE that has been ringing too long; abandon it if the CANCEL fails."""
+        """Try the next address, cancel an INVITE that has rung too long, or abandon it if the CANCEL fails."""
+        if timer == _NEXT_ADDRESS_TIMER_ID:
+            if not self.is_in_flight:
+                self._send(self.addresses[self.address_index])
+            return
         client, layer = self.client_transaction, self.worker.transaction_layer
         if client is not None and timer == _SEND_CANCEL_TIMER_ID and client.state == TransactionState.PROCEEDING:
             layer.abandon_transaction(client)  # no transaction timer would ever end it (§9.1)
@@ -195,3 +228,23 @@ class UacRequest(TransactionUser):
             # break a possible reference cycle
             callback, self.final_status_callback = self.final_status_callback, noop_status_callback
             callback(status)
+
+
+class AckRequest(UacRequest):
+    """The ACK for a 2xx, which is resent for each retransmission of the 2xx."""
+
+    def __init__(self, route: LegRoute, via_branch_seed: bytes, request_builder: RequestBuilder) -> None:
+        super().__init__(route.worker, "ACK", via_branch_seed, request_builder, noop_status_callback)
+        self._route = route
+
+    def send(self) -> None:
+        """Send or resend the ACK."""
+        self.send_on_leg(self._route)
+
+    def _send(self, address: Address) -> None:
+        identity = self.worker.server_identity
+        listener = identity.select_listener(address, self.preferred_listener, 0)
+        if listener >= 0 and (self.is_destination_allowed is None or self.is_destination_allowed(address)):
+            local_hostport = identity.contact_address(listener, self.advertised_name)
+            datagram = self.request_builder("ACK", self._build_via_line(listener, b"ACK"), local_hostport)
+            self.worker.transaction_layer.send_stateless(datagram, address, listener)

@@ -112,6 +112,7 @@ cdef class Fork(ResponseContext):
     cpdef int count_earlier_branches_to_target(self, Branch branch) except -1
     @cython.locals(forwarding=ForwardingState)
     cpdef on_branch_response_overdue(self, double now)
+    cpdef bint intercept_late_answer(self, Branch branch, Message message, double now) except -1
     @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, listener=int)
     cpdef _send_cancel(
         self, Transaction invite_transaction, Message request, Address address, object timer_owner,

@@ -98,7 +98,7 @@ class Fork(ResponseContext):
         self.original_cseq = forwarding_state.original_cseq
         self.is_invite = forwarding_state.is_invite
         self.is_in_dialog = len(forwarding_state.message.to_tag) > 0
-        self.dialog_key = self.dialog_id = EMPTY_BYTES
+        self.dialog_key = self.dialog_id = self.answered_tag = self.billed_user = EMPTY_BYTES
         self.dialog_observer = None  # set if the dialog is tracked
         self.response_rewriter = None
         self.owner: ForkResultHandler | None = owner
@@ -364,6 +364,16 @@ class Fork(ResponseContext):
             else:
                 self.close_branch(branch, status, message, now)
 
+    def intercept_late_answer(self, branch: Branch, message: Message, now: float) -> bool:
+        """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
+        observer = self.dialog_observer
+        if observer is None or not observer.may_be_late_answer(self, message):
+            return False
+        is_hung_up = observer.hang_up_late_answer(self, branch, message)
+        if is_hung_up and branch.state != FINAL_RESPONSE_RECEIVED:
+            self.close_branch(branch, 487, None, now)
+        return is_hung_up
+
     def on_unusable_response(self, branch: Branch, message: Message, error: BadMessage, now: float) -> None:
         """Drop a response that cannot be forwarded, for example because this server's Via is its
         only one. If it is a final response, its branch fails with 502.
@@ -521,6 +531,8 @@ class Fork(ResponseContext):
             if forwarding.topology_hiding_state is not None:
                 trying = get_topology_hiding_hooks(self.worker).hide_topology_in_generated_response(forwarding, trying)
             self.server_transaction.send_response(100, trying, now)
+            if self.dialog_observer is not None:
+                self.dialog_observer.on_response_overdue(forwarding)
 
     def forward_best_response(self, now: float) -> None:
         """Forward the best failure response upstream after all branches have failed."""

@@ -70,7 +70,9 @@ cdef class ForwardingState:
     cdef public bytes extra_route_params, uri_from_3xx_or_refer
     cdef public bytes path_flow_tokens
     cdef public bint strips_path_from_response
-    cdef public object topology_hiding_state
+    cdef public object topology_hiding_state, leg_route
+    cdef public bint is_uri_set_by_policy, follows_record, is_sender_unverified
+    cdef public bytes our_name_in_responses
     cpdef init_forwarding_state(
         self, WorkerContext worker, Message message, Address source, int listener
     )
@@ -79,6 +81,7 @@ cdef class ForwardingState:
     cpdef HeaderChanges header_changes(self)
     cpdef rewrite_from_to_or_call_id(self, int header_id, bytes value)
     cpdef set_request_uri(self, bytes uri)
+    cpdef replace_route(self, bytes request_uri, list routes)
     cdef remove_single_route_header(self, bytes dialog_id, bytes flow_tokens)
     cpdef bytes nat_address_from_flow_token(self, bytes contact)
     @cython.locals(message=Message, index=int, nat_address=bytes, contact=bytes)
@@ -118,8 +121,8 @@ cdef class ForwardingState:
                    route=bytes)
     cdef add_path(self, BytesBuilder header_buffer, int listener, Target target)
     cdef _add_record_routes(self, BytesBuilder header_buffer, int listener, Target target)
-    @cython.locals(uri=Uri, name=bytes)
-    cdef bytes _own_host_name_known_to_sender(self)
+    @cython.locals(uri=Uri, identity=ServerIdentity)
+    cpdef object find_sender_trunk(self)
     @cython.locals(message=Message)
     cdef bint _must_replace_contact(self, Target target) except -1
     @cython.locals(uri=Uri)

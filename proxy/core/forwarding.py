@@ -31,6 +31,7 @@ from proxy.core.signing.from_to_token import (
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.nat import caller_nat_address
 from proxy.dialog.topology_hiding import TopologyHidingState
+from proxy.dialog.trunk import Trunk, find_trunk
 from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.registrar.lookup import Target
@@ -109,6 +110,11 @@ class ForwardingState:
         self.path_flow_tokens = b""  # flow tokens for a Path header to another registrar
         self.strips_path_from_response = False  # remove Path from the response
         self.topology_hiding_state: TopologyHidingState | None = None
+        self.is_uri_set_by_policy = False
+        self.follows_record = False  # it has the target and route of its dialog record (rule R29)
+        self.is_sender_unverified = False  # its tags name a gateway as the sender, but its source does not
+        self.our_name_in_responses = b""  # the sender's `our_name`, for the Contact of responses
+        self.leg_route: Any = None  # the `LegRoute` to the recipient, if the request's URIs are not enough
 
     def top_via_with_received(self) -> bytes:
         """Return the request's top Via with the `received` and `rport` parameters filled in. See
@@ -136,7 +142,13 @@ class ForwardingState:
     def set_request_uri(self, uri: bytes) -> None:
         """Change the Request-URI; loop detection keeps using the one that was received."""
         self.get_loop_hash()
-        self.request_uri = uri
+        self.request_uri, self.is_uri_set_by_policy = uri, True
+
+    def replace_route(self, request_uri: bytes, routes: list[bytes]) -> None:
+        """Replace the Request-URI and all Route headers of an in-dialog request."""
+        self.request_uri, self.remaining_routes = request_uri, routes
+        self.drops_last_route_value = True  # makes `build_branch_request` write a new Route header
+        self.loop_hash = -1
 
     def remove_single_route_header(self, dialog_id: bytes, flow_tokens: bytes) -> None:
         """Mark the request's only Route value for removal, because it is this server's own.
@@ -216,6 +228,9 @@ class ForwardingState:
         The lookup's result goes to `dns_result_receiver`. Raises BadMessage or NextHopUnreachable
         if the target is unusable.
         """
+        if self.leg_route is not None and target.uri_source_flags and not target.next_hop and not target.methods:
+            self.leg_route.resolve(dns_result_receiver.on_resolved)
+            return None
         address = self.get_cached_target_address(target)
         if address is None:
             hop = next_hop(self.next_hop(target), self.worker.server_identity.transports)
@@ -410,7 +425,7 @@ class ForwardingState:
         tokens = self._build_route_params(target)
         header_buffer.add(b"Record-Route: ")
         identity = self.worker.server_identity
-        host_name = self._own_host_name_known_to_sender() if identity.advertised_name_by_hostport else b""
+        host_name = self.find_sender_trunk().our_name if identity.advertised_name_by_hostport else b""
         route = identity.record_route_prefix(listener, target.our_name)
         if listener != self.listener or target.our_name != host_name:
             self._add_record_route_entry(header_buffer, route, b";r2=on", tokens, cookie)
@@ -431,21 +446,16 @@ class ForwardingState:
             header_buffer.add(b">, " + self.worker.server_identity.record_route_prefixes[self.listener])
         header_buffer.add(b">\r\n")
 
-    def _own_host_name_known_to_sender(self) -> bytes:
-        """Return the host name by which the request's sender knows this server, or b"" if none.
+    def find_sender_trunk(self) -> Trunk:
+        """Return the trunk of the request's sender; its fields are empty if none is configured.
 
-        If the Request-URI has one of this server's advertised host names and its port, that name is
-        used. Otherwise it is the name configured for the sender, such as a gateway.
+        A name of this server in the Request-URI overrides `our_name`, because tenants can share a gateway's address.
         """
-        worker = self.worker
-        uri = parse_uri(self.message.request_uri)
-        name: bytes = (
-            worker.server_identity.advertised_name_by_hostport.get((uri.host, uri.port), b"") if uri.port else b""
-        )
-        listener: Address = worker.server_identity.listeners[self.listener]
-        for feature in worker.features.hooks_for_host_name_advertised_to_gateway:
-            name = name or feature.host_name_advertised_to_gateway(self.source, listener.hostport)
-        return name
+        identity, uri = self.worker.server_identity, parse_uri(self.message.request_uri)
+        features = self.worker.features.hooks_for_find_trunk
+        trunk = find_trunk(features, self.source, identity.listeners[self.listener].hostport) or Trunk()
+        name = identity.advertised_name_by_hostport.get((uri.host, uri.port)) if uri.port else None
+        return trunk._replace(our_name=name) if name else trunk
 
     def _must_replace_contact(self, target: Target) -> bool:
         """Return True if the caller's Contact must be rewritten to name this server.
@@ -463,6 +473,8 @@ class ForwardingState:
             return False
         if not message.to_tag:
             return self.adds_record_route
+        if self.follows_record:  # the gateway's requests are routed by the dialog record
+            return True
         stored_contact = decrypt_header_values_from_route(
             self.worker.branch_and_route_signer, message.call_id, self.flow_tokens, CALLER_CONTACT_TOKEN_PARAM
         )

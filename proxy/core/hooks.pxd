@@ -17,7 +17,7 @@ cdef class Feature:
     cpdef bint has_credentials_with_fresh_nonce(
         self, Message request, Address source, long long now_ms) except -1
     cpdef bint is_in_trust_domain(self, Address address) except -1
-    cpdef bytes host_name_advertised_to_gateway(self, Address source, bytes socket)
+    cpdef object find_trunk(self, Address address, bytes socket)
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
     cpdef bint method_triggers_push_notification(self, str method) except -1
     cpdef Target target_from_route_token(self, ForwardingState forwarding_state)
@@ -43,7 +43,7 @@ cdef class Feature:
 
 cdef class DialogObserver:
     cpdef Dialog find_dialog(self, ForwardingState forwarding_state)
-    cdef int before_forward(self, ForwardingState forwarding_state) except -1
+    cdef int before_forward(self, ForwardingState forwarding_state, list targets) except -1
     cdef on_invite_rejected(self, ForwardingState forwarding_state, int status)
     cdef on_initial_invite(self, object request)
     cdef on_branches_changed(self, BranchEventHandler fork)
@@ -62,6 +62,7 @@ cdef class DialogObserver:
     cpdef on_ack_sent(self, ForwardingState forwarding_state)
     cdef Message restore_cseq_and_dialog_ids(self, Message response)
     cpdef on_stateless_response(self, Message response, Address source, int listener)
+    cdef bint may_be_late_answer(self, BranchEventHandler fork, Message response) except -1
     cdef bint on_unmatched_response(self, Message response) except -1
 
 cdef class TopologyHidingHooks:

@@ -130,11 +130,9 @@ class Feature:
         """Return True if an address is in the trust domain of RFC 3325."""
         return False
 
-    def host_name_advertised_to_gateway(self, source: Address, socket: bytes) -> bytes:
-        """Return the host name by which the peer at the address `source`, such as a gateway, knows
-        this server. The result is empty if none is configured for that peer.
-        """
-        return b""
+    def find_trunk(self, address: Address, socket: bytes) -> Any:
+        """Return the `Trunk` of the gateway at an address, preferably one with the listener `socket`, or None."""
+        return None
 
     # -- targets are selected ---------------------------------------------------------------------
 
@@ -267,7 +265,7 @@ class DialogObserver:
         """Return the dialog that a request belongs to or creates; None if none is tracked."""
         return None
 
-    def before_forward(self, forwarding_state: ForwardingState) -> int:
+    def before_forward(self, forwarding_state: ForwardingState, targets: list[Target] | None) -> int:
         """Check a request before it is forwarded statefully. Return 0 to allow it, or the status
         code with which to reject it.
         """
@@ -379,6 +377,21 @@ class DialogObserver:
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
         """Handle a response that is forwarded without a transaction."""
+
+    def may_be_late_answer(self, fork: BranchEventHandler, response: Message) -> bool:
+        """Return False if a gateway's 2xx is certainly the answer of its call, or a retransmission of that."""
+        return False
+
+    def hang_up_late_answer(self, fork: BranchEventHandler, branch: Branch, response: Message) -> bool:
+        """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
+        return False
+
+    def hang_up_stray_answer(self, response: Message, source: Address, listener: int, has_failed: bool) -> bool:
+        """Do what `hang_up_late_answer` does for a 2xx without a transaction, or whose transaction `has_failed`."""
+        return False
+
+    def on_response_overdue(self, forwarding_state: ForwardingState) -> None:
+        """Handle a forwarded BYE or UPDATE that has had no final response for some seconds."""
 
     def on_unmatched_response(self, response: Message) -> bool:
         """Handle a response to a request that this server originated, if no transaction matches it.

@@ -286,6 +286,12 @@ class ProxyCore:
         worker = self.worker
         worker.counters.add(RESPONSES_RECEIVED, 1)
         match = worker.transaction_layer.match_received_message(message, worker.now)
+        if match != ABSORBED_BY_TRANSACTION and 200 <= message.status < 300 and message.cseq_method == "INVITE":
+            observer, has_failed = worker.features.dialog_observer, match == _RESPONSE_AFTER_FINAL_RESPONSE
+            if (
+                observer is not None and observer.hang_up_stray_answer(message, source, listener, has_failed)
+            ) or has_failed:
+                return
         if match == _RESPONSE_WITHOUT_TRANSACTION:
             upstream_branch = handle_unmatched_response(worker, message, source, listener)
             if upstream_branch and self.ack_router is not None:

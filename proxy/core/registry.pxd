@@ -13,7 +13,7 @@ cdef class FeatureRegistry:
     cdef public tuple hooks_for_serves_realm
     cdef public tuple hooks_for_has_credentials_with_fresh_nonce
     cdef public tuple hooks_for_is_in_trust_domain
-    cdef public tuple hooks_for_host_name_advertised_to_gateway
+    cdef public tuple hooks_for_find_trunk
     cdef public tuple hooks_for_select_contacts
     cdef public tuple hooks_for_method_triggers_push_notification
     cdef public tuple hooks_for_target_from_route_token

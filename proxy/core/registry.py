@@ -29,7 +29,7 @@ class FeatureRegistry:
     hooks_for_serves_realm: tuple[Feature, ...]
     hooks_for_has_credentials_with_fresh_nonce: tuple[Feature, ...]
     hooks_for_is_in_trust_domain: tuple[Feature, ...]
-    hooks_for_host_name_advertised_to_gateway: tuple[Feature, ...]
+    hooks_for_find_trunk: tuple[Feature, ...]
     hooks_for_select_contacts: tuple[Feature, ...]
     hooks_for_method_triggers_push_notification: tuple[Feature, ...]
     hooks_for_target_from_route_token: tuple[Feature, ...]
@@ -90,7 +90,7 @@ HOOK_NAMES = (
     "serves_realm",
     "has_credentials_with_fresh_nonce",
     "is_in_trust_domain",
-    "host_name_advertised_to_gateway",
+    "find_trunk",
     "select_contacts",
     "method_triggers_push_notification",
     "target_from_route_token",

@@ -11,9 +11,10 @@ from collections.abc import Callable
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges, change_body, contact_uri_set_by_policy
 from proxy.core.local_names import ServerIdentity
+from proxy.core.signing.from_to_token import replace_host_in_contact
 from proxy.registrar.lookup import Target
 from proxy.sip.grammar import as_bytes
-from proxy.sip.header_ids import CALL_ID, FROM, REQUIRE, TO
+from proxy.sip.header_ids import CALL_ID, CONTACT, FROM, REQUIRE, TO
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.patching import build_forwarded_response
@@ -114,9 +115,18 @@ class ReplyRewriter:
         if reply.dropped:
             return b""
         self._undo_request_header_changes(reply)
+        if self.forwarding.our_name_in_responses and message.status < 300:
+            self._put_our_name_in_contact(reply)
         return build_forwarded_response(
             reply.outgoing_message, changes.line_edits, changes.added_lines() + added_header_lines
         )
+
+    def _put_our_name_in_contact(self, reply: Reply) -> None:
+        """Show a gateway with `our_name` that name in Contact, unless the policy has set the header."""
+        index, forwarding = reply.message.first_header_index(CONTACT), self.forwarding
+        if index >= 0 and not reply.changes.new_header_value(CONTACT):
+            host = self.server_identity.contact_address(forwarding.listener, forwarding.our_name_in_responses)
+            reply.changes.set_line_value(index, replace_host_in_contact(reply.message.value(index), host))
 
     def _undo_request_header_changes(self, reply: Reply) -> None:
         """Undo in a response the changes that this server made to the request's headers.

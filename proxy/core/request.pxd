@@ -74,7 +74,7 @@ cdef class ServerRequest(PolicyRunner):
     @cython.locals(
         worker=WorkerContext, forwarding=ForwardingState, observer=DialogObserver, fork=Fork
     )
-    cpdef bint create_fork(self) except *
+    cpdef bint create_fork(self, list targets=*) except *
     @cython.locals(port=int)
     cpdef bint _hand_over_to_call_id_owner(self) except *
     @cython.locals(fork=Fork, branch=Branch)
@@ -85,9 +85,9 @@ cdef class ServerRequest(PolicyRunner):
     cdef _record_rejection_reason(self, int status, bytes reason)
     cdef _forward_best_failure(self, Fork fork)
     cpdef reject(self, int status, bytes headers=*)
-    cdef _reject_no_capacity(self, int status)
+    cdef reject_no_capacity(self, int status)
     @cython.locals(status=int)
-    cdef bint _passes_dialog_tracking_check(self, DialogObserver dialog_observer) except *
+    cdef bint _passes_dialog_tracking_check(self, DialogObserver dialog_observer, list targets) except *
     @cython.locals(fork=Fork, dialog=Dialog)
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature, observer=DialogObserver)
@@ -110,7 +110,7 @@ cdef class ServerRequest(PolicyRunner):
     @cython.locals(outcome=RelayFuture)
     cpdef RelayFuture get_or_create_relay_future(self)
     @cython.locals(fork=Fork, forwarding=ForwardingState, observer=DialogObserver, branch=Branch)
-    cdef bint _reuse_fork(self) except *
+    cdef bint _reuse_fork(self, list targets) except *
     @cython.locals(worker=WorkerContext, forwarding=ForwardingState)
     cpdef ReplyRewriter _create_response_rewriter(self)
     @cython.locals(fork=Fork, observer=DialogObserver)

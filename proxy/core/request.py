@@ -342,7 +342,7 @@ class ServerRequest(PolicyRunner):
         layer = worker.transaction_layer
         if layer.is_nearly_full():
             worker.counters.add(REJECTED_AT_TRANSACTION_LIMIT, 1)
-            self._reject_no_capacity(503)
+            self.reject_no_capacity(503)
             return False
         self.forwarding.top_via_with_received()
         self.server_transaction = layer.create_server_transaction(
@@ -398,7 +398,7 @@ class ServerRequest(PolicyRunner):
                 raise PolicyAborted
             outcome.end(self.final_status or 500)
             return outcome
-        if not (self.create_fork() if self.fork is None else self._reuse_fork()):
+        if not (self.create_fork(targets) if self.fork is None else self._reuse_fork(targets)):
             outcome.end(self.final_status)
             return outcome
         fork, now = self.fork, self.worker.now
@@ -437,11 +437,15 @@ class ServerRequest(PolicyRunner):
             outcome.init_relay_fields()
         return outcome
 
-    def create_fork(self) -> bool:
+    def create_fork(self, targets: list[Target] | None = None) -> bool:
         """Create the request's `Fork`; return False if dialog tracking rejects the request."""
         worker, forwarding = self.worker, self.forwarding
         observer = worker.features.dialog_observer
-        if observer is not None and not self.is_from_peer_node and not self._passes_dialog_tracking_check(observer):
+        if (
+            observer is not None
+            and not self.is_from_peer_node
+            and not self._passes_dialog_tracking_check(observer, targets)
+        ):
             return False
         if self.has_own_route and forwarding.dialog is None:
             forwarding.fix_contact_after_nat_change()
@@ -453,7 +457,7 @@ class ServerRequest(PolicyRunner):
             fork.dialog_observer = observer
         return True
 
-    def _reuse_fork(self) -> bool:
+    def _reuse_fork(self, targets: list[Target] | None) -> bool:
         """Prepare the request's fork for another `relay()` call by the policy.
 
         Dialog tracking checks the request again, because the policy may have changed it. Return
@@ -474,20 +478,20 @@ class ServerRequest(PolicyRunner):
                     replace_response_with_503(branch)
         if observer is None or not forwarding.is_invite or self.is_from_peer_node or self.in_dialog:
             return True
-        if not self._passes_dialog_tracking_check(observer):
+        if not self._passes_dialog_tracking_check(observer, targets):
             return False
         if forwarding.dialog is not None:
             fork.dialog_observer = observer
         return True
 
-    def _passes_dialog_tracking_check(self, dialog_observer: DialogObserver) -> bool:
+    def _passes_dialog_tracking_check(self, dialog_observer: DialogObserver, targets: list[Target] | None) -> bool:
         """Ask dialog tracking whether the request may be forwarded.
 
         If not, send the error response and return False.
         """
-        status = dialog_observer.before_forward(self.forwarding)
+        status = dialog_observer.before_forward(self.forwarding, targets)
         if status:
-            self._reject_no_capacity(status)
+            self.reject_no_capacity(status)
         return status == 0
 
     def _create_response_rewriter(self) -> ReplyRewriter | None:
@@ -496,7 +500,11 @@ class ServerRequest(PolicyRunner):
         """
         worker, forwarding = self.worker, self.forwarding
         if worker.policy_reply_handler is None:
-            has_changes = forwarding.headers_before_rewrite or forwarding.strips_path_from_response
+            has_changes = (
+                len(forwarding.headers_before_rewrite) > 0
+                or forwarding.strips_path_from_response
+                or len(forwarding.our_name_in_responses) > 0
+            )
             return ReplyRewriter(forwarding, worker.server_identity, None) if has_changes else None
         return ReplyRewriter(forwarding, worker.server_identity, self._run_on_reply_handler)
 
@@ -542,7 +550,7 @@ class ServerRequest(PolicyRunner):
             if self.dropped and self.server_transaction is not None:
                 self.worker.transaction_layer.abandon_transaction(self.server_transaction)
             elif self.fallback_response_status and not self.final_status and not self.dropped:
-                self._reject_no_capacity(self.fallback_response_status)
+                self.reject_no_capacity(self.fallback_response_status)
             elif not self.final_status and not self.dropped and not self.is_response_deferred:
                 self.worker.log.warning("policy gave no answer", method=self.method)
                 self.failure_cause = causes.POLICY_ERROR
@@ -744,7 +752,7 @@ class ServerRequest(PolicyRunner):
         """Send a final response with the standard reason phrase."""
         self.send_response(status, reason_phrase(status), headers, b"")
 
-    def _reject_no_capacity(self, status: int) -> None:
+    def reject_no_capacity(self, status: int) -> None:
         """Reject the request for lack of capacity; a 503 gets Retry-After."""
         self.rejected_by = self.rejected_by or REJECTED_BY_OVERLOAD_CONTROL
         self.reject(status, b"Retry-After: 5\r\n" if status == 503 else b"")

@@ -94,7 +94,7 @@ def handle_unmatched_response(worker: WorkerContext, message: Message, source: A
             # With topology hiding, the ACK for a 2xx could not be routed without the record.
             is_usable = message.cseq_method == "INVITE" and (message.status >= 300 or not is_topology_hidden)
             if (is_usable or message.cseq_method == "CANCEL") and observer.peers_may_have_unreplicated_calls():
-                message = _restore_cseq_from_via_branch(worker, message, next_via.branch, origin)
+                message = restore_cseq_from_via_branch(worker, message, next_via.branch, origin)
         if address is not None and worker.branch_and_route_signer.verify_via_branch(
             message.branch, next_via.branch, origin, message
         ):
@@ -112,7 +112,7 @@ def handle_unmatched_response(worker: WorkerContext, message: Message, source: A
     return b""
 
 
-def _restore_cseq_from_via_branch(
+def restore_cseq_from_via_branch(
     worker: WorkerContext, response: Message, next_branch: bytes, origin: bytes
 ) -> Message:
     """Return `response` with the caller's original CSeq restored.
@@ -249,7 +249,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     if observer is not None and not observer.before_stateless_forwarding(forwarding):
         return True
     target = target_for_request_uri(forwarding)
-    address = forwarding.get_cached_target_address(target)
+    address = forwarding.get_cached_target_address(target) if forwarding.leg_route is None else None
     out_listener = -1 if address is None else forwarding.select_listener(target, address)
     if address is None or out_listener < 0:
         return False

@@ -3,6 +3,7 @@ cimport cython
 from proxy.sip.address cimport Address
 from proxy.core.hooks cimport Feature, get_topology_hiding_hooks
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.legs cimport host_of, read_party_address, read_party_trunk
 from proxy.dialog.nat cimport is_private_address
 from proxy.dialog.record cimport (
     find_leg_offset, dialog_key, read_leg_field, read_dialog_string,
@@ -20,12 +21,16 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
 
-cdef int TARGET_FROM_SIGNED_ROUTE_FLAG
+cdef int FIRST_STREAM_LISTENER_ID, TARGET_FROM_SIGNED_ROUTE_FLAG
 cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_NAT_ADDRESS_INDEX
 cdef int CALLER_NAT_ADDRESS_INDEX, REPLACES, SIP_PORT, TO_URI_INDEX
 
-@cython.locals(target=Target, token_target=Target, dialog=Dialog, feature=Feature)
+@cython.locals(target=Target, token_target=Target, feature=Feature)
 cpdef Target target_for_request_uri(ForwardingState forwarding_state)
+@cython.locals(dialog=Dialog)
+cdef _set_nat_address(ForwardingState forwarding_state, Target target)
+@cython.locals(dialog=Dialog, routes=list, record=bytes, leg=Py_ssize_t, to_caller=bint, hop=bytes)
+cdef bint _needs_leg_route(ForwardingState forwarding_state, Target target) except -1
 cpdef retarget_if_flow_closed(ForwardingState forwarding_state, Target target)
 @cython.locals(uri=Uri, caller=Uri, contact_uri=Uri, key=bytes, phone=Target)
 cpdef Target _out_of_dialog_target(WorkerContext worker, Message request, bytes request_uri)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.constants import SIP_PORT
+from proxy.constants import FIRST_STREAM_LISTENER_ID, SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import get_topology_hiding_hooks
@@ -19,7 +19,9 @@ from proxy.core.next_hop.flows import (
     party_address_after_reconnect,
     switch_target_to_reconnected_flow,
 )
+from proxy.core.next_hop.leg_route import LegRoute, Peer, read_peer
 from proxy.dialog.bridge import has_bridge_state
+from proxy.dialog.decoded import Leg
 from proxy.dialog.layout import (
     CALLER_CONTACT_INDEX,
     CALLER_NAT_ADDRESS_INDEX,
@@ -28,6 +30,7 @@ from proxy.dialog.layout import (
     LEG_NAT_ADDRESS_INDEX,
     TO_URI_INDEX,
 )
+from proxy.dialog.legs import host_of, read_party_address, read_party_trunk
 from proxy.dialog.nat import is_private_address
 from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_field
 from proxy.dialog.validation import contact_of_request_recipient, is_same_user_host_and_port
@@ -64,12 +67,19 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
                 forwarding_state.worker, forwarding_state.message, forwarding_state.request_uri
             )
     target = target_for(forwarding_state.request_uri)
-    if forwarding_state.message.to_tag:
-        target.uri_source_flags = TARGET_FROM_SIGNED_ROUTE_FLAG
-    if forwarding_state.worker.server_identity.advertised_name_by_hostport and forwarding_state.message.to_tag:
-        target.our_name = _own_host_name_from_route(forwarding_state)
-    if forwarding_state.get_remaining_routes():
+    if not forwarding_state.message.to_tag:
         return target
+    target.uri_source_flags = TARGET_FROM_SIGNED_ROUTE_FLAG
+    if forwarding_state.worker.server_identity.advertised_name_by_hostport:
+        target.our_name = _own_host_name_from_route(forwarding_state)
+    if not forwarding_state.get_remaining_routes():
+        _set_nat_address(forwarding_state, target)
+    if _needs_leg_route(forwarding_state, target):
+        _set_leg_route(forwarding_state, target)
+    return target
+
+
+def _set_nat_address(forwarding_state: ForwardingState, target: Target) -> None:
     dialog = forwarding_state.dialog
     if (
         dialog is not None
@@ -82,32 +92,51 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
             target.received = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
     if not target.received and forwarding_state.flow_tokens:
         target.received = forwarding_state.nat_address_from_flow_token(target.uri)
-    retarget_if_flow_closed(forwarding_state, target)
-    return target
+
+
+def _needs_leg_route(forwarding_state: ForwardingState, target: Target) -> bool:
+    """Return False in the common case that `LegRoute` would only find the address that the request already has."""
+    dialog, routes = forwarding_state.dialog, forwarding_state.get_remaining_routes()
+    if forwarding_state.follows_record and dialog is not None:
+        record, leg, to_caller = dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
+        if read_party_trunk(record, leg, to_caller):
+            return True
+        hop = routes[0] if routes else target.uri
+        if not target.received and host_of(read_party_address(record, leg, to_caller)) not in hop:
+            return True
+    if target.received:
+        return not is_reachable(forwarding_state.worker, target)
+    return forwarding_state.outgoing_listener >= FIRST_STREAM_LISTENER_ID
+
+
+def _set_leg_route(forwarding_state: ForwardingState, target: Target) -> None:
+    worker, dialog, listener = forwarding_state.worker, forwarding_state.dialog, forwarding_state.outgoing_listener
+    if dialog is None or dialog.callee_leg_offset < 0:
+        peer = Peer(forwarding_state.message.to_uri)
+    else:
+        peer = read_peer(dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller)
+        peer = peer if peer.aor else Peer(forwarding_state.message.to_uri)  # the record has not been replicated yet
+    leg = Leg(
+        contact=target.uri, route_set=b", ".join(forwarding_state.get_remaining_routes()), nat_address=target.received
+    )
+    leg.socket = b"" if listener < 0 else worker.server_identity.listeners[listener].hostport_with_uri_params
+    forwarding_state.leg_route = LegRoute(worker, leg, peer)
+    target.received, target.our_name = leg.nat_address, peer.our_name or target.our_name
 
 
 def retarget_if_flow_closed(forwarding_state: ForwardingState, target: Target) -> None:
-    """If the target's connection has closed, switch to the phone's current connection."""
+    """If the target's connection has closed, switch to the current connection of the phone in To."""
     if not is_reachable(forwarding_state.worker, target):
-        switch_target_to_reconnected_flow(forwarding_state.worker, _recipient_aor(forwarding_state), target)
-
-
-def _recipient_aor(forwarding_state: ForwardingState) -> bytes:
-    """Return the address of record of the party to which a request is going.
-
-    This is normally the To URI. In a transferred call, the To header still names the party that has
-    left, so the URI is read from the dialog record instead.
-    """
-    dialog = forwarding_state.dialog
-    if dialog is None or not forwarding_state.message.to_tag or not has_bridge_state(dialog.encoded_record):
-        return forwarding_state.message.to_addr.uri
-    return read_dialog_string(dialog.encoded_record, TO_URI_INDEX if dialog.from_caller else FROM_URI_INDEX)
+        switch_target_to_reconnected_flow(forwarding_state.worker, forwarding_state.message.to_uri, target)
 
 
 def _own_host_name_from_route(forwarding_state: ForwardingState) -> bytes:
     """Return the host name that the request's recipient uses for this server, as recorded in this
     server's Route entry; empty if there is none.
     """
+    dialog = forwarding_state.dialog
+    if dialog is not None and dialog.did != forwarding_state.dialog_id and has_bridge_state(dialog.encoded_record):
+        return b""  # the Route belongs to the other call of the bridge
     routes = forwarding_state.message.values(ROUTE)[: forwarding_state.own_route_count]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
     names: dict[tuple[bytes, int], bytes] = forwarding_state.worker.server_identity.advertised_name_by_hostport

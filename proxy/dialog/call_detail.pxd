@@ -2,12 +2,14 @@ cimport cython
 
 from proxy.dialog.ended_call cimport read_caller_account, read_failure_cause, read_time_without_clock_jumps_ms
 from proxy.dialog.fields cimport read_optional_field_value
+from proxy.dialog.legs cimport host_of
 from proxy.dialog.record cimport read_dialog_string, read_leg_field
 from proxy.shm.named_values cimport decode_pairs, find_value_by_name
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte
 
+cdef unsigned int FLAG_END_UNCONFIRMED, GATEWAY_BYE_PENDING_FLAGS
 cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DIALOG_ID_OFFSET, END_STATUS_CODE_OFFSET
 cdef int END_REASON_OFFSET
 cdef int ENDED_MS_OFFSET, DIALOG_ID_EPOCH_OFFSET, FLAGS_OFFSET
@@ -16,7 +18,6 @@ cdef int PROFILES_INDEX
 cdef int SOURCE_ADDRESS_INDEX, TO_URI_INDEX, VARIABLES_INDEX
 cdef int LEG_ANSWERED_MS_OFFSET, LEG_HEADER_BYTES, LEG_DESTINATION_INDEX, LEG_ENDED_MS_OFFSET
 cdef int LEG_TAG_INDEX
-cdef int _OPENING_BRACKET, COLON, SEMICOLON
 cdef unsigned int FLAG_ANSWER_INFERRED_FROM_BYE, FLAG_END_INFERRED_FROM_TIMEOUT, END_REASON_FAILED
 cdef unsigned int STATUS_OK
 cdef bytes CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
@@ -55,8 +56,6 @@ cdef int _add_other_answered_legs_to_cdr(bytes encoded_dialog, Py_ssize_t main_l
     answered_ms="unsigned long long",
 )
 cdef Py_ssize_t _find_answering_leg_offset(bytes encoded_dialog) except -1
-@cython.locals(p="const unsigned char *", end=Py_ssize_t)
-cdef bytes _host_of_address(bytes source)
 @cython.locals(p="const unsigned char *", is_plain="const unsigned char *", line=BytesBuilder,
                index=Py_ssize_t)
 cdef int _add_json_string_to_cdr(bytes prefix, bytes text) except -1

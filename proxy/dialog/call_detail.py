@@ -31,8 +31,10 @@ from proxy.dialog.layout import (
     ENDED_MS_OFFSET,
     FLAG_ANSWER_INFERRED_FROM_BYE,
     FLAG_END_INFERRED_FROM_TIMEOUT,
+    FLAG_END_UNCONFIRMED,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
+    GATEWAY_BYE_PENDING_FLAGS,
     LEG_ANSWERED_MS_OFFSET,
     LEG_COUNT_OFFSET,
     LEG_DESTINATION_INDEX,
@@ -45,6 +47,7 @@ from proxy.dialog.layout import (
     TO_URI_INDEX,
     VARIABLES_INDEX,
 )
+from proxy.dialog.legs import host_of
 from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
@@ -69,9 +72,6 @@ EMPTY_BYTES = b""
 HEX_DIGITS = b"0123456789abcdef"
 # 1 for each byte that needs no escaping in a JSON string
 _IS_PLAIN_JSON_BYTE = bytes(0x20 <= byte < 0x7F and byte not in b'"\\' for byte in range(256))
-COLON = ord(":")
-SEMICOLON = ord(";")
-_OPENING_BRACKET = ord("[")
 _cdr_buffer = BytesBuilder()
 
 
@@ -126,7 +126,7 @@ def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int)
     _add_json_string_to_cdr(b',"account":', account)
     _add_json_string_to_cdr(b',"forwarded_by":', forwarder)
     _add_json_string_to_cdr(b',"transferred_by":', read_optional_field_value(encoded_dialog, b"transferred_by"))
-    _add_json_string_to_cdr(b',"billed_to":', forwarder or account or _host_of_address(source))
+    _add_json_string_to_cdr(b',"billed_to":', forwarder or account or host_of(source))
     _add_json_string_to_cdr(b',"joined":', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES)
     _add_json_string_to_cdr(b',"source":', source)
     destination = read_leg_field(encoded_dialog, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
@@ -216,6 +216,8 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
         _add_json_string_to_cdr(b',"origid":', read_optional_field_value(encoded_dialog, b"origid"))
         _add_json_string_to_cdr(b',"verstat":', verstat)
     flags = get_u32(p, FLAGS_OFFSET)
+    if flags & FLAG_END_UNCONFIRMED or flags & GATEWAY_BYE_PENDING_FLAGS == GATEWAY_BYE_PENDING_FLAGS:
+        line.add(b',"unconfirmed":true')
     if flags & FLAG_ANSWER_INFERRED_FROM_BYE:
         line.add(
             b',"inferred":["answer","end"]' if flags & FLAG_END_INFERRED_FROM_TIMEOUT else b',"inferred":["answer"]'
@@ -271,18 +273,6 @@ def _find_answering_leg_offset(encoded_dialog: bytes) -> int:
         last_leg = leg
         leg += LEG_HEADER_BYTES
     return answering_leg or last_leg
-
-
-def _host_of_address(source: bytes) -> bytes:
-    """Return the IP address in `host:port;parameters`, without the brackets of IPv6."""
-    p = source
-    end = find_byte(p, 0, len(source), SEMICOLON)
-    end = (len(source) if end < 0 else end) - 1
-    while end > 0 and p[end] != COLON:
-        end -= 1
-    if end <= 0:
-        return EMPTY_BYTES
-    return p[1 : end - 1] if p[0] == _OPENING_BRACKET and end > 1 else p[:end]
 
 
 def _add_json_string_to_cdr(prefix: bytes, text: bytes) -> int:

@@ -81,6 +81,9 @@ class CallDetailRecord(TypedDict):
     """Its origination identifier."""
     verstat: NotRequired[str]
     """The result of its verification."""
+    unconfirmed: NotRequired[bool]
+    """True if a gateway [confirmed none of the server's BYEs](#agreement-with-the-carrier), so it may bill longer."""
+
     inferred: NotRequired[list[Any]]
-    """In a cluster: `answer`, `end` or both, if the node [concluded them](#cdrs-in-a-cluster)
-    without a message that proves them."""
+    """`answer`, `end` or both, if no message proves them: [the gateway lost the call](#agreement-with-the-carrier),
+    or [a cluster node concluded them](#cdrs-in-a-cluster)."""

@@ -8,14 +8,16 @@ advances it.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from proxy.dialog import layout
 from proxy.dialog.bridge import ParkingState, is_party_still_in_call
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.decoded import DialogRecord, decode_numbers
 from proxy.dialog.session_timers import active_session_timers
 from proxy.dialog.states import DialogState, EndReason
 
 BYE_RESPONSE_TIMEOUT_S = 40  # how long an ended dialog waits for BYE responses: a little over 64*T1
+BYE_CONFIRMATION_TIMEOUT_S = 90  # how long a BYE to a gateway is repeated after its first failure
 BYE_RECHECK_INTERVAL_S = 3  # interval for checking that our BYEs are still in progress
 MEDIA_RELEASE_TIMEOUT_S = 300  # how long an ended dialog waits for an unresponsive media relay
 BRIDGED_CALL_HANGUP_WAIT_S = 5  # how long an ended dialog waits for its bridged call to be notified
@@ -59,6 +61,28 @@ class DialogKeepalivePing:
 
     to_caller: bool
     method: str
+
+
+class ByeRetries(NamedTuple):
+    """The state of the BYEs that a call's gateways have not confirmed. Times are Unix times."""
+
+    failures: int
+    due_at: int
+    give_up_at: int
+
+    @classmethod
+    def decode(cls, text: bytes) -> ByeRetries:
+        """Return the stored state, which is all zeros before the first failure."""
+        return cls(*decode_numbers(text, 3))
+
+    def is_due(self, now: int) -> bool:
+        """Return True if the next BYE may be sent, or if the clock has been set back."""
+        return not now < self.due_at < now + BYE_CONFIRMATION_TIMEOUT_S
+
+
+def _next_bye_check_time(record: DialogRecord, now: int) -> int:
+    retries = ByeRetries.decode(record.bye_retries)
+    return now + BYE_RECHECK_INTERVAL_S if retries.is_due(now) else min(retries.due_at, now + BYE_RECHECK_INTERVAL_S)
 
 
 def reason_to_end_call_now(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
@@ -186,11 +210,13 @@ def next_dialog_timer_deadline(record: DialogRecord, now: int, timer_settings: D
     """
     if record.state == DialogState.DELETED:
         if record.flags & layout.CLEANUP_PENDING_FLAGS:
-            return now + BYE_RECHECK_INTERVAL_S
+            return _next_bye_check_time(record, now)
         return record.ended_ms // 1000 + timer_settings.ended_dialog_retention_s
     if record.flags & layout.FLAG_END_REQUESTED:
         return now
     deadlines = [record.timeout_at] if record.timeout_at else []
+    if record.flags & layout.FLAG_GATEWAY_BYE_PENDING:
+        deadlines.append(_next_bye_check_time(record, now))
     if record.transfer_state:
         deadlines.append(now + TRANSFER_RECHECK_INTERVAL_S)
     elif record.parking_state:

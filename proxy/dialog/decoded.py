@@ -156,6 +156,11 @@ class DialogRecord:
     identity_headers: bytes = declare_optional_field(b"identity")
     # the SDP origin last sent to each party (b2bua/sdp_origin.py)
     sdp_origins: bytes = declare_optional_field(b"origins")
+    trunks: bytes = declare_optional_field(b"trunks")  # how to reach the gateways (trunk.py)
+    bye_retries: bytes = declare_optional_field(b"retries")  # see `ByeRetries`
+    last_seen: bytes = declare_optional_field(b"seen")  # see last_seen.py
+    # the Unix times since which pings to the callee and to the caller have been undeliverable
+    unreachable_since: bytes = declare_optional_field(b"unreachable")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     # optional fields of later versions
@@ -197,6 +202,19 @@ class DialogRecord:
     def find_callee(self, tag: bytes) -> Leg | None:
         """Return the callee leg with this To tag, or None."""
         return next((leg for leg in self.callees if leg.tag == tag), None)
+
+    def is_gateway(self, callee: Leg, is_caller: bool) -> bool:
+        """Return True if the caller, or else this callee, is a gateway."""
+        return bool(self.flags & layout.FLAG_CALLER_IS_GATEWAY if is_caller else callee.flags & layout.LEG_FLAG_GATEWAY)
+
+    def is_billing_gateway(self, callee: Leg, is_caller: bool) -> bool:
+        """Return True if the CDR must agree with this party's bill. Of two gateways, that is the callee."""
+        return self.is_gateway(callee, is_caller) and not (is_caller and self.is_gateway(callee, False))
+
+
+def decode_numbers(text: bytes, count: int) -> list[int]:
+    """Return the first `count` space-separated numbers of an optional field; 0 for any that is missing or invalid."""
+    return [int(part[:18]) if part.isdigit() else 0 for part in (text.split() + [b""] * count)[:count]]
 
 
 def _format_did(node: int, epoch: int, counter: int) -> str:

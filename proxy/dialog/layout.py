@@ -132,12 +132,16 @@ FLAGS_BY_OPENSIPS_LETTER: Final = {
     "r": FLAG_REINVITE_PING_CALLEE,
     "E": FLAG_END_IF_CANCEL_CROSSES_2XX,
 }
+FLAG_CALLER_IS_GATEWAY: Final = 64  # the INVITE came from a gateway or a trusted address
+FLAG_SPIRALLED: Final = 128  # the INVITE has passed this server more than once
+FLAG_GATEWAY_BYE_PENDING: Final = 256  # one of the pending BYEs is for a gateway
 FLAG_CANCEL_CROSSED_2XX: Final = 512  # a CANCEL and a 2xx crossed
 FLAG_CANCELLED: Final = 1024
 FLAG_END_REQUESTED: Final = 2048  # termination was requested, with the stored end reason
 # this server ended the call, and one of its BYEs may still be pending
 BYE_PENDING_FLAGS: Final = 4096
 FLAG_CDR_WRITE_STARTED: Final = 8192  # the CDR is being written, so the dialog cannot be revived
+FLAG_END_UNCONFIRMED: Final = 16384  # a gateway has confirmed none of our BYEs
 # the CDR has been written; the record is only a tombstone for peers
 FLAG_CDR_WRITTEN: Final = 32768
 FLAG_USES_MEDIA_RELAY: Final = 65536  # a media relay has streams for the call
@@ -159,6 +163,8 @@ FLAG_INVITE_REROUTED: Final = 1 << 26
 FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL: Final = 1 << 27
 FLAG_ACK_MISSING: Final = 1 << 30  # the call ended while its ACK was overdue
 ENDED_ONLY_BY_TIMEOUT_FLAGS: Final = FLAG_END_INFERRED_FROM_TIMEOUT | FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
+# earlier versions clear only the first of these, so both must be set
+GATEWAY_BYE_PENDING_FLAGS: Final = BYE_PENDING_FLAGS | FLAG_GATEWAY_BYE_PENDING
 # cleanup that an ended call must wait for
 CLEANUP_PENDING_FLAGS: Final = BYE_PENDING_FLAGS | FLAG_USES_MEDIA_RELAY
 
@@ -170,6 +176,7 @@ FLAG_BYE_TO_CALLER_PENDING: Final = 4
 LEG_FLAG_CALLEE_IS_EXTERNAL: Final = 8
 LEG_FLAG_STORE_SDP: Final = 16  # the callee's SDP is stored, starting with its answer
 LEG_FLAG_LOST_IN_CRASH: Final = 32  # the leg was ringing when its worker or node died
+LEG_FLAG_GATEWAY: Final = 64  # the callee is a gateway, a trusted address or a server that the policy chose
 LEG_FLAG_2XX_MISSED: Final = 128  # an ACK or BYE proves the answer, but no 2xx is recorded
 
 # A record's weight in the table's gauge: early dialogs in the low half, active ones in the high

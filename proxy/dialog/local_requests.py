@@ -71,11 +71,13 @@ def build_in_dialog_request(
     destination: InDialogDestination,
     via_line: bytes,
     headers_and_body: HeadersAndBody = _EMPTY_REQUEST_CONTENT,
+    contact_host: bytes = b"",
 ) -> bytes:
     """Build an in-dialog request to the caller if `to_caller` is True, or else to `callee_leg`.
 
     `via_line` is this server's complete Via line. The From and To URIs are the ones that the
     recipient has seen before, which differ between the parties if the policy rewrote them.
+    `contact_host` replaces the host, port and parameters of the Contact, for a gateway with `our_name`.
     """
     method_name = method.encode()
     call_id = record.call_id if to_caller else record.callee_call_id or record.call_id
@@ -94,7 +96,7 @@ def build_in_dialog_request(
         b"To: " + receiver,
         b"Call-ID: " + call_id + b"\r\n",
         b"CSeq: %d %b\r\n" % (cseq, method_name),
-        _contact_line(record, callee_leg, to_caller, method),
+        _contact_line(record, callee_leg, to_caller, method, contact_host),
         headers_and_body.headers,
         b"Content-Type: " + headers_and_body.content_type + b"\r\n" if headers_and_body.body else b"",
         b"Content-Length: %d\r\n\r\n" % len(headers_and_body.body),
@@ -107,7 +109,7 @@ def _name_addr_line(uri: bytes, tag: bytes) -> bytes:
     return b"<%b>;tag=%b\r\n" % (uri, tag) if tag else b"<%b>\r\n" % uri
 
 
-def _contact_line(record: DialogRecord, callee: Leg, to_caller: bool, method: str) -> bytes:
+def _contact_line(record: DialogRecord, callee: Leg, to_caller: bool, method: str, host: bytes) -> bytes:
     """Return the Contact line for an in-dialog request that this server sends for a party. It
     repeats the Contact that the recipient knows, so that the remote target does not change (RFC
     3261 §12.2.1.1).
@@ -119,4 +121,6 @@ def _contact_line(record: DialogRecord, callee: Leg, to_caller: bool, method: st
         return b"Contact: %b\r\n" % build_topology_hiding_contact(hiding_state, direction, contact)
     if method == "BYE" or method == "ACK":
         return b""
+    if host:
+        contact = b"".join(contact.rpartition(b"@")[:2] if b"@" in contact else [b"sip:"]) + host
     return b"Contact: <%b>\r\n" % contact if contact else b""

@@ -60,7 +60,7 @@ if not cython.compiled:
 
 _MAX_END_REASON_ID = int(max(EndReason))
 _MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
-_MAX_HOST_PORT_BYTES = 64
+_MAX_HOST_PORT_BYTES = 96  # an IPv6 address with port, transport and flow
 NAME_VALUE_LENGTH_PREFIX_BYTES = 3  # bytes per list entry in addition to the name and value
 MAX_VARIABLES_BYTES = MAX_ENCODED_DIALOG_VARIABLES_BYTES
 _MAX_PROFILES_BYTES = MAX_PROFILES_PER_DIALOG * (

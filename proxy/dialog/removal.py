@@ -6,7 +6,12 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.deadlines import BRIDGED_CALL_HANGUP_WAIT_S, BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
+from proxy.dialog.deadlines import (
+    BRIDGED_CALL_HANGUP_WAIT_S,
+    BYE_RESPONSE_TIMEOUT_S,
+    DIALOG_ABANDONED_AFTER_S,
+    MEDIA_RELEASE_TIMEOUT_S,
+)
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     BYE_PENDING_FLAGS,
@@ -15,6 +20,7 @@ from proxy.dialog.layout import (
     FLAG_HAS_BRIDGE_STATE,
     FLAG_USES_MEDIA_RELAY,
     FLAGS_OFFSET,
+    GATEWAY_BYE_PENDING_FLAGS,
     STATE_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
@@ -34,6 +40,9 @@ def is_dialog_removable(encoded_dialog: bytes, now: int, delete_delay_s: int) ->
         return False
     ended_at, flags = get_u64(p, ENDED_MS_OFFSET) // 1000, get_u32(p, FLAGS_OFFSET)
     if flags & BYE_PENDING_FLAGS and now < ended_at + BYE_RESPONSE_TIMEOUT_S:
+        return False
+    # The worker gives up on the gateway long before this.
+    if flags & GATEWAY_BYE_PENDING_FLAGS == GATEWAY_BYE_PENDING_FLAGS and now < ended_at + DIALOG_ABANDONED_AFTER_S:
         return False
     if flags & FLAG_USES_MEDIA_RELAY and now < ended_at + MEDIA_RELEASE_TIMEOUT_S:
         return False

@@ -70,6 +70,7 @@ from proxy.dialog.layout import (
     LEG_FLAG_2XX_MISSED,
     LEG_FLAG_BYE_SEEN,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
+    LEG_FLAG_GATEWAY,
     LEG_FLAG_STORE_SDP,
     LEG_FLAGS_OFFSET,
     LEG_HEADER_BYTES,
@@ -334,7 +335,7 @@ def _copy_2xx_details_of_leg(winner: bytes, leg_offset: int, loser: bytes, loser
     draft = mutable_copy(winner)
     draft[leg_offset + LEG_FLAGS_OFFSET] &= ~LEG_FLAG_2XX_MISSED
     draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & (
-        LEG_FLAG_CALLEE_IS_EXTERNAL | LEG_FLAG_STORE_SDP
+        LEG_FLAG_CALLEE_IS_EXTERNAL | LEG_FLAG_GATEWAY | LEG_FLAG_STORE_SDP
     )
     return immutable_copy(draft)
 

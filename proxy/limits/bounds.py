@@ -26,6 +26,7 @@ MAX_USER_AGENT_BYTES: Final = 128  # stored truncated
 MAX_SIP_INSTANCE_BYTES: Final = 128
 MAX_PUSH_PARAMS_BYTES: Final = 1_024  # total of pn-provider, pn-param and pn-prid
 MAX_CSEQ: Final = 2**31 - 1  # RFC 3261 §8.1.1.5
+MAX_CSEQ_TO_GATEWAY: Final = MAX_CSEQ - 2**14  # the rest is kept for the server's own pings and BYEs
 MAX_FORWARDS: Final = 255
 MAX_EXPIRES_SECONDS: Final = 2**32 - 1
 MAX_BRANCHES: Final = 60  # per fork; with more targets, those with the highest q are tried

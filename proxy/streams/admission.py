@@ -20,6 +20,7 @@ class ConnectionLimits:
     registered_idle_timeout_s: float  # idle timeout of a connection with a registration
     ringing_call_idle_timeout_s: float  # idle timeout of a connection with a ringing call
     idle_timeout_s: float = 120.0  # idle timeout of any other connection that has been used
+    max_call_duration_s: float = 43_200.0  # how long a call keeps its connection open
 
 
 class ConnectionAdmission:

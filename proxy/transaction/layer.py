@@ -289,9 +289,8 @@ class TransactionLayer:
             stimulus = RECEIVED_1XX
         elif response.status < 300:
             stimulus = RECEIVED_2XX
-        if (
-            self.apply_event_to_state_machine(client, stimulus, response, now)
-            or client.transaction_type == CLIENT_INVITE
+        if self.apply_event_to_state_machine(client, stimulus, response, now) or (
+            client.transaction_type == CLIENT_INVITE and (stimulus != RECEIVED_2XX or client.state != _STATE_COMPLETED)
         ):
             return ABSORBED_BY_TRANSACTION
         return RESPONSE_AFTER_FINAL

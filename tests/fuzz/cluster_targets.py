@@ -17,10 +17,10 @@ from proxy.dialog.deadlines import (
 )
 from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
 from proxy.dialog.local_requests import build_in_dialog_request, in_dialog_destination_of
+from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.states import EndReason
 from proxy.errors import BadClusterFrame, BadMessage
-from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import FORMAT_VERSION_WITHOUT_STRINGS
 from proxy.registrar.replica_merge import BindingsCodec

@@ -304,7 +304,27 @@ class TlsContexts:
         }
         if self.server is not None and len({info.host_names for info in self.certificate_infos}) > 1:
             self.server.sni_callback = self._on_sni
-        self.client = _client_context(settings, self.key_pairs)
+        self._server_authorities = None if settings.server_ca is None else _read_ca_certificates(settings.server_ca)
+        self.client = _client_context(settings, self.key_pairs, self._server_authorities)
+        self._settings = settings
+        # the host names that the first certificate lacks; a context is built on first use, because it holds all CAs
+        self.other_clients: dict[str, ssl.SSLContext | None] = {
+            name: None for name in names if name not in self.certificate_infos[0].host_names
+        }
+
+    def select_client_certificate(self, our_name: str) -> str:
+        """Return the certificate name, possibly a wildcard, that covers `our_name`; empty for the first certificate."""
+        for name in (our_name.lower(), "*." + our_name.lower().partition(".")[2]):
+            if name in self.contexts_by_host_name:
+                return name if name in self.other_clients else ""
+        return ""
+
+    def get_client_context(self, certificate_name: str) -> ssl.SSLContext:
+        """Return the context for outgoing connections that presents the certificate with this name, or the first."""
+        if self.other_clients.get(certificate_name, self.client) is None:
+            pairs = self._key_pairs_for_host_names(certificate_name)
+            self.other_clients[certificate_name] = _client_context(self._settings, pairs, self._server_authorities)
+        return self.other_clients.get(certificate_name) or self.client
 
     def _key_pairs_for_host_names(self, *names: str) -> list[CertificateKeyPair]:
         """Return the key pairs whose certificates cover any of the given host names, such as one
@@ -366,9 +386,10 @@ class TlsContexts:
                 yield f"{pair.certificate_path} expires on {valid_until}"
 
 
-def _client_context(settings: TlsSettings, pairs: list[CertificateKeyPair]) -> ssl.SSLContext:
+def _client_context(
+    settings: TlsSettings, pairs: list[CertificateKeyPair], authorities: bytes | None
+) -> ssl.SSLContext:
     """Create the SSL context for outgoing TLS connections."""
-    authorities = None if settings.server_ca is None else _read_ca_certificates(settings.server_ca)
     context = create_client_context(authorities)
     _set_ciphers_and_version(context, settings)
     if not settings.verify_servers:

@@ -104,9 +104,7 @@ class StreamSettings(SettingsSection):
     """
 
     idle_seconds: Annotated[WholeSeconds, Field(ge=20, le=604_800)] = 120
-    """Time after which an idle connection without a registration is closed, even during a call.
-    Raise it for trunks that send no keepalives.
-    """
+    """Time after which an idle connection is closed, unless it carries a registration or a call."""
 
     udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), SettingUnitAnnotation("bytes")] = 1_300
     """Requests to a carrier that exceed this size are tried over TCP first; see

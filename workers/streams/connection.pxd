@@ -36,7 +36,8 @@ cdef class StreamConnection(TimerOwner):
     cdef list output_chunks_after_first
     cdef public bytes bytes_awaiting_writable_socket
     cdef public double last_request_at
-    cdef public dict ringing_deadline_by_branch
+    cdef public dict ringing_deadline_by_branch, call_deadlines
+    cdef public bytes certificate_name
     cdef public bint is_half_closed
     @cython.locals(messages=list, payload=bytes)
     cpdef list extract_messages(self, bytes data)

@@ -23,8 +23,8 @@ STATE_WEBSOCKET_UPGRADE: Final = 3  # HTTP upgrade to WebSocket
 STATE_OPEN: Final = 4
 STATE_CLOSED: Final = 5
 CRLF_KEEPALIVE_PONG: Final = b"\r\n"
-# ringing calls tracked per connection; more would make no difference
-_MAX_RINGING_CALLS_PER_CONNECTION: Final = 1_024
+# ringing or established calls tracked per connection; more would make no difference
+_MAX_CALLS_PER_CONNECTION: Final = 1_024
 
 
 class ConnectionCallbacks:
@@ -73,6 +73,8 @@ class StreamConnection(TimerOwner):
         self.last_request_at = 0.0  # time of the last request sent on this connection
         # deadlines of ringing calls, by branch
         self.ringing_deadline_by_branch: dict[bytes, float] | None = None
+        self.call_deadlines: dict[int, float] | None = None  # of established calls, by Call-ID hash
+        self.certificate_name = b""  # selects our client certificate; empty for the default one
         self.is_half_closed = False  # half-closed by the peer, which may still await responses
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -106,7 +108,7 @@ class StreamConnection(TimerOwner):
         """Record a call as ringing on this connection until its final response or `deadline`."""
         if self.ringing_deadline_by_branch is None:
             self.ringing_deadline_by_branch = {}
-        if len(self.ringing_deadline_by_branch) < _MAX_RINGING_CALLS_PER_CONNECTION:
+        if len(self.ringing_deadline_by_branch) < _MAX_CALLS_PER_CONNECTION:
             self.ringing_deadline_by_branch[branch] = deadline
 
     def has_ringing_call(self, now: float) -> bool:
@@ -116,6 +118,18 @@ class StreamConnection(TimerOwner):
                 branch: deadline for branch, deadline in self.ringing_deadline_by_branch.items() if deadline > now
             }
         return bool(self.ringing_deadline_by_branch)
+
+    def track_established_call(self, call_id_hash: int, deadline: float) -> None:
+        """Record that this connection carries a call until its BYE, or until `deadline` if that takes another way."""
+        if self.call_deadlines is None:
+            self.call_deadlines = {}
+        elif len(self.call_deadlines) >= _MAX_CALLS_PER_CONNECTION:
+            del self.call_deadlines[next(iter(self.call_deadlines))]
+        self.call_deadlines[call_id_hash] = deadline
+
+    def has_established_call(self, now: float) -> bool:
+        """Return True if a call that was answered over this connection may still be up."""
+        return self.call_deadlines is not None and max(self.call_deadlines.values(), default=0.0) > now
 
     def pop_final_bytes_before_close(self) -> bytes:
         """Remove and return the last bytes to send before the connection is closed.

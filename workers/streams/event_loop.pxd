@@ -56,7 +56,7 @@ cdef class ConnectionEventLoop(OpenConnections):
     cpdef _queue_messages_from_workers(self)
     @cython.locals(scan=HeaderScanner)
     cpdef _update_transactions_on_send(self, StreamConnection connection, bytes data)
-    cpdef _update_ringing_calls(
+    cpdef _update_calls(
         self, StreamConnection connection, HeaderScanner scan, bytes data
     )
     cpdef _queue_outgoing_message(self, StreamConnection connection, bytes message)
@@ -66,3 +66,5 @@ cdef class ConnectionEventLoop(OpenConnections):
     cpdef write(self, StreamConnection connection, bytes data)
     @cython.locals(sent=Py_ssize_t)
     cpdef bytes _write_to_socket(self, StreamConnection connection, bytes data)
+
+cdef _forget_call_on_bye(StreamConnection connection, bytes request)

@@ -7,6 +7,7 @@ that a slow, idle or hostile peer cannot starve the others.
 
 from __future__ import annotations
 
+import re
 import select
 import ssl
 import time
@@ -18,6 +19,7 @@ from proxy.errors import BadMessage
 from proxy.limits import counters as counter_ids
 from proxy.sip.address import uncached_address_from_sockaddr
 from proxy.sip.parse_error_response import build_parse_error_response
+from proxy.sip.scanner import datagram_call_id_hash
 from proxy.sip.stun import stun_binding_response
 from proxy.streams.admission import ConnectionAdmission
 from proxy.streams.framing import KEEPALIVE_PING
@@ -51,6 +53,9 @@ _ACK_METHOD_FIRST_BYTE: Final = ord("A")
 CANCEL_METHOD_FIRST_BYTE: Final = ord("C")
 _STATUS_CODE_OFFSET: Final = len("SIP/2.0 ")  # offset of the status code in a response
 _PROVISIONAL_STATUS_FIRST_DIGIT: Final = ord("1")  # first digit of a provisional response
+_INVITE_CSEQ_PATTERN: Final = re.compile(rb"\n(?i:CSeq)\s*:\s*\d+\s+INVITE")
+_TLS_VIA_HOST_PATTERN: Final = re.compile(rb"\nVia: SIP/2.0/(?:TLS )?([\w.-]*)")
+_CONTACT_HOST_PATTERN: Final = re.compile(rb"\n(?i:Contact|m): *<sips?:(?:[^@>\r]*@)?([\w.-]*)")
 _MAX_EVENTS_PER_ITERATION: Final = 256  # worker messages, and events, processed per iteration
 # accepts, and handshakes, per iteration; limits the delay for others
 _ACCEPTS_PER_ITERATION: Final = 16
@@ -293,9 +298,10 @@ class ConnectionEventLoop(OpenConnections):
         if scan.branch_start and scan.ack_or_cancel_marker != _ACK_METHOD_FIRST_BYTE:
             if not is_response(message):
                 self.pending_received_sip_requests.track_request(connection, scan, message, self.now)
+                _forget_call_on_bye(connection, message)
             elif connection.last_request_at > 0:
                 self.pending_sent_sip_requests.on_response(connection, scan, message)
-                self._update_ringing_calls(connection, scan, message)
+                self._update_calls(connection, scan, message)
         self.dispatcher.dispatch(call, connection.listener, connection.peer_address, self.wall_ns, message)
 
     def _on_framing_error(self, connection: StreamConnection, framing_error: BadMessage) -> None:
@@ -329,7 +335,7 @@ class ConnectionEventLoop(OpenConnections):
             if inbox.last_read_listener == LISTENER_ID_FOR_IPC_MESSAGES:
                 self._close_flow(int.from_bytes(data, "little"))
                 continue
-            connection = self.find_or_connect(inbox.last_read_sockaddr, inbox.last_read_listener)
+            connection = self.find_or_connect(inbox.last_read_sockaddr, inbox.last_read_listener, data)
             if connection is None and is_response(data):
                 connection = self.connect_for_response(data, inbox.last_read_sockaddr, inbox.last_read_listener)
             if connection is None or (connection.is_half_closed and not is_response(data)):
@@ -339,6 +345,15 @@ class ConnectionEventLoop(OpenConnections):
                 data = ensure_content_length(data)
                 self._update_transactions_on_send(connection, data)
                 self._queue_outgoing_message(connection, data)
+
+    def select_certificate(self, message: bytes) -> bytes:
+        """Return the name of the client certificate that a message needs; empty for the default one."""
+        certificates = self.connection_handshaker.certificates
+        if certificates is None or not certificates.other_clients:
+            return b""
+        # A request has our name in Via, and a response to a gateway with `our_name` has it in Contact.
+        match = (_CONTACT_HOST_PATTERN if is_response(message) else _TLS_VIA_HOST_PATTERN).search(message)
+        return b"" if match is None else certificates.select_client_certificate(match[1].decode()).encode()
 
     def _close_flow(self, flow: int) -> None:
         """Close the connection with this flow ID at an operator's request."""
@@ -362,22 +377,25 @@ class ConnectionEventLoop(OpenConnections):
             return
         if is_response(data):
             self.pending_received_sip_requests.on_response(connection, scan, data)
-            self._update_ringing_calls(connection, scan, data)
+            self._update_calls(connection, scan, data)
         else:
             connection.last_request_at = self.now
             self.pending_sent_sip_requests.track_request(connection, scan, data, self.now)
+            _forget_call_on_bye(connection, data)
 
-    def _update_ringing_calls(self, connection: StreamConnection, scan: HeaderScanner, data: bytes) -> None:
-        """Record from a SIP response whether a call is still ringing on this connection.
+    def _update_calls(self, connection: StreamConnection, scan: HeaderScanner, data: bytes) -> None:
+        """Record from a SIP response whether a call is ringing or established on this connection.
 
-        A provisional response starts the ringing state and a final one ends it. It is tracked
-        because such a connection may be silent for minutes and must not be closed as idle.
+        Such a connection may be silent for a long time, and must not be closed as idle.
         """
         if data[_STATUS_CODE_OFFSET] == _PROVISIONAL_STATUS_FIRST_DIGIT:
             deadline = self.now + self.connection_limiter.limits.ringing_call_idle_timeout_s
             connection.track_ringing_call(data[scan.branch_start : scan.branch_end], deadline)
         elif connection.ringing_deadline_by_branch and scan.ack_or_cancel_marker != CANCEL_METHOD_FIRST_BYTE:
             connection.ringing_deadline_by_branch.pop(data[scan.branch_start : scan.branch_end], None)
+        if data[_STATUS_CODE_OFFSET] == ord("2") and b" INVITE" in data and _INVITE_CSEQ_PATTERN.search(data):
+            deadline = self.now + self.connection_limiter.limits.max_call_duration_s
+            connection.track_established_call(datagram_call_id_hash(data), deadline)
 
     def _queue_outgoing_message(self, connection: StreamConnection, message: bytes) -> None:
         """Queue a message to be written at the end of this loop iteration."""
@@ -521,7 +539,7 @@ class ConnectionEventLoop(OpenConnections):
                 else _FIRST_MESSAGE_TIMEOUT_S
             )
         is_used = self.awaits_response(connection, now) or connection.has_ringing_call(now)
-        if idle_s >= timeout_s and not is_used:
+        if idle_s >= timeout_s and not is_used and not connection.has_established_call(now):
             self.close(connection, "idle")
             return
         if connection.websocket_reader is not None:
@@ -529,3 +547,8 @@ class ConnectionEventLoop(OpenConnections):
             self.connection_handshaker.send_websocket_ping(connection)
             self.pending_writes.append(connection)
         self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
+
+
+def _forget_call_on_bye(connection: StreamConnection, request: bytes) -> None:
+    if connection.call_deadlines and request.startswith(b"BYE "):
+        connection.call_deadlines.pop(datagram_call_id_hash(request), None)

@@ -59,7 +59,8 @@ class ConnectionHandshaker:
             if connection.outbound_connect_address
             else None
         )
-        connection.tls_layer = TlsLayer(self.certificates.client, is_server=False, name=name or None)
+        context = self.certificates.get_client_context(connection.certificate_name.decode())
+        connection.tls_layer = TlsLayer(context, is_server=False, name=name or None)
         connection.tls_layer.do_handshake(b"")
         return STATE_TLS_HANDSHAKE
 

@@ -39,7 +39,7 @@ cdef class OpenConnections(ConnectionCallbacks):
     cdef readonly long long wall_ns
     cpdef remove_from_pending_handshakes(self, StreamConnection connection)
     @cython.locals(flow=uint64_t, slot=int, connection=StreamConnection)
-    cpdef StreamConnection find_or_connect(self, bytes sockaddr, int listener)
+    cpdef StreamConnection find_or_connect(self, bytes sockaddr, int listener, bytes message)
     cpdef bint awaits_response(self, StreamConnection connection, double now) except *
     cpdef bint may_peer_expect_more_data(self, StreamConnection connection) except *
     cpdef close(self, StreamConnection connection, str reason)

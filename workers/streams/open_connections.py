@@ -192,8 +192,12 @@ class OpenConnections(ConnectionCallbacks):
         self.connection_by_address.setdefault(sockaddr_with_transport(client_address, source.transport), connection)
         self.flows.set_peer_address(connection.flow_table_slot, sockaddr_with_transport(client_address, UDP))
 
-    def find_or_connect(self, sockaddr: bytes, listener: int) -> StreamConnection | None:
-        """Return the connection on which to send to the destination `sockaddr`.
+    def select_certificate(self, message: bytes) -> bytes:
+        """Return the name of the client certificate that a message needs; empty for the default one."""
+        return b""
+
+    def find_or_connect(self, sockaddr: bytes, listener: int, message: bytes) -> StreamConnection | None:
+        """Return the connection on which to send `message` to the destination `sockaddr`.
 
         `sockaddr` may end in a flow ID, which identifies one particular connection. Only that
         connection is then returned, or None if it has closed. Without a flow ID, a connection to
@@ -201,9 +205,9 @@ class OpenConnections(ConnectionCallbacks):
         """
         flow = _flow_id_from_sockaddr(sockaddr)
         if not flow:
-            return self.connection_by_address.get(sockaddr) or self._reuse_or_connect(
-                address_from_sockaddr(sockaddr), listener
-            )
+            certificate_name = self.select_certificate(message)
+            connection = self.connection_by_address.get(_outbound_key(sockaddr, certificate_name))
+            return connection or self._reuse_or_connect(address_from_sockaddr(sockaddr), listener, certificate_name)
         slot = flow >> 32 & 0xFFFFFF
         connection = (
             self.connection_by_flow_table_slot[slot] if slot < len(self.connection_by_flow_table_slot) else None
@@ -212,7 +216,9 @@ class OpenConnections(ConnectionCallbacks):
             return None
         return connection
 
-    def _reuse_or_connect(self, destination: Address, listener: int) -> StreamConnection | None:
+    def _reuse_or_connect(
+        self, destination: Address, listener: int, certificate_name: bytes
+    ) -> StreamConnection | None:
         """Return an outbound connection to `destination`, opening a new one if necessary.
 
         If `destination` is a bare IP address, any open outbound connection to that address is
@@ -224,9 +230,9 @@ class OpenConnections(ConnectionCallbacks):
             existing: StreamConnection | None = self.connection_by_address.get(
                 sockaddr_with_transport(destination, destination.transport)
             )
-            if existing is not None and existing.is_outbound:
+            if existing is not None and existing.is_outbound and existing.certificate_name == certificate_name:
                 return existing
-        return self.connect(destination, listener)
+        return self.connect(destination, listener, certificate_name)
 
     def connect_for_response(self, response: bytes, sockaddr: bytes, listener: int) -> StreamConnection | None:
         """Find or open a connection for a response after the request's connection has closed.
@@ -235,9 +241,9 @@ class OpenConnections(ConnectionCallbacks):
         closed connection (RFC 3261 §18.2.2). Return None if no connection can be made.
         """
         destination = response_address_for_closed_flow(response, address_from_sockaddr(sockaddr))
-        return None if destination is None else self.find_or_connect(destination.sockaddr, listener)
+        return None if destination is None else self.find_or_connect(destination.sockaddr, listener, response)
 
-    def connect(self, destination: Address, listener: int) -> StreamConnection | None:
+    def connect(self, destination: Address, listener: int, certificate_name: bytes) -> StreamConnection | None:
         """Start a non-blocking outbound connection and return it, or None if that fails at once.
 
         Messages can be queued on it immediately; they are sent when it is established.
@@ -265,7 +271,8 @@ class OpenConnections(ConnectionCallbacks):
         )
         if connection is not None:
             connection.state = STATE_CONNECTING
-            self.connection_by_address[destination.sockaddr] = connection
+            self.connection_by_address[_outbound_key(destination.sockaddr, certificate_name)] = connection
+            connection.certificate_name = certificate_name
             connection.outbound_connect_address = destination
             self.begin_handshake(connection, CONNECT_TIMEOUT_S)
         return connection
@@ -301,7 +308,7 @@ class OpenConnections(ConnectionCallbacks):
         host_name = b"" if connection.outbound_connect_address is None else connection.outbound_connect_address.sockaddr
         for destination in (
             sockaddr_with_transport(connection.peer_address, connection.peer_address.transport),
-            host_name,
+            _outbound_key(host_name, connection.certificate_name),
         ):
             if self.connection_by_address.get(destination) is connection:
                 del self.connection_by_address[destination]
@@ -346,6 +353,11 @@ class OpenConnections(ConnectionCallbacks):
         connection.free_buffers()
         self.counters.add(counter_ids.CONNECTIONS_CLOSED, 1)
         self.counters.set(counter_ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count)
+
+
+def _outbound_key(sockaddr: bytes, certificate_name: bytes) -> bytes:
+    """Return the index key of an outbound connection. Each client certificate needs a connection of its own."""
+    return sockaddr + b" " + certificate_name if certificate_name else sockaddr
 
 
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:

@@ -217,4 +217,5 @@ def build_stream_limits(config: Config) -> ConnectionLimits:
         registered_idle_timeout_s=config.registrar.max_expires + _IDLE_GRACE_AFTER_MAX_EXPIRES_S,
         ringing_call_idle_timeout_s=config.limits.timer_c_seconds + RETRANSMIT_TIMEOUT_S,
         idle_timeout_s=settings.idle_seconds,
+        max_call_duration_s=config.dialog.default_timeout,
     )

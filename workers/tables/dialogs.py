@@ -43,6 +43,7 @@ def make_dialog_timer_settings(settings: DialogSettings) -> DialogTimerSettings:
         reinvite_ping_interval_s=settings.reinvite_ping_interval,
         cancel_2xx_race_timeout_s=settings.race_condition_timeout,
         ended_dialog_retention_s=settings.delete_delay,
+        reconnect_grace_s=settings.reconnect_grace,
     )
 
 

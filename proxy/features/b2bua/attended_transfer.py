@@ -22,6 +22,7 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
@@ -30,7 +31,6 @@ from proxy.features.b2bua.bridged_media import has_media_relay, sdp_after_relay
 from proxy.features.b2bua.reinvite import Reinvite, noop_sdp_callback
 from proxy.features.media.profiles import profile_of_sdp
 from proxy.features.topology_hiding.b2bua_tags import decrypt_and_parse_replaces_header
-from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.sip.message import Message
 from proxy.sip.sdp import NULL_ADDRESSES, parse_sdp
 from proxy.sip.sdp_streams import without_direction

@@ -4,11 +4,10 @@ notifying the owning worker, and sending ACK and BYE.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, NamedTuple
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES, reason_phrase
-from proxy.core.client_request import noop_status_callback
+from proxy.core.client_request import AckRequest, noop_status_callback
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import (
     CallPartyReference,
@@ -23,19 +22,15 @@ from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.local_requests import HeadersAndBody, build_in_dialog_request
+from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.record import read_leg_field
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
-from proxy.errors import BadMessage
 from proxy.features.b2bua.leg_sdp import PARTY_RESPONSE, sdp_for_leg
 from proxy.features.b2bua.local_leg import CallParkingUas
 from proxy.features.b2bua.loopback import InternalRequestInjector
-from proxy.features.b2bua.messages import AckRequest
-from proxy.features.toll_fraud.destinations import may_send_generated_in_dialog_request
-from proxy.features.topology_hiding.b2bua_tags import rewrite_tag_and_cseq_for_recipient
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
-from proxy.features.uac.dialog_requests import InDialogSender, current_in_dialog_destination
+from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.sip.placeholder_sdp import build_hold_sdp
 
 
@@ -163,25 +158,7 @@ class BridgedCalls:
             self.uas_for_call_parking.on_server_generated_request(record, leg, "ACK", cseq, body)
             return None
         body = sdp_for_leg(self.dialog_tracker, call_party, body, PARTY_RESPONSE)
-        try:
-            dialog_routing = current_in_dialog_destination(self.worker, record, leg, to_caller)
-        except BadMessage:
-            return None
-
-        def build(method: str, via: bytes, local_hostport: bytes) -> bytes:
-            content = HeadersAndBody(b"", body)
-            ack_request = build_in_dialog_request(record, leg, to_caller, method, cseq, dialog_routing, via, content)
-            return rewrite_tag_and_cseq_for_recipient(
-                self.worker.branch_and_route_signer, record, leg, to_caller, ack_request
-            )
-
-        branch_seed = b"%b %b ACK %d" % (call_party.dialog_key, call_party.callee_tag, cseq)
-        ack_request = AckRequest(self.worker, "ACK", branch_seed, build, noop_status_callback)
-        ack_request.routing = dialog_routing
-        ack_request.is_destination_allowed = partial(
-            may_send_generated_in_dialog_request, self.worker, record, leg, to_caller, "ACK"
-        )
-        return ack_request
+        return self.in_dialog_sender.build_ack(record, leg, to_caller, cseq, body)
 
     def send_ack(self, call_party: CallPartyReference, cseq: int, body: bytes) -> AckRequest | None:
         """Send an ACK for a 2xx to the caller or callee that `call_party` identifies. Return the

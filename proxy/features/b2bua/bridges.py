@@ -36,6 +36,7 @@ from proxy.dialog.cseq_shift import cseq_before_forwarding
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import INVITE_CSEQ_OFFSET
+from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.topology_hiding import (
     read_hiding_state,
@@ -64,13 +65,9 @@ from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.topology_hiding.b2bua_tags import unmask_tags_in_response
 from proxy.features.topology_hiding.call_ids import internal_call_id
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
-from proxy.features.uac.dialog_requests import (
-    DIALOG_VARIABLE_FOR_BYE_HEADERS,
-    InDialogSender,
-    ResponseHandler,
-    mark_byes_pending,
-    via_branch_hash_input,
-)
+from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
+from proxy.features.uac.dialog_client import ResponseHandler, via_branch_hash_input
+from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.shm.little_endian import get_u32
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
 from proxy.sip.message import Message, parse

@@ -20,13 +20,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.core.client_request import AckRequest
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState, confirm_leg, last_sent_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.attended_transfer import is_hold_offer
 from proxy.features.b2bua.bridged_media import has_media_relay
 from proxy.features.b2bua.leg_sdp import on_message_from_leg, party_tag
-from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.offer_answer import is_new_sdp_usable_without_reinvite, reusable_sdp_offer
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, noop_sdp_callback
 from proxy.features.b2bua.session_refresh import SessionRefreshReinvite

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.core.client_request import AckRequest
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
@@ -16,7 +17,7 @@ from proxy.errors import BadMessage
 from proxy.features.b2bua.bridged_media import parse_stored_address, pass_through_relay, sdp_after_relay
 from proxy.features.b2bua.connected_line import should_send_connected_line_updates
 from proxy.features.b2bua.leg_sdp import on_message_from_leg
-from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, GLARE_BACKOFF_S, AckRequest, wrap_sdp_in_synthetic_request
+from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, GLARE_BACKOFF_S, wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.topology_hiding.session_timers import (
@@ -24,7 +25,8 @@ from proxy.features.topology_hiding.session_timers import (
     session_timer_headers_for_reinvite,
     store_sent_sdp,
 )
-from proxy.features.uac.dialog_requests import GLARE_STATUSES, via_branch_hash_input
+from proxy.features.uac.dialog_client import via_branch_hash_input
+from proxy.features.uac.dialog_requests import GLARE_STATUSES
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 from proxy.sip.uri import parse_uri

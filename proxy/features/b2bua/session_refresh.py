@@ -17,7 +17,7 @@ from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.topology_hiding.session_timers import session_timer_headers_for_reinvite
-from proxy.features.uac.dialog_requests import DIALOG_GONE_STATUSES, GLARE_RETRY_S, GLARE_STATUSES
+from proxy.features.uac.dialog_requests import GLARE_RETRY_S, GLARE_STATUSES
 
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
@@ -54,6 +54,8 @@ class SessionRefreshReinvite(Reinvite):
     ) -> None:
         super().__init__(transfer, transferee, "session_refresh_cseq", sdp, on_sdp)
         self.cseq = transfer_state.session_refresh_cseq
+        dialog = transfer.bridged_calls.load_dialog(transferee.dialog_key)
+        self.sent_epoch = 0 if dialog is None else dialog.store.sharing_tag_epoch(dialog.encoded_record)
         # other SDPs are stored as the media relay rewrote them
         self.uses_media_relay = not transfer_state.interim_answer_sdp and transfer_state.moh_reinvite_cseq > 0
 
@@ -89,8 +91,9 @@ class SessionRefreshReinvite(Reinvite):
             return True
 
         transfer.update_stored_state(record_refresh)
-        if status in DIALOG_GONE_STATUSES:
-            transfer.bridged_calls.end_call(self.recipient.dialog_key, EndReason.REINVITE_PING_TIMEOUT)
+        transfer.in_dialog_sender.on_ping_status(
+            self.recipient, EndReason.REINVITE_PING_TIMEOUT, self.sent_epoch, status
+        )
         if self.uses_media_relay and status not in GLARE_STATUSES:
             super().on_final_status(status)
         else:

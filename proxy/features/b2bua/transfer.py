@@ -19,6 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.core.client_request import AckRequest
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_BRIDGING_CALLS,
@@ -37,6 +38,7 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING, FLAG_END_REQUESTED
+from proxy.dialog.pending_byes import mark_bye_as_completed, mark_byes_pending
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.attended_transfer import (
@@ -50,7 +52,7 @@ from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.leg_sdp import on_message_from_leg
 from proxy.features.b2bua.local_leg import release_parking_slot
-from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, wrap_sdp_in_synthetic_request
+from proxy.features.b2bua.messages import GLARE_BACKOFF_S, wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.offer_answer import (
     OfferlessReinviteToTransferee,
     ReinviteToTransferTarget,
@@ -73,7 +75,7 @@ from proxy.features.b2bua.transferor import (
 )
 from proxy.features.dialog_tracking.setup_state import remove_pending_invite_state
 from proxy.features.media.music_on_hold import stop_music
-from proxy.features.uac.dialog_requests import OneShotCallback, mark_bye_as_completed, mark_byes_pending
+from proxy.features.uac.dialog_client import OneShotCallback
 from proxy.limits.counters import CALL_TRANSFERS_COMPLETED, CALL_TRANSFERS_FAILED
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp

@@ -18,7 +18,7 @@ from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.commands import dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music
 from proxy.features.topology_hiding.session_timers import store_session_timers
-from proxy.features.uac.dialog_requests import OneShotCallback
+from proxy.features.uac.dialog_client import OneShotCallback
 
 # how long to wait for the response to the final NOTIFY, or to a BYE when parking
 TRANSFEROR_RESPONSE_TIMEOUT_S: Final = 2.0

@@ -23,6 +23,12 @@ from proxy.features.dialog_tracking.cseq cimport (
 from proxy.features.dialog_tracking.setup_state cimport (
     end_dialog_with_final_response, remove_pending_invite_on_next_write, store_pending_invite_state,
 )
+from proxy.dialog.legs cimport has_gateway_party, is_gateway_party
+from proxy.features.dialog_tracking.gateway_legs cimport (
+    exhausts_cseq, has_reached_recipient, identify_sender, leads_to_gateway, route_by_record, store_callee_trunk,
+    store_caller_trunk,
+)
+from proxy.core.response_context cimport ResponseContext
 from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchEventHandler
 from proxy.core.header_changes cimport HeaderChanges, contact_uri_set_by_policy
@@ -44,6 +50,9 @@ cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
 cdef int FLAG_CALLER_AUTHENTICATED, FLAG_CALLER_ANONYMOUS
 cdef int _BRIDGE_RESULT_FORWARD_NORMALLY, FLAG_HAS_BRIDGE_STATE, LEG_FLAG_STORE_SDP
 cdef unsigned int FLAG_STORE_CALLER_SDP, FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
+cdef int FLAG_CALLER_IS_GATEWAY, FLAG_GATEWAY_BYE_PENDING, LEG_ANSWERED_MS_OFFSET, LEG_FLAG_GATEWAY
+cdef int MAX_DIALOG_URI_BYTES
+cdef unsigned int MAX_CSEQ_TO_GATEWAY
 cdef Py_ssize_t _MAX_PENDING_BYES
 cdef bytes EMPTY_BYTES
 
@@ -54,6 +63,8 @@ cdef class CallTracker(DialogObserver):
     cdef GatewayAndTrustedAddresses toll_fraud_protected_addresses
     cdef public object bridged_calls, call_setup_takeover
     cdef dict _pending_byes
+    cdef object _table_reserve
+    cdef int _calls_before_reserve
     cdef _remember_pending_bye(self, Dialog dialog)
     cdef public unsigned int pid
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
@@ -64,18 +75,19 @@ cdef class CallTracker(DialogObserver):
     ) except -1
     cdef public bint stores_sdp
     @cython.locals(rules=DialogTrackingSettings, dialog=Dialog)
-    cdef int before_forward(self, ForwardingState forwarding_state) except -1
-    @cython.locals(
-        message=Message, source=Address, outer_dialog=Dialog, dialog=Dialog, first_branch=bytes,
-        nat_address=bytes, listener=Address, account=bytes,
+    cdef int before_forward(self, ForwardingState forwarding_state, list targets) except -1
+    @cython.locals(message=Message, source=Address, nat_address=bytes, listener=Address, account=bytes)
+    cdef Dialog _create_record(
+        self, ForwardingState forwarding_state, unsigned int flags, unsigned int lifetime_s, bytes sharing_tag
     )
+    @cython.locals(message=Message, outer_dialog=Dialog, dialog=Dialog, first_branch=bytes)
     cpdef bint create_dialog(self, ForwardingState forwarding_state, unsigned int flags,
                      unsigned int lifetime_s, bytes sharing_tag) except *
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
     cdef _store_rewritten_headers(self, ForwardingState forwarding_state)
     @cython.locals(dialog=Dialog)
     cpdef Dialog find_dialog(self, ForwardingState forwarding_state)
-    @cython.locals(method=str, status=int)
+    @cython.locals(method=str, status=int, has_gateway=bint)
     cdef int on_in_dialog_request(self, ForwardingState forwarding_state, Dialog dialog) except -1
     @cython.locals(dialog=Dialog)
     cdef on_invite_rejected(self, ForwardingState forwarding_state, int status)
@@ -92,7 +104,19 @@ cdef class CallTracker(DialogObserver):
     cdef _on_initial_response(
         self, Dialog dialog, BranchEventHandler fork, Branch branch, Message message, bytes contact
     )
-    cpdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
+    @cython.locals(branch=Branch)
+    cdef _identify_gateway_branches(self, ResponseContext fork, Dialog dialog)
+    @cython.locals(dialog=Dialog, record=bytes)
+    cdef bint may_be_late_answer(self, BranchEventHandler fork, Message response) except -1
+    @cython.locals(branch=Branch)
+    cdef _expect_late_answers(self, ResponseContext fork, Dialog dialog)
+    @cython.locals(dialog=Dialog, has_gateway=bint, has_arrived=bint)
+    cdef _on_forwarded_bye_result(self, ForwardingState bye, int status, Branch branch)
+    @cython.locals(record=bytes, leg=Py_ssize_t, is_unconfirmed=bint, needs_own_bye=bint)
+    cpdef on_bye_result(
+        self, Dialog dialog, unsigned int cseq, int status, bint is_sender_unverified, bint has_arrived
+    )
+    cdef _apply_bye_status(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, sender_contact=bytes, sender_address=bytes)
     cdef _apply_target_refresh(
         self, ForwardingState forwarding_state, bytes contact, bytes nat_address
@@ -117,3 +141,5 @@ cdef class CallTracker(DialogObserver):
 @cython.locals(uri=bytes)
 cdef int _caller_identity_dialog_flags(ForwardingState forwarding_state) except -1
 cdef bint _has_identity_headers(Message invite) except -1
+@cython.locals(longest_uri=int)
+cdef bint _prevents_own_bye(Message invite) except -1

@@ -12,7 +12,7 @@ from typing import Any
 import cython
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
-from proxy.core.branch import Branch, BranchEventHandler
+from proxy.core.branch import CHALLENGE_STATUSES, Branch, BranchEventHandler
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import copy_response_with_cseq
 from proxy.core.forwarding import ForwardingState
@@ -30,19 +30,25 @@ from proxy.dialog.layout import (
     END_REASON_OFFSET,
     FLAG_CALLER_ANONYMOUS,
     FLAG_CALLER_AUTHENTICATED,
+    FLAG_CALLER_IS_GATEWAY,
     FLAG_CALLER_TLS_VERIFIED,
+    FLAG_GATEWAY_BYE_PENDING,
     FLAG_HAS_BRIDGE_STATE,
+    FLAG_SPIRALLED,
     FLAG_STORE_CALLER_SDP,
     FLAGS_OFFSET,
     INVITE_CSEQ_OFFSET,
+    LEG_ANSWERED_MS_OFFSET,
     LEG_COUNT_OFFSET,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
+    LEG_FLAG_GATEWAY,
     LEG_FLAG_STORE_SDP,
     LIFETIME_S_OFFSET,
     OWNER_NODE_OFFSET,
     SHARING_TAG_INDEX,
     STATE_OFFSET,
 )
+from proxy.dialog.legs import has_gateway_party, is_gateway_party
 from proxy.dialog.nat import caller_nat_address, sender_nat_address
 from proxy.dialog.record import dialog_key, format_dialog_id, replace_dialog_field
 from proxy.dialog.route_set import remote_target
@@ -50,6 +56,13 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, remote_target_and_route_set, validate_in_dialog_request
+from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.admission import (
+    DialogTableReserve,
+    admit_untracked_call,
+    goes_to_gateway,
+    is_emergency_call,
+)
 from proxy.features.dialog_tracking.callee_fields import is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import (
     add_safety_margin_to_bye_cseq,
@@ -63,6 +76,21 @@ from proxy.features.dialog_tracking.early_legs import (
     end_early_dialogs_of_callee,
     is_ringing_via_another_node,
     mark_legs_lost_in_worker_crash,
+)
+from proxy.features.dialog_tracking.gateway_byes import (
+    confirm_end,
+    is_hang_up,
+    require_bye_after_answer,
+    require_own_byes,
+)
+from proxy.features.dialog_tracking.gateway_legs import (
+    exhausts_cseq,
+    has_reached_recipient,
+    identify_sender,
+    leads_to_gateway,
+    route_by_record,
+    store_callee_trunk,
+    store_caller_trunk,
 )
 from proxy.features.dialog_tracking.identity import store_callee_privacy, store_caller_id_headers
 from proxy.features.dialog_tracking.ring_timeout import on_487_without_caller_cancel
@@ -81,6 +109,9 @@ from proxy.features.dialog_tracking.unreplicated import (
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.topology_hiding.glare import reject_conflicting_in_dialog_request
+from proxy.limits.bounds import MAX_CSEQ_TO_GATEWAY, MAX_DIALOG_URI_BYTES
+from proxy.limits.counters import DIALOGS_NOT_CREATED_TABLE_FULL
+from proxy.registrar.lookup import Target
 from proxy.shm.little_endian import put_u32
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -128,6 +159,8 @@ class CallTracker(DialogObserver):
         self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
         # arrival times by dialog key, oldest first; see `has_pending_bye`
         self._pending_byes: dict[bytes, float] = {}
+        self._table_reserve = DialogTableReserve(dialog_tracker.store)
+        self._calls_before_reserve = 0
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -144,7 +177,7 @@ class CallTracker(DialogObserver):
             if dialog is not None:
                 self.call_setup_takeover.attach_recovery_state_to_invite(request, dialog)
 
-    def before_forward(self, forwarding_state: ForwardingState) -> int:
+    def before_forward(self, forwarding_state: ForwardingState, targets: list[Target] | None) -> int:
         """Create or update the dialog record of a request that is about to be forwarded. Return 0
         to allow the request, or the status code with which to reject it.
         """
@@ -160,6 +193,12 @@ class CallTracker(DialogObserver):
         rules = self.dialog_tracker.store.rules
         if forwarding_state.dialog is None and not rules.tracks_all_calls:
             return 0
+        if (
+            _prevents_own_bye(forwarding_state.message)
+            and goes_to_gateway(forwarding_state, targets)
+            and not is_emergency_call(forwarding_state)
+        ):
+            raise BadMessage("CSeq too high, or From or To too long")
         if self.create_dialog(forwarding_state, 0, 0, EMPTY_BYTES):
             if forwarding_state.pending_header_changes is not None:
                 self._store_rewritten_headers(forwarding_state)
@@ -168,7 +207,8 @@ class CallTracker(DialogObserver):
             ):
                 store_caller_id_headers(forwarding_state)
             return 0
-        return 503 if rules.refuse_when_full else 0
+        needs_record = rules.refuse_when_full or goes_to_gateway(forwarding_state, targets)
+        return 0 if admit_untracked_call(forwarding_state, needs_record) else 503
 
     def create_dialog(self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes) -> bool:
         """Create the dialog record for an initial INVITE; return False if the table is full."""
@@ -178,7 +218,7 @@ class CallTracker(DialogObserver):
                     partial(_with_dialog_options, flags, lifetime_s, sharing_tag)
                 )
             return True
-        message, source = forwarding_state.message, forwarding_state.source
+        message = forwarding_state.message
         if message.via_count > 1:
             # a spiral: the dialog created on the first pass covers this pass too
             first_branch = original_via_branch_of_spiral(forwarding_state)
@@ -187,7 +227,29 @@ class CallTracker(DialogObserver):
             )
             if outer_dialog is not None and outer_dialog.is_live:
                 forwarding_state.dialog_id = outer_dialog.did
+                outer_dialog.edit_encoded_record(partial(_with_dialog_options, FLAG_SPIRALLED, 0, EMPTY_BYTES))
                 return True
+        if self._calls_before_reserve <= 0:
+            self._calls_before_reserve = self._table_reserve.count_calls_before_reserve()
+        self._calls_before_reserve -= 1
+        if self._calls_before_reserve < 0 and not self._table_reserve.has_share(forwarding_state):
+            self.worker.counters.add(DIALOGS_NOT_CREATED_TABLE_FULL, 1)
+            return False
+        dialog = self._create_record(forwarding_state, flags, lifetime_s, sharing_tag)
+        if dialog is None:
+            return False
+        forwarding_state.dialog_id = dialog.did
+        forwarding_state.dialog = dialog
+        if self._calls_before_reserve < 0:
+            self._table_reserve.add_call(forwarding_state, dialog.key)
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_CALLER_IS_GATEWAY:
+            store_caller_trunk(forwarding_state, dialog)
+        return True
+
+    def _create_record(
+        self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes
+    ) -> Dialog | None:
+        message, source = forwarding_state.message, forwarding_state.source
         listener: Address = self.worker.server_identity.listeners[forwarding_state.listener]
         nat_address = caller_nat_address(message, source)
         if source.tls_server_name and self.toll_fraud_protected_addresses.is_trusted_source(source):
@@ -196,9 +258,11 @@ class CallTracker(DialogObserver):
         if account:
             flags |= _caller_identity_dialog_flags(forwarding_state)
             account = EMPTY_BYTES if flags & FLAG_CALLER_AUTHENTICATED else encode_pairs([(b"account", account)])
+        elif self.toll_fraud_protected_addresses.is_trusted_source(source):
+            flags |= FLAG_CALLER_IS_GATEWAY
         if self.stores_sdp:
             flags |= FLAG_STORE_CALLER_SDP
-        dialog = self.dialog_tracker.create(
+        return self.dialog_tracker.create(
             message,
             listener.hostport_with_uri_params,
             flags,
@@ -208,11 +272,6 @@ class CallTracker(DialogObserver):
             sharing_tag,
             account,
         )
-        if dialog is None:
-            return False
-        forwarding_state.dialog_id = dialog.did
-        forwarding_state.dialog = dialog
-        return True
 
     def _store_rewritten_headers(self, forwarding_state: ForwardingState) -> None:
         """Store the Contact, From and To that the callee sees, if the policy changed them."""
@@ -258,10 +317,19 @@ class CallTracker(DialogObserver):
         method = forwarding_state.message.method
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
             restore_refer_event_id(forwarding_state, dialog)
+        has_gateway = has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset)
+        if has_gateway:
+            identify_sender(forwarding_state, dialog)
+            if method == "BYE" and not dialog.is_live and not forwarding_state.is_sender_unverified:
+                confirm_end(dialog, dialog.from_caller)
         if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE and dialog.callee_leg_offset >= 0:
-            status: int = self.bridged_calls.on_in_dialog_request(forwarding_state, dialog)
+            status = self._on_bridged_request(forwarding_state, dialog)
             if status != _BRIDGE_RESULT_FORWARD_NORMALLY:
                 return status
+        if has_gateway:
+            if exhausts_cseq(dialog, forwarding_state.message.cseq):
+                raise BadMessage("CSeq too high")
+            route_by_record(forwarding_state, dialog)
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
@@ -277,12 +345,36 @@ class CallTracker(DialogObserver):
             add_safety_margin_to_bye_cseq(forwarding_state, dialog)
         return 0
 
+    def _on_bridged_request(self, forwarding_state: ForwardingState, dialog: Dialog) -> int:
+        """Pass a request to `BridgeManager.on_in_dialog_request` and return its result."""
+        message, partner = forwarding_state.message, self.bridged_calls.find_dialog_bridged_to(dialog)
+        if message.method != "BYE":
+            if partner is not None and exhausts_cseq(partner, message.cseq):
+                raise BadMessage("CSeq too high")
+        elif forwarding_state.is_sender_unverified and require_own_byes(dialog, 0, True, False):
+            self._send_pending_byes(dialog)
+        status: int = self.bridged_calls.on_in_dialog_request(forwarding_state, dialog)
+        forwarding_state.follows_record = status == 0
+        return status
+
     def on_invite_rejected(self, forwarding_state: ForwardingState, status: int) -> None:
-        """Mark the dialog as failed because the policy rejected or dropped its INVITE."""
+        """Mark the dialog as failed because the policy rejected or dropped its INVITE.
+
+        A rejected BYE ends a call with a gateway too, because its sender has hung up (RFC 3261 §15.1.1).
+        """
         dialog = forwarding_state.dialog
-        if dialog is None or forwarding_state.message.to_tag:
-            return
-        dialog.on_failure(status)
+        if not forwarding_state.message.to_tag:
+            if dialog is not None:
+                dialog.on_failure(status)
+        elif status >= 400 and status not in CHALLENGE_STATUSES and forwarding_state.message.method == "BYE":
+            dialog = self.dialog_tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
+            if (
+                dialog is not None
+                and has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset)
+                and is_hang_up(forwarding_state, dialog)
+            ):
+                reason = EndReason.DOWNSTREAM_BYE if dialog.from_caller else EndReason.UPSTREAM_BYE
+                self.bridged_calls.in_dialog_sender.end_call(dialog, reason)
 
     # -- fork events ------------------------------------------------------------------------------
 
@@ -293,9 +385,45 @@ class CallTracker(DialogObserver):
         dialog = fork.forwarding.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
+            self._identify_gateway_branches(fork, dialog)
             store_pending_invite_state(dialog, fork, self.pid)
             if self.dialog_tracker.store.rules.replicated and self.peers_may_have_unreplicated_calls():
                 _send_100_trying_now(fork)
+
+    def _identify_gateway_branches(self, fork: Any, dialog: Dialog) -> None:
+        for branch in fork.branches:
+            if branch.destination is None or (branch.is_gateway and branch.failure_status):
+                continue
+            if leads_to_gateway(
+                self.toll_fraud_protected_addresses, fork.forwarding, branch.target, branch.destination
+            ):
+                branch.is_gateway = True
+                store_callee_trunk(fork.forwarding, dialog, branch)
+
+    def may_be_late_answer(self, fork: BranchEventHandler, response: Message) -> bool:
+        """Return False if a gateway's 2xx is certainly the answer of its call, or a retransmission of that."""
+        if fork.forwarding is None:
+            return response.to_tag != fork.answered_tag
+        dialog = fork.forwarding.dialog
+        if dialog is None:
+            return False
+        record = dialog.store.table.read(dialog.key)
+        return record is None or record != dialog.encoded_record or record[STATE_OFFSET] >= STATE_ANSWERED
+
+    def hang_up_late_answer(self, fork: BranchEventHandler, branch: Branch, response: Message) -> bool:
+        """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
+        return bool(self.bridged_calls.in_dialog_sender.late_answers.on_branch_answer(fork, branch, response))
+
+    def hang_up_stray_answer(self, response: Message, source: Address, listener: int, has_failed: bool) -> bool:
+        """Do what `hang_up_late_answer` does for a 2xx without a transaction, or whose transaction `has_failed`."""
+        return bool(
+            self.bridged_calls.in_dialog_sender.late_answers.on_stray_answer(response, source, listener, has_failed)
+        )
+
+    def _expect_late_answers(self, fork: Any, dialog: Dialog) -> None:
+        for branch in fork.branches:
+            if branch.is_gateway and not 200 <= branch.status < 300:
+                self.bridged_calls.in_dialog_sender.late_answers.remember_attempt(fork, dialog, branch)
 
     def is_call_owned_by_other_worker_or_node(self, fork: BranchEventHandler) -> bool:
         """Return True if another worker or node has taken over the unanswered INVITE that `fork` forwards."""
@@ -399,13 +527,13 @@ class CallTracker(DialogObserver):
         forwarding, client = fork.forwarding, branch.client_transaction
         if message is None:
             if forwarding.dialog is not None and forwarding.message.method == "BYE":
-                self.on_bye_response(forwarding.dialog, forwarding.message.cseq, status)
+                self._on_forwarded_bye_result(forwarding, status, branch)
             return
         dialog = self.reload_dialog(fork) if forwarding is None else forwarding.dialog
         if dialog is None or client is None:
             return
         if dialog.callee_leg_offset >= 0 and message.cseq_method == "BYE":
-            self.on_bye_response(dialog, message.cseq, message.status)
+            self._on_forwarded_bye_result(forwarding, status, branch)
             return
         contact = EMPTY_BYTES if fork.response_rewriter is None else fork.response_rewriter.contact_set_by_policy
         if dialog.callee_leg_offset < 0:
@@ -413,6 +541,9 @@ class CallTracker(DialogObserver):
         if message.status < 200 or forwarding is None:
             return
         if dialog.callee_leg_offset >= 0:
+            to_gateway = is_gateway_party(dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller)
+            if to_gateway and not has_reached_recipient(forwarding, dialog, branch):
+                return
             self._apply_target_refresh(forwarding, contact or remote_target(message), branch.responder_address)
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
                 self.bridged_calls.store_exchanged_sdp(dialog, forwarding.message, message)
@@ -435,6 +566,8 @@ class CallTracker(DialogObserver):
         listener: Address = self.worker.server_identity.listeners[client.listener]
         socket = listener.hostport_with_uri_params
         flags = LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_rewritten_request_uri(forwarding, branch.target) else 0
+        if branch.is_gateway:
+            flags |= LEG_FLAG_GATEWAY
         if message.status < 200:
             dialog.on_provisional(
                 message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
@@ -455,6 +588,13 @@ class CallTracker(DialogObserver):
         # resent with credentials and a higher CSeq
         if branch.outgoing_cseq > fork.original_cseq:
             store_cseq_offset_of_initial_invite(dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq)
+        if branch.is_gateway and message.status >= 200 and forwarding is not None:
+            fork.answered_tag = message.to_tag
+            fork.billed_user = dialog.get_optional_field(b"forwarded_by") or forwarding.authenticated_caller
+            if dialog.encoded_record[STATE_OFFSET] == STATE_DELETED and require_bye_after_answer(
+                dialog, message.to_tag
+            ):
+                self._send_pending_byes(dialog)
 
     def _remember_pending_bye(self, dialog: Dialog) -> None:
         if len(self._pending_byes) >= _MAX_PENDING_BYES:
@@ -471,8 +611,53 @@ class CallTracker(DialogObserver):
         timeout_s = self.worker.transaction_layer.transaction_timeout_s
         return received_at is not None and self.worker.now - received_at <= timeout_s
 
-    def on_bye_response(self, dialog: Dialog, cseq: int, status: int) -> None:
-        """Handle a BYE's final response, and end the other leg if the call is bridged."""
+    def on_response_overdue(self, forwarding_state: ForwardingState) -> None:
+        """End a call with a gateway whose BYE gets no response, because a faulty BYE may never get one."""
+        dialog = forwarding_state.dialog
+        if (
+            dialog is not None
+            and forwarding_state.message.method == "BYE"
+            and has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset)
+        ):
+            self._on_forwarded_bye_result(forwarding_state, 408, None)
+
+    def _on_forwarded_bye_result(self, bye: ForwardingState, status: int, branch: Branch | None) -> None:
+        dialog = bye.dialog
+        assert dialog is not None
+        has_gateway = has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset)
+        has_arrived = has_gateway and branch is not None and has_reached_recipient(bye, dialog, branch)
+        self.on_bye_result(dialog, bye.message.cseq, status, bye.is_sender_unverified, has_arrived)
+
+    def on_bye_result(
+        self, dialog: Dialog, cseq: int, status: int, is_sender_unverified: bool, has_arrived: bool
+    ) -> None:
+        """Handle the final status of a party's BYE. `has_arrived` is True if the response is the recipient's.
+
+        The two flags matter only in a call with a gateway (gateway_byes.py).
+        """
+        record, leg = dialog.encoded_record, dialog.callee_leg_offset
+        if not has_gateway_party(record, leg):
+            self._apply_bye_status(dialog, cseq, status)
+            return
+        is_unconfirmed = is_gateway_party(record, leg, not dialog.from_caller) and not (has_arrived and status < 300)
+        needs_own_bye = is_sender_unverified or is_unconfirmed
+        if needs_own_bye:
+            needs_own_bye = require_own_byes(dialog, cseq, is_sender_unverified, is_unconfirmed)
+        if get_u64(dialog.encoded_record, dialog.callee_leg_offset + LEG_ANSWERED_MS_OFFSET):
+            self._apply_bye_status(dialog, cseq, status if status == 408 else 200)
+        elif not is_sender_unverified and (has_arrived or not is_unconfirmed):
+            self._apply_bye_status(dialog, cseq, status)
+        if has_arrived and status < 300 and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_GATEWAY_BYE_PENDING:
+            confirm_end(dialog, not dialog.from_caller)
+        # After a challenge, the sender has until the next sweep to repeat its BYE with credentials.
+        if needs_own_bye and status not in CHALLENGE_STATUSES:
+            self._send_pending_byes(dialog)
+
+    def _send_pending_byes(self, dialog: Dialog) -> None:
+        self.bridged_calls.in_dialog_sender.send_pending_byes(dialog.record())
+
+    def _apply_bye_status(self, dialog: Dialog, cseq: int, status: int) -> None:
+        """Record a BYE's final status, and end the other leg if the call is bridged."""
         if status >= 200 and get_u32(dialog.encoded_record, FLAGS_OFFSET) & KEEPALIVE_FLAGS:
             self._pending_byes.pop(dialog.key, None)
         if (
@@ -494,6 +679,8 @@ class CallTracker(DialogObserver):
             contact_uri_set_by_policy(forwarding_state.pending_header_changes, self.worker.server_identity)
             or sender_contact
         )
+        if forwarding_state.is_sender_unverified:
+            sender_contact = EMPTY_BYTES
         dialog.on_target_refresh(sender_contact, sender_address, contact, nat_address)
         if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
             self.bridged_calls.on_target_refresh(dialog, sender_contact, sender_address)
@@ -507,6 +694,7 @@ class CallTracker(DialogObserver):
         dialog = fork.forwarding.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
+            self._expect_late_answers(fork, dialog)
 
     def reload_dialog(self, fork: BranchEventHandler) -> Dialog | None:
         """Look up a fork's dialog again when another 2xx to its INVITE arrives. Return None if the
@@ -534,9 +722,10 @@ class CallTracker(DialogObserver):
             if not fork.original_cseq:
                 remove_pending_invite_on_next_write(dialog)
             end_dialog_with_final_response(dialog, fork)
+            self._expect_late_answers(fork, dialog)
         elif forwarding.message.method == "BYE" and best_branch is not None:
             status = 408 if best_branch.response is None else best_branch.status
-            self.on_bye_response(dialog, forwarding.message.cseq, status)
+            self._on_forwarded_bye_result(forwarding, status, best_branch)
 
     def on_branch_ended(self, fork: BranchEventHandler, branch: Branch, message: Message | None) -> None:
         """End the early dialog of a rejected or cancelled branch while the fork continues.
@@ -573,7 +762,10 @@ class CallTracker(DialogObserver):
                 if self.bridged_calls.absorb_ack_or_cancel_if_uas(forwarding_state, dialog):
                     return False
                 if self.bridged_calls.rewrite_ack_or_cancel_for_other_leg(forwarding_state, dialog):
+                    forwarding_state.follows_record = True
                     return True
+            if forwarding_state.dialog_id and has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset):
+                route_by_record(forwarding_state, dialog)
             translate_in_dialog_request_cseq(forwarding_state, dialog)
         return True
 
@@ -586,7 +778,11 @@ class CallTracker(DialogObserver):
         dialog = forwarding_state.dialog
         if dialog is None:
             return
-        dialog.on_ack(len(forwarding_state.dialog_id) > 0)
+        # Only a peer can have seen a 2xx that is not in the record. Otherwise the caller has made the ACK up.
+        is_proof = dialog.store.rules.replicated or not has_gateway_party(
+            dialog.encoded_record, dialog.callee_leg_offset
+        )
+        dialog.on_ack(is_proof and len(forwarding_state.dialog_id) > 0)
         # SDP answer
         if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP and forwarding_state.message.body:
             if dialog.from_caller:
@@ -643,11 +839,14 @@ class CallTracker(DialogObserver):
         target, routes = remote_target_and_route_set(dialog)
         if not target:
             return False
-        forwarding_state.request_uri = target
-        forwarding_state.remaining_routes = routes
-        forwarding_state.drops_last_route_value = True  # the existing Route headers are replaced
-        forwarding_state.loop_hash = -1
+        forwarding_state.replace_route(target, routes)
         return True
+
+
+def _prevents_own_bye(invite: Message) -> bool:
+    """Return True if the dialog record of an INVITE would not let this server build a valid BYE."""
+    longest_uri = max(invite.from_offsets[3] - invite.from_offsets[2], invite.to_offsets[3] - invite.to_offsets[2])
+    return invite.cseq > MAX_CSEQ_TO_GATEWAY or longest_uri > MAX_DIALOG_URI_BYTES
 
 
 def _send_100_trying_now(fork: Any) -> None:

@@ -7,6 +7,7 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import StrOrBytes
 from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.rules import parse_dialog_flag_letters
+from proxy.features.dialog_tracking.admission import admit_untracked_call
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallProber
 from proxy.sip.grammar import as_bytes, ensure_str
@@ -48,14 +49,17 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, sharing
 
 def add_to_profile(request: ProxyRequest, name: StrOrBytes, value: StrOrBytes, limit: int | None) -> bool:
     """Count a request's call in the dialog profile `name` (a named group of calls) under `value`.
-    Return False if `limit` calls are already counted there, or if the dialog table is full.
+    Return False if `limit` calls are already counted there, or if the dialog table is full. In
+    that case a call with a `limit` is rejected with 503. An emergency call always passes.
     """
     if limit is not None and request._is_emergency():
         limit = None
     dialog = request._dialog()
     if dialog is None:
         if not track_call(request):
-            return False
+            if limit is not None and not request.final_status and not admit_untracked_call(request.forwarding, True):
+                request.reject_no_capacity(503)  # the policy would report that the caller's own limit is reached
+            return request._is_emergency()
         dialog = request._dialog()
     if dialog is not None and (limit is None or limit > 0):
         has_joined: bool = dialog.join_profile(as_bytes(name), as_bytes(value), limit or 0)

@@ -28,8 +28,10 @@ from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import DialogState
+from proxy.features.dialog_tracking.gateway_legs import leads_to_gateway
 from proxy.features.dialog_tracking.ring_timeout import must_wait_for_487_at_ring_timeout, ringing_branches
 from proxy.features.dialog_tracking.setup_state import CallSetupState, StoredBranch, restore_target_uri_and_path
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.registrar.lookup import Target
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_response
@@ -218,6 +220,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         branch = fork.add_branch(target, stored_branch.max_breadth)
         branch.via_branch, branch.sent_at_ms = stored_branch.via_branch, stored_branch.sent_ms
         branch.address_without_dns_lookup = branch.destination = stored_branch.destination
+        protected = fork.worker.features[GatewayAndTrustedAddresses]
+        branch.is_gateway = leads_to_gateway(protected, fork.forwarding, branch.target, branch.destination)
         branch.listener, branch.outgoing_cseq = stored_branch.listener, stored_branch.cseq
         if stored_branch.failure_status:
             _restore_branch_failure(fork, branch, stored_branch)

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
 from proxy.dialog.deferred_messages import CalleeRoutingInfo, MessageAwaitingDialog, update_dialog_or_defer_message
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import CALLER_NAT_ADDRESS_INDEX, LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_NAT_ADDRESS_INDEX
+from proxy.dialog.layout import (
+    CALLER_NAT_ADDRESS_INDEX,
+    LEG_FLAG_CALLEE_IS_EXTERNAL,
+    LEG_FLAG_GATEWAY,
+    LEG_NAT_ADDRESS_INDEX,
+)
+from proxy.dialog.legs import is_gateway_party
 from proxy.dialog.nat import nat_address_for_contact
 from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
@@ -16,6 +23,7 @@ from proxy.dialog.store import DialogStore
 from proxy.dialog.validation import contact_of_request_recipient
 from proxy.features.dialog_tracking.callee_fields import is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import store_cseq_offset_of_initial_invite
+from proxy.features.dialog_tracking.gateway_legs import is_party_at, leads_to_gateway
 from proxy.features.dialog_tracking.setup_state import (
     StoredBranch,
     find_stored_branch,
@@ -86,6 +94,8 @@ def _store_branch_cdr_fields(call_tracker: CallTracker, dialog: Dialog, branch: 
     """
     forwarding = restore_forwarding_state(call_tracker.worker, dialog)
     flags = LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_rewritten_request_uri(forwarding, branch.target) else 0
+    if leads_to_gateway(call_tracker.worker.features[GatewayAndTrustedAddresses], forwarding, branch.target, source):
+        flags |= LEG_FLAG_GATEWAY
     for target, _ in forwarding.gateways_tried or ():
         if target.uri == branch.target.uri and target.received == branch.target.received:
             branch.target = target
@@ -102,8 +112,7 @@ def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, respon
     response's source address. The number is set only if the response's Via branch shows that the
     policy did not change the number.
 
-    Return the flags for the callee leg: `LEG_FLAG_CALLEE_IS_EXTERNAL`, or 0 if the source is not a
-    gateway.
+    Return the flags for the callee leg, or 0 if the source is not a gateway.
     """
     protected = call_tracker.worker.features[GatewayAndTrustedAddresses]
     gateway = protected.gateways and protected.gateways.index_by_source_address.find_gateway(source, EMPTY_BYTES)
@@ -117,7 +126,7 @@ def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, respon
     attempts = (0, MAX_RESOLVED_TARGETS)  # without and with credentials
     if all(forwarding.make_via_branch(target, attempt) != response.branch for attempt in attempts):
         dialog.queue_optional_field_for_next_write(b"number", EMPTY_BYTES)
-    return LEG_FLAG_CALLEE_IS_EXTERNAL
+    return LEG_FLAG_CALLEE_IS_EXTERNAL | LEG_FLAG_GATEWAY
 
 
 def _track_in_dialog_response(call_tracker: CallTracker, response: Message, source: Address) -> None:
@@ -125,12 +134,22 @@ def _track_in_dialog_response(call_tracker: CallTracker, response: Message, sour
     dialog = call_tracker.dialog_tracker.match_dialog(response)
     if dialog is None or response.status < 200:
         return
+    has_arrived = _may_be_party(call_tracker, dialog, not dialog.from_caller, source)
     if response.cseq_method == "BYE":
-        call_tracker.on_bye_response(dialog, response.cseq, response.status)
-    elif response.status < 300:
+        sender = response_destination(response.via, parse_via(response.values(VIA)[1]))[0]  # our branch signs its host
+        is_verified = sender is not None and _may_be_party(call_tracker, dialog, dialog.from_caller, sender)
+        call_tracker.on_bye_result(dialog, response.cseq, response.status, not is_verified, has_arrived)
+    elif response.status < 300 and has_arrived:
         contact = remote_target(response)
         nat_address = nat_address_for_contact(contact, _stored_contact_if_behind_nat(dialog), source)
         dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, nat_address)
+
+
+def _may_be_party(call_tracker: CallTracker, dialog: Dialog, is_caller: bool, address: Address) -> bool:
+    """Return False if the party is a gateway and `address` is not its own. A phone may be anywhere."""
+    if not is_gateway_party(dialog.encoded_record, dialog.callee_leg_offset, is_caller):
+        return True
+    return is_party_at(call_tracker.worker, dialog, is_caller, address)
 
 
 def _find_initial_dialog(call_tracker: CallTracker, response: Message) -> Dialog | None:

@@ -147,11 +147,21 @@ def recover_unreplicated_dialog(tracker: DialogTracker, forwarding_state: Forwar
         for record_key in (key, key + b"\0" + did):
             call = tracker.get_dialog(record_key)
             if call is not None and call.did == did and call.is_live:
+                if _has_all_gateway_legs(call):
+                    return None
                 leg = _callee_leg_from_request(forwarding_state, callee, caller == message.from_tag)
                 call.modify_record(partial(_add_callee_leg, new_leg=leg))
                 _restore_cseq_shift(call, callee, read_cseq_offset(forwarding_state.flow_tokens))
                 return tracker.match_dialog(message, did)
     return _placeholder_dialog_for_request(tracker, forwarding_state) if tracker.store.rules.replicated else None
+
+
+def _has_all_gateway_legs(call: Dialog) -> bool:
+    """Return True if a call went to a gateway and no answer can be missing, so that an unknown tag is made up."""
+    record = call.record()
+    if any(leg.answered_at_ms and record.is_gateway(leg, False) for leg in record.callees):
+        return True
+    return bool(record.gateways_tried) and not call.store.rules.replicated
 
 
 def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None:

@@ -6,10 +6,12 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from proxy.constants import TRANSPORT_SPECS
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
+from proxy.dialog.trunk import Trunk
 from proxy.features.gateways.affinity import GatewayAuthChallengeTracker
 from proxy.features.gateways.channels import active_call_count
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
@@ -18,9 +20,10 @@ from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.routes import DynamicRouter, Routes
 from proxy.gateways.selection import ORDER_BY_FREE_CAPACITY, GatewaySelector
 from proxy.gateways.sources import GatewaysBySourceAddress
+from proxy.registrar.domains import is_ip_address
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.address import Address
-from proxy.sip.uri import Uri
+from proxy.sip.uri import Uri, parse_uri
 
 _PREFIX_ROUTING_SET_NAME = ""  # used as the set name in prefix-based routing
 # interval between recounts of a gateway's calls for load balancing
@@ -90,10 +93,15 @@ class Gateways(Feature):
         """Return True if the address belongs to a gateway."""
         return self.index_by_source_address.find_gateway(address, b"") is not None
 
-    def host_name_advertised_to_gateway(self, source: Address, socket: bytes) -> bytes:
-        """Return the `our_name` setting of the gateway at an address; empty if there is none."""
-        gateway = self.index_by_source_address.find_gateway(source, socket)
-        return b"" if gateway is None else gateway.advertised_hostport
+    def find_trunk(self, address: Address, socket: bytes) -> Trunk | None:
+        """Return the trunk of the gateway with this address or with a name in its certificate, or None."""
+        gateway = self.index_by_source_address.find_gateway(address, socket)
+        if gateway is None:
+            names = self.configured_host_names.intersection(address.tls_server_name.split(b","))
+            return Trunk(min(names)) if names else None
+        uri = parse_uri(b"sip:" + gateway.address)
+        port = uri.port or TRANSPORT_SPECS[address.transport].default_port
+        return Trunk(b"" if is_ip_address(uri.host) else uri.host.lower(), port, gateway.advertised_hostport)
 
     def on_all_branches_failed(self, request: Any, fork: Any, now: float) -> bool:
         """Send an in-dialog request again with credentials if a gateway has challenged it."""

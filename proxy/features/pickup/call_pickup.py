@@ -35,7 +35,7 @@ from proxy.features.media.profiles import MEDIA_PROFILES, profile_of_sdp
 from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.features.topology_hiding.b2bua_tags import encrypt_dialog_ids_in_header
-from proxy.features.uac.dialog_requests import find_initial_invites_of_dialog
+from proxy.features.uac.byes import find_initial_invites_of_dialog
 from proxy.registrar.layout import TARGET_FROM_3XX_OR_REFER_FLAG
 from proxy.registrar.lookup import Target
 from proxy.shm.table import SharedHashTable

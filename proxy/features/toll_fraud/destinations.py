@@ -168,7 +168,7 @@ def _is_address_allowed_for_binding(worker: WorkerContext, binding: Target, addr
     hosts, host = hosts_traversed_by_register(worker, binding), normalize_host_of_address(address)
     if not binding.path:
         return host in hosts
-    if host != hosts[0] and not _are_same_carrier_or_pbx(worker, hosts[0], host):
+    if host != hosts[0] and not are_same_carrier_or_pbx(worker, hosts[0], host):
         return False
     # The edge proxy forwards along the rest of the Path, and gateways may trust it as well.
     later_uris = [parse_name_addr(value).uri for value in split_commas(binding.path)[1:]]
@@ -221,7 +221,7 @@ def _is_trusted_host_behind_edge_proxy(worker: WorkerContext, uri: bytes, edge: 
         return False
     host = normalize_host_of_address(address)
     # a second interface of the edge proxy
-    if is_path and _are_same_carrier_or_pbx(worker, edge, host):
+    if is_path and are_same_carrier_or_pbx(worker, edge, host):
         return False
     if _is_gateway_host(worker, host):
         return True
@@ -229,7 +229,7 @@ def _is_trusted_host_behind_edge_proxy(worker: WorkerContext, uri: bytes, edge: 
     return row is None or row.mask == (128 if b":" in host else 32)
 
 
-def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: bytes) -> bool:
+def are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: bytes) -> bool:
     """Return True if two hosts belong to the same carrier or PBX.
 
     They must be in the same gateway set or, if `other_host` is not a gateway, in the same group of
@@ -374,10 +374,10 @@ def _is_allowed_alternate_host(worker: WorkerContext, party_host: bytes, other_h
     PBX must not name the carrier as its Contact.
     """
     if _is_gateway_host(worker, party_host):
-        return not _is_gateway_host(worker, other_host) or _are_same_carrier_or_pbx(worker, party_host, other_host)
+        return not _is_gateway_host(worker, other_host) or are_same_carrier_or_pbx(worker, party_host, other_host)
     protected = worker.features[GatewayAndTrustedAddresses]
     is_cluster_node = party_host in protected.cluster_hosts or protected.address_group_id(party_host) < 0
-    return is_cluster_node or _are_same_carrier_or_pbx(worker, party_host, other_host)
+    return is_cluster_node or are_same_carrier_or_pbx(worker, party_host, other_host)
 
 
 def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool:

@@ -153,7 +153,7 @@ def _sender_remote_target(forwarding_state: ForwardingState) -> bytes:
     They become the sender's remote target if the request is accepted. Other methods give empty
     bytes.
     """
-    if forwarding_state.message.method not in ("INVITE", "UPDATE"):
+    if forwarding_state.message.method not in ("INVITE", "UPDATE") or forwarding_state.is_sender_unverified:
         return b""
     contact = remote_target(forwarding_state.message)
     return contact + b" " + sender_nat_address(contact, forwarding_state.message, forwarding_state.source)

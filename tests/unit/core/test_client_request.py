@@ -14,9 +14,9 @@ from proxy.core.client_request import UacRequest
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
+from proxy.dialog.pending_byes import mark_bye_as_completed, mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import build_options_ping
-from proxy.features.uac.dialog_requests import mark_bye_as_completed, mark_byes_pending
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 

@@ -14,7 +14,7 @@ from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import CorruptRecord
-from proxy.features.uac.dialog_requests import DIALOG_VARIABLE_FOR_BYE_HEADERS
+from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
     INVALID_PARAMS,

@@ -16,7 +16,7 @@ from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.uac.dialog_requests import DIALOG_VARIABLE_FOR_BYE_HEADERS
+from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.message import parse
 from tests.support.calls.bench import records, with_policy

@@ -9,7 +9,7 @@ import pytest
 from proxy.api.request import Request
 from proxy.core.reply import Reply
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import LEG_FLAG_CALLEE_IS_EXTERNAL
+from proxy.dialog.layout import LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_FLAG_GATEWAY
 from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.features.uac.dialog_requests import InDialogSender
@@ -93,7 +93,7 @@ def test_early_dialog_stores_rewritten_contact(tmp_path):
     call.deliver(call.alice.request("INVITE", "sip:bob@example.com"), call.alice)
     call.deliver(call.bob.reply(180, "INVITE"), call.bob)
     (leg,) = call.record().callees
-    assert (leg.contact, leg.flags) == (BOB_CONTACT, LEG_FLAG_CALLEE_IS_EXTERNAL)
+    assert (leg.contact, leg.flags) == (BOB_CONTACT, LEG_FLAG_CALLEE_IS_EXTERNAL | LEG_FLAG_GATEWAY)
 
 
 def test_target_refresh_stores_contact_rewritten_by_policy(tmp_path):

@@ -63,14 +63,8 @@ def test_gateway_behind_nat_is_reached_at_source_of_its_response(kit: PolicyKit)
     assert [datagram.to for datagram in kit.follow_up(answer, "BYE")] == [invite.to]
 
 
-@pytest.mark.parametrize(
-    ("port", "contact_host", "behind"),
-    [(5062, NAME, ""), (5062, NAME, ", <sip:192.0.2.50;lr>"), (5064, "192.0.2.1:5064", "")],
-)
-def test_contact_is_rewritten_to_our_name_until_phone_changes_it(
-    kit: PolicyKit, port: int, contact_host: str, behind: str
-) -> None:
-    """The proxy's Route can restore only the phone's initial Contact."""
+@pytest.mark.parametrize(("port", "behind"), [(5062, ""), (5062, ", <sip:192.0.2.50;lr>"), (5064, "")])
+def test_contact_of_reinvite_has_our_name_even_if_phone_has_moved(kit: PolicyKit, port: int, behind: str) -> None:
     phone, headers = "192.0.2.1:5062", {"Contact": "<sip:alice@192.0.2.1:5062>"}
     invite = kit.request("INVITE", "sip:+49@example.com", source=phone, headers=headers)[-1]
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:192.0.2.50>"})[-1]
@@ -83,9 +77,8 @@ def test_contact_is_rewritten_to_our_name_until_phone_changes_it(
         f"Contact: <sip:alice@192.0.2.1:{port}>\n",
         source=f"192.0.2.1:{port}",
     )[-1]
-    assert again.header("Contact") == f"<sip:alice@{contact_host}>"
+    assert again.header("Contact") == f"<sip:alice@{NAME}>"
     kit.answer(again, 200)
-    invite.data = invite.data.replace(f"@{NAME}".encode(), f"@{contact_host}".encode())
     assert callee_sends(kit, invite, "BYE", 1)[0].line == f"BYE sip:alice@192.0.2.1:{port}"
 
 

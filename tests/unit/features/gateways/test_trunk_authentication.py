@@ -13,7 +13,8 @@ from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.gateways.failover import Gateways
-from proxy.features.uac.dialog_requests import DIALOG_VARIABLE_FOR_BYE_HEADERS, InDialogSender
+from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
+from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.sip.patching import build_response
@@ -29,7 +30,6 @@ from tests.support.features.gateway_calls import (
     responses,
     trunk_kit,
 )
-from workers.testing import policy_kit
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -162,11 +162,10 @@ def test_plain_relay_does_not_use_gateway_credentials(tmp_path: Path) -> None:
 
 
 def test_untracked_call_keeps_its_cseq_when_resent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(policy_kit, "DIALOG_CAPACITY", 4)
+    monkeypatch.setattr("workers.testing.policy_kit.DIALOG_CAPACITY", 4)
     kit = trunk_kit(tmp_path)
-    first = call(kit)
     while not kit.count("sipherd:dialogs_untracked"):
-        first = call(kit)
+        (first,) = requests(kit.request("INVITE", "sip:112@example.com"))  # only an emergency call passes
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     (answer,) = responses(kit.answer(second, 200))
     (ack,) = kit.follow_up(answer, "ACK")
@@ -211,8 +210,8 @@ def test_requests_after_authenticated_reinvite_use_shifted_cseq(kit: PolicyKit) 
 def test_rejected_bye_credentials_yield_500_and_end_call(kit: PolicyKit) -> None:
     (bye,) = kit.follow_up(answered_call(kit), "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
-    (over,) = kit.answer(again, 407, headers=challenge("n2"))
-    assert over.message.status == 500
+    over, own_bye = kit.answer(again, 407, headers=challenge("n2"))
+    assert (over.message.status, own_bye.message.method, own_bye.to) == (500, "BYE", bye.to)
     assert calls_on(kit, "north") == 0
     assert any(line.startswith("gateway refuses our login") for line in kit.log)
     gateways = kit.world.worker.features.get(Gateways)
@@ -323,16 +322,15 @@ def test_route_injected_by_caller_gets_no_credentials(kit: PolicyKit) -> None:
     line = b"Record-Route: "
     longer = answer.data.replace(line, line + b"<sip:192.0.2.70;lr>\r\n" + line, 1)
     (bye,) = kit.follow_up(Sent(answer.at, longer, answer.to, answer.listener), "BYE")
-    assert bye.to.host == b"192.0.2.70"
-    (over,) = kit.answer(bye, 407, headers=challenge())
-    assert over.message.status == 407
+    (again,) = kit.answer(bye, 407, headers=challenge())
+    assert [(sent.to.host, sent.header("Route")) for sent in (bye, again)] == [(b"192.0.2.50", None)] * 2
 
 
 def test_repeated_credential_rejection_yields_500_but_is_logged_once(kit: PolicyKit) -> None:
     for _ in range(2):
         (bye,) = kit.follow_up(answered_call(kit), "BYE")
         (again,) = kit.answer(bye, 407, headers=challenge())
-        (over,) = kit.answer(again, 407, headers=challenge("n2"))
+        (over,) = responses(kit.answer(again, 407, headers=challenge("n2")))
         assert (over.message.status, over.header("Proxy-Authenticate")) == (500, None)
     assert sum(line.startswith("gateway refuses our login") for line in kit.log) == 1
 

@@ -166,8 +166,8 @@ def test_in_dialog_invite_is_not_steered_to_the_carrier(tmp_path, tracked, forge
 def test_carrier_call_is_not_reused_for_another_number(site, tag):
     call = site.alice.dial(LANDLINE)
     call.target, call.remote = AT_CARRIER, call.remote + tag
-    assert call.send("INVITE") == 403
-    assert site.carrier.numbers() == [LANDLINE]
+    assert call.send("INVITE") == (403 if tag else 200)
+    assert site.carrier.numbers() == ([LANDLINE] if tag else [LANDLINE, "peer"])  # the carrier's own Contact
 
 
 def test_contact_of_a_pbx_does_not_lead_to_the_carrier(site):

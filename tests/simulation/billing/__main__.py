@@ -1,0 +1,42 @@
+"""Run seeds of the billing simulation, and print the violations of the carriers' ledger.
+
+python -m tests.simulation.billing 0-19999
+python -m tests.simulation.billing 17 --trace
+python -m tests.simulation.billing 0-48599 --product
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import sys
+import tempfile
+from itertools import product
+from pathlib import Path
+
+from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("seeds", nargs="+", help="a number or FIRST-LAST")
+    parser.add_argument("--product", action="store_true", help="let the seeds enumerate all combinations")
+    parser.add_argument("--trace", action="store_true", help="print the faults, messages and CDRs")
+    options, failed = parser.parse_args(), 0
+    seeds = [seed for text in options.seeds for seed in range(int(text.split("-")[0]), int(text.split("-")[-1]) + 1)]
+    combinations = [*product(*DIMENSIONS.values())] if options.product else []
+    gc.freeze()
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        for seed in seeds:
+            scenario = (
+                Scenario(seed, *combinations[seed % len(combinations)]) if combinations else Scenario.from_seed(seed)
+            )
+            if violations := Simulation(scenario, Path(directory), options.trace).run():
+                print(f"{tuple(scenario)}: {'; '.join(violations)}", flush=True)
+                failed += 1
+    print(f"{failed} of {len(seeds)} seeds failed")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,157 @@
+"""Carries messages between the node and the parties, over datagrams and over connections that can be lost."""
+
+from __future__ import annotations
+
+from itertools import count
+from math import inf
+from typing import Final
+
+from loadtests.phones.wire import ReceivedSipMessage
+from loadtests.reliability.ledger.scheduler import Scheduler
+from proxy.constants import TRANSPORT_NAMES
+from proxy.sip.address import Address, address_with_transport, parse_address
+from tests.simulation.billing.misbehaviour import ACCOMPLICE_IP, Misbehaviour
+from tests.simulation.billing.node import Node, trunk_name
+from tests.simulation.billing.party import Party, build_response
+from tests.simulation.billing.sites import DEAD_IP
+from workers.udp.stream_sender import on_request_send_failed
+
+LATENCY_S: Final = 0.004
+_NAT_PORT: Final = 40_000
+
+
+class Network:
+    """The node's event loop and its surroundings. `problems` lists the messages that could not be routed."""
+
+    def __init__(self, node: Node, misbehaviour: Misbehaviour, is_tracing: bool) -> None:
+        self.node, self.scheduler, self._misbehaviour = node, Scheduler(), misbehaviour
+        self.parties: dict[str, Party] = {}  # by IP address
+        self.problems: list[str] = []
+        self._is_tracing = is_tracing
+        self._slots = count()
+        self._timer_at = self._sweep_at = inf
+
+    def trace(self, text: str) -> None:
+        """Print a line if tracing is on."""
+        if self._is_tracing:
+            print(f"{self.scheduler.now:9.3f} {text}")
+
+    def _trace_message(self, text: str, data: bytes) -> None:
+        if self._is_tracing:
+            message = ReceivedSipMessage(data)
+            self.trace(f"{text} {message.start_line} ({message.get('cseq')}) {message.get('call-id')[:20]}")
+
+    def _listener_of(self, party: Party) -> int:
+        return self.node.worker.server_identity.listener_by_socket[
+            (party.site.listener + party.site.uri_parameter).encode()
+        ]
+
+    # -- connections ---------------------------------------------------------------------------------------------------
+
+    def _connect(self, party: Party, port: int = 0) -> Address:
+        """Return the party's source address. A connection is opened to its `port`, or else from an ephemeral one."""
+        if party.site.transport == "udp":
+            return parse_address(party.host.encode(), _NAT_PORT if party.site.network == "nat" else party.site.port)
+        if party.connection is None:
+            slot, transport = next(self._slots), TRANSPORT_NAMES.index(party.site.transport.encode())
+            peer = parse_address(party.host.encode(), port or _NAT_PORT + slot)
+            flow = self.node.flows.add_connection(slot, self._listener_of(party), transport, port > 0, 0, peer.sockaddr)
+            party.connection = address_with_transport(peer, transport, flow)
+        return party.connection
+
+    def disconnect(self, party: Party) -> None:
+        """Close a party's connection, if it has one."""
+        if party.connection is not None:
+            self.node.flows.mark_connection_closed(party.connection.flow >> 32)
+            party.connection = None
+
+    def _can_reach(self, party: Party, address: Address) -> bool:
+        if party.is_offline or TRANSPORT_NAMES[address.transport].decode() != party.site.transport:
+            return False
+        if not address.transport:
+            return address == self._connect(party)
+        if address.flow:
+            return party.connection is not None and address.flow == party.connection.flow
+        is_verified = party.site.transport == "tcp" or address.tls_server_name == trunk_name(party.role).encode()
+        if party.is_phone or address.port != party.site.port or not is_verified:
+            return False
+        self._connect(party, address.port)
+        return True
+
+    # -- to the node ---------------------------------------------------------------------------------------------------
+
+    def send(self, party: Party, data: bytes) -> None:
+        """Send a party's message, or whatever its misbehaviour makes of it."""
+        message = party.pass_edge(data)
+        if error := party.find_routing_error(message):
+            self.problems.append(f"{party.role} {error} with {message.start_line}")
+            return
+        for delay_s, altered in self._misbehaviour.alter(party, message):
+            self.scheduler.call_later(LATENCY_S + delay_s, self._deliver_from_party, party, altered)
+
+    def _deliver_from_party(self, party: Party, data: bytes) -> None:
+        self._trace_message(f"{party.user} sends", data)
+        self._deliver_to_node(data, self._connect(party), self._listener_of(party))
+
+    def _deliver_to_node(self, data: bytes, source: Address, listener: int) -> None:
+        self.node.set_time(self.scheduler.now)
+        self.node.core.receive(data, source, listener)
+        self.flush()
+
+    # -- from the node -------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Send the node's queued messages, and schedule its timers and its sweep."""
+        node, scheduler = self.node, self.scheduler
+        for sent in node.collect_sent_messages():
+            scheduler.call_later(LATENCY_S, self._deliver_from_node, sent.data, sent.to, sent.listener)
+        timer_at = (node.layer.timers.next_deadline() or inf) - node.start_time + LATENCY_S
+        if timer_at < self._timer_at:
+            self._timer_at = timer_at
+            scheduler.call_at(timer_at, self._fire_timers)
+        self._schedule_sweep(0)
+
+    def _fire_timers(self) -> None:
+        if self.scheduler.now >= self._timer_at:
+            self._timer_at = inf
+            self.node.set_time(self.scheduler.now)
+            self.node.layer.timers.fire_due(self.node.now)
+            self.flush()
+
+    def _schedule_sweep(self, time: float) -> None:
+        """Let the sweep run at a whole second, as in the timekeeper, but only if it may have work."""
+        time = max(time, int(self.scheduler.now) + 1)
+        if time < self._sweep_at:
+            self._sweep_at = time
+            self.scheduler.call_at(time, self._sweep)
+
+    def _sweep(self) -> None:
+        if self.scheduler.now >= self._sweep_at:
+            self._sweep_at, due_at = inf, self.node.next_sweep_time()
+            if due_at <= self.scheduler.now:
+                self.node.set_time(self.scheduler.now)
+                self.node.sweep.process_due_dialogs()
+                self.flush()
+            self._schedule_sweep(due_at)
+
+    def _deliver_from_node(self, data: bytes, address: Address, listener: int) -> None:
+        message, host = ReceivedSipMessage(data), address.hostport.decode().rpartition(":")[0]
+        party, needs_response = self.parties.get(host), not message.status and message.method != "ACK"
+        if party is not None and self._can_reach(party, address) and listener == self._listener_of(party):
+            self._trace_message(f"{party.user} gets", data)
+            if status := party.check_message(message):
+                self.problems.append(f"{party.role} rejects {message.start_line} with {status}")
+            elif not needs_response or not (status := self._misbehaviour.reject(party, message)):
+                party.receive(data)
+            if status and needs_response:
+                self.send(party, build_response(message, status))
+            return
+        self._trace_message(f"no party at {address.hostport_with_uri_params.decode()} gets", data)
+        if not (party is not None and party.is_offline) and not (host == DEAD_IP and not message.tag("to")):
+            self.problems.append(f"{message.start_line} is sent to {address.hostport_with_uri_params.decode()}")
+        if needs_response and host == ACCOMPLICE_IP:
+            self._deliver_to_node(build_response(message, 200, f"Contact: <sip:{host}>\r\n"), address, listener)
+        elif needs_response and address.transport:
+            self.node.set_time(self.scheduler.now)
+            on_request_send_failed(self.node.worker, data)
+            self.flush()

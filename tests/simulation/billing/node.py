@@ -1,0 +1,122 @@
+"""The simulated server: a worker with the policy of docs/provider.md, and the sweep that writes its CDRs."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+import orjson
+
+from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from loadtests.reliability.ledger.setup import build_policy
+from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, SUBSCRIBER_PREFIX
+from proxy.core.next_hop.locate import NextHop, NextHopResult, build_next_hop_addresses_without_dns
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.shm.little_endian import get_u32
+from tests.simulation.billing.sites import DEAD_IP, TRANSPORTS, Site, format_listeners
+from workers.settings.policy_script import RoutingScript, load_policy
+from workers.settings.sections import Config
+from workers.settings.storage import DialogSettings
+from workers.testing.configured import fake_worker_options
+from workers.testing.fake_gateways import FakeGateways
+from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
+from workers.testing.policy_kit import FakeUsers, enable_authentication
+from workers.timekeeper.dialog_sweep import DialogExpirySweep
+
+ALICE, BOB = f"{SUBSCRIBER_PREFIX}01", f"{SUBSCRIBER_PREFIX}02"
+TRUNK_HOSTS: Final = {"north": 51, "south": 52, "box": 53}  # the last part of each IP address
+CALL_LIMIT: Final = 2  # of each user, in docs/provider.md
+HIDING_CALLS: Final = {"contact": "hide_topology()", "call-id": "hide_topology(call_id=True)", "b2bua": "b2bua()"}
+
+
+@cache
+def _load_policy(directory: Path, hiding: str) -> RoutingScript:
+    """Return the tutorial's policy, which hides the topology of all calls unless `hiding` is empty."""
+    text = build_policy().replace(f'"{HIDE_TOPOLOGY_HEADER}" in request.headers', str(bool(hiding)))
+    path = directory / f"routing_{hiding}.py"
+    path.write_text(text.replace("hide_topology()", HIDING_CALLS.get(hiding, "hide_topology()")))
+    return load_policy(path)
+
+
+@cache
+def _load_config() -> Config:
+    text = f'[node]\ndomains = ["{DOMAIN}"]\n[auth]\nalgorithms = ["MD5"]\n[listen]\n'
+    return Config.model_validate(tomllib.loads(text + "".join(map(format_listeners, TRANSPORTS))))
+
+
+def trunk_name(role: str) -> str:
+    """Return the host name of a trunk, which is also the only name in its certificate."""
+    return f"{role}.carrier.example"
+
+
+def _describe_gateway(role: str, site: Site) -> dict[str, str]:
+    has_name = site.transport == "tls" or site.network in ("dns", "cloud")
+    host = trunk_name(role) if has_name else site.host(TRUNK_HOSTS[role])
+    member = {"uri": f"sip:{host}:{site.port}{site.uri_parameter}", "listener": Site("udp", site.network).listener}
+    member |= {"our_name": site.server} if site.network == "cloud" else {}
+    return member | ({"username": "trunk", "password": PASSWORD} if role == "north" else {})
+
+
+class Node(FakeWorker):
+    """A server whose trunks are at the given sites."""
+
+    def __init__(self, directory: Path, hiding: str, sites: dict[str, Site], dialogs: DialogSettings) -> None:
+        for file in directory.glob("*.table"):
+            file.unlink()
+        self._ips_by_name = {
+            trunk_name(role).encode(): [DEAD_IP.encode()] * (site.network == "dns")
+            + [site.host(TRUNK_HOSTS[role]).encode()]
+            for role, site in sites.items()
+        }
+        config = _load_config()
+        super().__init__(directory, _load_policy(directory, hiding), dialogs=dialogs, **fake_worker_options(config))
+        self.flows = FlowTable.create(0, 0)
+        self.flows.reset()
+        self.worker.open_connection_tables = FlowTables([self.flows])
+        enable_authentication(self, FakeUsers(dict.fromkeys((ALICE, BOB), PASSWORD)), config, directory)
+        sets = {"carriers": ("north", "south"), "mobile": ("south",), "voicemail": ("box",)}
+        members = {name: {role: _describe_gateway(role, sites[role]) for role in roles} for name, roles in sets.items()}
+        FakeGateways(self, {name: {"order": "listed", "members": members[name]} for name in sets}, {})
+        self.cdrs: list[dict[str, Any]] = []
+        self.sweep = _Sweep(self)
+
+    def resolve(self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]) -> None:
+        hop = NextHop(host, port, transport)
+        callback(NextHopResult(build_next_hop_addresses_without_dns(hop, self._ips_by_name.get(host, [host]))))
+
+    def set_time(self, seconds: float) -> None:
+        """Set the clocks to the time since the start."""
+        self.now = self.start_time + seconds
+        self.sync_clock()
+
+    def list_dialogs(self) -> list[tuple[bytes, bytes]]:
+        """Return the key and the record of each dialog."""
+        return self.dialog_table.scan(0, 1_000)[0]
+
+    def next_sweep_time(self) -> float:
+        """Return the time since the start at which the sweep has work; infinity if it has none."""
+        times = [get_u32(record, NEXT_TIMER_CHECK_AT_S_OFFSET) for _, record in self.list_dialogs()]
+        return min(times, default=float("inf")) - START_UNIX_TIME_MS / 1_000
+
+
+class _Sweep(DialogExpirySweep):
+    """The timekeeper's sweep, which calls the worker directly and appends the CDRs to a list."""
+
+    def __init__(self, node: Node) -> None:
+        context: Any = SimpleNamespace(log=node.log, heartbeat_and_yield_cpu=lambda: None)
+        file: Any = SimpleNamespace(open=lambda: None, has_recent_cdr=lambda _: False, append=self._append_cdrs)
+        super().__init__(context, node.bridged_calls.dialog_tracker, file)
+        self._node = node
+
+    def _append_cdrs(self, lines: list[bytes]) -> bool:
+        self._node.cdrs += map(orjson.loads, lines)
+        return True
+
+    def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
+        self._node.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
