@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from proxy.core.privacy import claimed_caller_uri, proxy_authorization_realm
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.sip.header_ids import FROM
+from proxy.errors import BadMessage
+from proxy.sip.header_ids import CONTACT, FROM
+from proxy.sip.headers import contact_uri
 from proxy.sip.uri import Uri, parse_uri, unescape_user
+
+_MAX_DOMAINS_SEARCHED: Final = 16  # each costs a lookup for a request that is not yet authenticated
 
 
 def is_domain_guessed(request: ServerRequest) -> bool:
@@ -18,14 +24,39 @@ def is_domain_guessed(request: ServerRequest) -> bool:
 def anonymous_caller_uri(request: ServerRequest) -> Uri:
     """Return an anonymous URI in the domain in which an anonymous caller is authenticated.
 
-    That is the realm of its credentials, else the dialled domain, because phones append their own to a number.
+    That is the realm of its credentials, else the domain in which it is registered, else the dialled domain,
+    because phones append their own to a number.
     """
     message, domains = request.message, request.worker.registrar.rules.domains
     if is_domain_guessed(request):
-        host = proxy_authorization_realm(message) or parse_uri(message.request_uri).host
+        host = (
+            proxy_authorization_realm(message)
+            or _find_registered_domain(request)
+            or parse_uri(message.request_uri).host
+        )
         if host in domains.served and b":" not in host:
             return parse_uri(b"sip:anonymous@" + host)
     return parse_uri(message.from_uri)
+
+
+def _find_registered_domain(request: ServerRequest) -> bytes:
+    """Return the only domain in which the request's Contact is registered from its source host, or b""."""
+    worker, contact = request.worker, contact_uri(request.message.header(CONTACT) or b"")
+    served = worker.registrar.rules.domains.served
+    user, at_sign, _ = contact.partition(b"@")
+    if not at_sign or not 1 < len(served) <= _MAX_DOMAINS_SEARCHED:
+        return b""
+    try:
+        found = {
+            phone.aor.rpartition(b"@")[2]
+            for domain in served
+            if b":" not in domain
+            for phone in worker.registrar.lookup_targets(parse_uri(user + b"@" + domain), "", worker.wall)
+            if parse_uri(b"sip:" + phone.received if phone.received else phone.uri).host == request.source.host
+        }
+    except BadMessage:
+        return b""
+    return found.pop() if len(found) == 1 else b""
 
 
 def remove_number_from_anonymous_from(request: ServerRequest, user: User) -> None:

@@ -14,6 +14,7 @@ from tests.support.features.toll_fraud_agents import (
     DAVE,
     LANDLINE,
     ROOT,
+    SERVER,
     TRUSTED,
     Agent,
     Call,
@@ -173,9 +174,18 @@ def test_tenants_of_the_tutorial_are_separate(tmp_path):
     assert sorted(slots) == [(b"701@example.com", 1), (b"701@example.net", 1)]
 
 
+def test_registered_anonymous_caller_may_dial_any_local_host(tmp_path):
+    site = Site(tmp_path)
+    other = Agent(site, "198.51.100.9", ALICE, "example.net")
+    assert other.register() == 200
+    for phone, host in product((site.alice, other), ("example.com", "example.net", SERVER)):
+        assert phone.dial(f"sip:{LANDLINE}@{host}", caller=ANONYMOUS).send("BYE") == 200
+        assert caller_id(site.carrier)[1] == [f"<{phone.aor}>"]
+
+
 def test_anonymous_caller_who_fails_in_the_dialled_domain_is_challenged_in_the_first(tmp_path):
     site = Site(tmp_path)
-    site.alice.password = "not that of example.net"
-    site.alice.dial(f"sip:{BOB}@example.net", caller=ANONYMOUS)
-    challenges = [values(each, "Proxy-Authenticate")[0] for each in site.alice.received if each.status == 407]
+    site.dave.password = "not that of example.net"
+    site.dave.dial(f"sip:{BOB}@example.net", caller=ANONYMOUS)
+    challenges = [values(each, "Proxy-Authenticate")[0] for each in site.dave.received if each.status == 407]
     assert [text.split('"')[1] for text in challenges] == ["example.net", "example.com"]

@@ -170,7 +170,7 @@ enabled = true
         "3: [node] id must be at least 1, not 0",
         '4: [node] domains "exa mplé" is not a domain name',
         "5: [node] secret must have at least 16 characters",
-        "6: unknown setting [node] bogus: valid names are id, domains, site, secret, runtime_dir",
+        "6: unknown setting [node] bogus: valid names are id, domains, site, secret, runtime_dir, protected_mode",
         '8: [listen] udp 3 must be a string such as "192.0.2.1:5060"',
         '10: [listen] udp "localhost:5060" is not an IP address: '
         'write "192.0.2.1:5060" or "[2001:db8::1]:5060", not a host name',

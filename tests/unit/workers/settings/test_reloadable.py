@@ -123,6 +123,7 @@ TESTED_ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
     ("dialog", "lamps_show_callers"): "the notifier",
     ("dialog", "race_condition_timeout"): "the timekeeper",
     ("dialog", "renegotiate"): "control, which transfers calls",
+    ("node", "protected_mode"): "test_exposure.py",
     ("ratelimit", "pipes"): "test_flood_guard.py",
     ("routing", "ring_timeout_restart"): "test_ring_timeout_restart.py",
     ("routing", "script"): "test_reload.py",
