@@ -116,6 +116,20 @@ def issue_signer_certificate(
     )
 
 
+def encode_with_null_parameter(holder: CertificateWithKey, issuer: CertificateWithKey) -> bytes:
+    """Return a certificate in PEM, signed again with a NULL parameter in `ecdsa-with-SHA256`, as Java 11 writes it."""
+
+    def encode(tag: int, body: bytes) -> bytes:
+        size = len(body).to_bytes(2).lstrip(b"\0")
+        return bytes([tag] if len(body) < 0x80 else [tag, 0x80 | len(size)]) + size + body
+
+    oid, original = bytes.fromhex("06082a8648ce3d040302"), holder.certificate.tbs_certificate_bytes
+    algorithm = encode(0x30, oid + b"\x05\x00")
+    signed = encode(0x30, original[2 + original[1] % 0x80 :].replace(encode(0x30, oid), algorithm))
+    signature = encode(0x03, b"\0" + issuer.key.sign(signed, ec.ECDSA(hashes.SHA256())))
+    return ssl.DER_cert_to_PEM_cert(encode(0x30, signed + algorithm + signature)).encode()
+
+
 def build_revocation_list(
     issuer: CertificateWithKey, *revoked: CertificateWithKey, days: float = 1, encoding: Encoding = Encoding.PEM
 ) -> bytes:

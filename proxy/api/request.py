@@ -415,17 +415,17 @@ class Request(ProxyRequest, Server):
         self._uri = None
         return calls is not None and calls.restore_route_from_dialog(self.forwarding)
 
-    def attest(self, level: StrOrBytes, origid: StrOrBytes | None = None) -> bool:
+    def attest(self, level: StrOrBytes, origid: StrOrBytes | None = None, key: str | None = None) -> bool:
         """Sign an initial INVITE with STIR/SHAKEN; call this before `relay`.
 
         `level` is the attestation level: "A", "B" or "C". `origid` is the origination identifier,
         by default a UUID for this call. If the call is already signed and is forwarded to another
-        number, it gets a `div` PASSporT instead.
+        number, it gets a `div` PASSporT instead. `key` names one of `[stir] keys`.
 
         Return False if the call stays unsigned because the caller or the callee has no telephone
         number.
         """
-        return attest(self, ensure_str(level), None if origid is None else ensure_str(origid))
+        return attest(self, ensure_str(level), None if origid is None else ensure_str(origid), key)
 
     def verify_caller(self) -> Awaitable[Verdict]:
         """Verify an initial INVITE with STIR/SHAKEN and set `verstat`; await it for the `Verdict`.

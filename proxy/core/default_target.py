@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop
-from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, has_privacy_header, is_trusted_address
+from proxy.core.privacy import PRIVATE_HEADERS, asks_for_identity_privacy, has_privacy_header, is_trusted_address
 from proxy.core.targets import target_for_request_uri
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.registrar.lookup import Target
@@ -39,5 +39,5 @@ def _strip_asserted_identity_if_untrusted(forwarding_state: ForwardingState, tar
     except (BadMessage, NextHopUnreachable):
         return
     if address is None or not is_trusted_address(worker, address):
-        for name in IDENTITY_HEADERS:
+        for name in PRIVATE_HEADERS:
             forwarding_state.header_changes().remove(name)

@@ -7,12 +7,14 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
 cdef int P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, PRIVACY, PROXY_AUTHORIZATION
-cdef int REMOTE_PARTY_ID
+cdef int FROM, IDENTITY, REMOTE_PARTY_ID
 cdef tuple _IDENTITY_HIDING_PRIVACY_VALUES, _ANONYMOUS_USERS
 
 cpdef bint has_privacy_header(Message message) except *
 @cython.locals(is_added=bint)
 cpdef bint asks_for_identity_privacy(Message message, HeaderChanges changes) except *
+@cython.locals(new_from=bytes)
+cpdef bint has_passport_of_anonymous_caller(Message message, HeaderChanges changes) except *
 @cython.locals(user=bytes, is_number=bint)
 cpdef bint is_anonymous_uri(Uri uri) except *
 @cython.locals(uri=Uri, value=bytes, claimed_uri=bytes)

@@ -18,6 +18,8 @@ from proxy.core.header_changes import HeaderChanges, header_name_key
 from proxy.sip.address import Address
 from proxy.sip.credentials import parse_credentials
 from proxy.sip.header_ids import (
+    FROM,
+    IDENTITY,
     P_ASSERTED_IDENTITY,
     P_PREFERRED_IDENTITY,
     PRIVACY,
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
 
 IDENTITY_HEADERS = (b"P-Asserted-Identity", b"P-Preferred-Identity", b"Remote-Party-ID")
+# A PASSporT has the calling number too, and is not encrypted (RFC 8224 §11).
+PRIVATE_HEADERS = (*IDENTITY_HEADERS, b"Identity")
 # Privacy values; "full" predates RFC 3323
 _IDENTITY_HIDING_PRIVACY_VALUES = (b"id", b"user", b"header", b"full")
 # in Remote-Party-ID
@@ -61,11 +65,19 @@ def asks_for_identity_privacy(message: Message, changes: HeaderChanges | None) -
     )
 
 
+def has_passport_of_anonymous_caller(message: Message, changes: HeaderChanges | None) -> bool:
+    """Return True if a request has an Identity header although its From, after `changes`, is anonymous."""
+    if not message.has(IDENTITY) and (changes is None or not changes.has_added_header(IDENTITY)):
+        return False
+    new_from = b"" if changes is None else changes.new_header_value(FROM)
+    return is_anonymous_uri(parse_uri(contact_uri(new_from) if new_from else message.from_uri))
+
+
 def strip_identity_headers(lines: bytes) -> bytes:
     """Return the header lines `lines` without P-Asserted-Identity and the other identity headers.
     `lines` are the headers to be added to a request for one target.
     """
-    name_keys = [header_name_key(name) for name in IDENTITY_HEADERS]
+    name_keys = [header_name_key(name) for name in PRIVATE_HEADERS]
     header_lines = lines.splitlines(keepends=True)
     return b"".join(line for line in header_lines if header_name_key(line.partition(b":")[0]) not in name_keys)
 
@@ -115,4 +127,4 @@ def edits_to_remove_asserted_identity(
     """
     if not asks_for_identity_privacy(response, None) or is_trusted_address(worker, caller):
         return ()
-    return tuple((index, None) for name in IDENTITY_HEADERS for index in response.header_indexes_by_name(name))
+    return tuple((index, None) for name in PRIVATE_HEADERS for index in response.header_indexes_by_name(name))

@@ -64,6 +64,10 @@ class Node:
         self.server.start()
         self.phone = Phone(f"+{CALLER}", ("127.0.0.1", self.server.port))
 
+    def downloads(self) -> list[str]:
+        """Return the paths that were fetched, except for the periodic check of our own certificate."""
+        return [path for _, path in self.repository.requested_hosts_and_paths if path != "/ours.pem"]
+
     def their_identity(self, url: str = "") -> str:
         return THEIR_SIGNER.sign_identity_header(
             url or self.their_url, build_shaken_passport_claims(CALLER, CALLEE, time.time())
@@ -111,12 +115,12 @@ def node(make_server) -> Iterator[Node]:
 def test_workers_share_one_download_and_the_cdr_has_the_results(node):
     node.repository.is_responding.clear()
     invites = [node.send_call(node.their_identity()) for _ in range(12)]
-    wait_for(lambda: node.repository.requested_hosts_and_paths)
+    wait_for(node.downloads)
     origid = claims_of(node.sign())["origid"]  # other calls do not wait for the download
     node.repository.is_responding.set()
     assert node.finish(*invites) == ["200 567J"] * 12
     assert node.verify(node.their_identity()) == "200 567J"
-    assert [path for _, path in node.repository.requested_hosts_and_paths] == ["/theirs.pem"]
+    assert node.downloads() == ["/theirs.pem"]
 
     cdr_file = node.directory / "cdr.jsonl"
     wait_for(lambda: cdr_file.exists() and cdr_file.read_text().count("\n") == 14)
@@ -149,6 +153,24 @@ def test_reload_applies_a_new_key_and_revocation_list(node):
     verdicts = {node.verify(node.their_identity()) for _ in range(9)}
     assert verdicts == {"437 the certificate or one of its issuers is revoked"}
     assert claims_of(node.sign(), THEIR_SIGNER)["attest"] == "A"
+    wait_for(lambda: "does not match [stir] key" in node.server.log)
+
+
+def test_new_certificate_at_the_same_url_and_the_cache_commands(node):
+    def verdicts(signer) -> set[str]:
+        claims = build_shaken_passport_claims(CALLER, CALLEE, time.time())
+        return {node.verify(signer.sign_identity_header(node.their_url, claims))[:8] for _ in range(9)}
+
+    assert verdicts(THEIR_SIGNER) == {"200 567J"}
+    node.repository.publish("/theirs.pem", OUR_SIGNER.chain_pem)
+    assert (verdicts(OUR_SIGNER), verdicts(THEIR_SIGNER)) == ({"200 1234"}, {"438 the "})
+    assert len(node.downloads()) == 2
+    (entry,) = node.server.ctl("stir_cache")["Certificates"]
+    assert (entry["url"], entry["status"], entry["provider"]) == (node.their_url, 200, "1234")
+    del node.repository.files["/theirs.pem"]
+    assert node.server.ctl("stir_cache_clear", node.their_url) == "OK"
+    assert node.server.ctl("stir_cache") == {"Certificates": []}
+    assert verdicts(OUR_SIGNER) == {"436 the "}
 
 
 @pytest.mark.skipif(not shutil.which("secsipidx"), reason="secsipidx is not installed")

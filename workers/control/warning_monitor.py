@@ -22,6 +22,7 @@ from workers.control.node_warnings import (
 from workers.runtime.gateways import GatewayDefinitionSource
 from workers.settings.config_warnings import find_config_warnings, find_policy_warnings, without_ignored
 from workers.settings.policy_script import run_script
+from workers.settings.stir_warnings import find_signing_certificate_warnings
 
 if TYPE_CHECKING:
     from workers.control.child_processes import ForkedProcessRunner
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 CHECK_INTERVAL_S: Final = 30.0
 LOG_REPEAT_INTERVAL_S: Final = 86_400.0  # so that a warning outlives log rotation
+CERTIFICATE_CHECK_INTERVAL_S: Final = 600.0  # for our STIR/SHAKEN certificates, which are downloaded
 POLICY_CHECK_DELAY_S: Final = 2.0  # keeps the analysis from competing with a start or a reload for the CPU
 
 
@@ -46,6 +48,8 @@ class WarningMonitor:
         self._context = context
         self._node_warnings: list[str] = []
         self._policy_warnings: list[str] = []
+        self._certificate_warnings: list[str] = []
+        self._next_certificate_check_at = 0.0
         self._is_policy_checked = False  # since the last reload
         self._logged_at: dict[str, float] = {}
         self._reloaded = asyncio.Event()
@@ -56,7 +60,7 @@ class WarningMonitor:
     def warnings(self) -> list[str]:
         """The warnings of the latest check."""
         policy_warnings = self._policy_warnings if self._is_policy_checked else []
-        return without_ignored(self._context.config, self._node_warnings + policy_warnings)
+        return without_ignored(self._context.config, self._node_warnings + self._certificate_warnings + policy_warnings)
 
     async def run(self, runner: ForkedProcessRunner) -> None:
         """Repeat the checks until cancelled. The policy is loaded in a fork, where it can do no harm."""
@@ -72,8 +76,11 @@ class WarningMonitor:
                 self._context.log.info("cannot check the policy", reason=repr(error))
             self._is_policy_checked = True
             self._publish(time.time())
+            await self._check_certificates(runner)
             while not await self._wait_for_reload(CHECK_INTERVAL_S):
                 self.check(time.time())
+                if time.monotonic() >= self._next_certificate_check_at:
+                    await self._check_certificates(runner)
 
     def on_reload(self) -> None:
         """Start the checks again for a new configuration."""
@@ -103,6 +110,21 @@ class WarningMonitor:
                 return await self._reloaded.wait()
         except TimeoutError:
             return False
+
+    async def _check_certificates(self, runner: ForkedProcessRunner) -> None:
+        self._next_certificate_check_at = time.monotonic() + CERTIFICATE_CHECK_INTERVAL_S
+        settings = self._context.config.stir
+
+        def check() -> bytes:
+            return orjson.dumps(_collect(find_signing_certificate_warnings(settings, time.time())))
+
+        try:
+            found = (await runner.run_in_child_process(check))[:] if settings.signing_keys else b"[]"
+        except OSError as error:
+            self._context.log.info("cannot check the signing certificates", reason=repr(error))
+        else:
+            self._certificate_warnings = orjson.loads(found)
+            self._publish(time.time())
 
     def _check_policy(self) -> bytes:
         config = self._context.config

@@ -24,6 +24,7 @@ MAX_CONCURRENT_DOWNLOADS: Final = 256
 _MAX_WAITERS_PER_DOWNLOAD: Final = 10_000
 # Longer than a call waits by default, so that later calls benefit from a slow download.
 DOWNLOAD_TIMEOUT_S: Final = 5.0
+MIN_REFRESH_INTERVAL_S: Final = 10.0  # per URL, because any caller can send a wrong signature
 
 CertificateDownloader = Callable[[str, Collection[str]], Awaitable[bytes]]  # (URL, exempt repositories)
 CertificateCallback = Callable[[CertificateResult], None]
@@ -32,12 +33,20 @@ CertificateCallback = Callable[[CertificateResult], None]
 class CertificateCache:
     """A cache of STIR/SHAKEN signer certificates, which downloads and validates missing ones.
 
-    Concurrent calls that need the same certificate URL share one download.
+    Concurrent calls that need the same certificate URL share one download. `on_dropped` is called with
+    the URL of a certificate that the workers must stop using, or with "" for all.
     """
 
     def __init__(
-        self, settings: StirSettings, download: CertificateDownloader, counters: Counters, log: EventLog
+        self,
+        settings: StirSettings,
+        download: CertificateDownloader,
+        counters: Counters,
+        log: EventLog,
+        on_dropped: Callable[[str], None] = lambda url: None,
     ) -> None:
+        self._on_dropped = on_dropped
+        self._refreshed_at_by_url: OrderedDict[str, float] = OrderedDict()
         self._settings = settings
         self._trust_store = TrustStore(settings)
         self._certificate_downloader = download
@@ -62,14 +71,31 @@ class CertificateCache:
             self._trust_store = TrustStore(settings)
             self._valid_results_by_url.clear()
 
-    def get(self, url: str, waiter: CertificateCallback) -> None:
+    def list_results(self, now: float) -> dict[str, CertificateResult]:
+        """Return the cached certificates and failures that have not expired, by URL."""
+        caches = self._failed_results_by_url, self._valid_results_by_url
+        return {url: result for cache in caches for url, result in cache.items() if result.expires_at > now}
+
+    def drop(self, url: str) -> None:
+        """Remove the result for `url` here and in the workers, or all results if `url` is empty."""
+        for cache in (self._valid_results_by_url, self._failed_results_by_url):
+            if url:
+                cache.pop(url, None)
+            else:
+                cache.clear()
+        self._on_dropped(url)
+
+    def get(self, url: str, waiter: CertificateCallback, refresh: bool = False) -> None:
         """Get the STIR/SHAKEN certificate at `url` and pass the result to the callback `waiter`.
 
         The callback runs at once if the result is cached, and otherwise when the download has
         ended. If too many downloads are in progress, it gets a failure at once.
+
+        `refresh` bypasses the cache, at a limited rate. A valid certificate stays cached if that download fails.
         """
         now = time.time()
-        for cache in (self._valid_results_by_url, self._failed_results_by_url):
+        bypasses_cache = refresh and (url in self._waiters_by_url or self._admit_refresh(url))
+        for cache in () if bypasses_cache else (self._valid_results_by_url, self._failed_results_by_url):
             result = cache.get(url)
             if result is not None and result.expires_at > now:
                 cache.move_to_end(url)
@@ -86,6 +112,16 @@ class CertificateCache:
         else:
             waiter(_build_fetch_failure_result("too many downloads are in progress"))
 
+    def _admit_refresh(self, url: str) -> bool:
+        """Return True, and record the time, if `url` has not been refreshed recently."""
+        now, recent = time.monotonic(), self._refreshed_at_by_url
+        while recent and next(iter(recent.values())) <= now - MIN_REFRESH_INTERVAL_S:
+            recent.popitem(last=False)
+        if url in recent or len(recent) >= MAX_CACHED_CERTIFICATES:
+            return False
+        recent[url] = now
+        return True
+
     async def _fetch(self, url: str) -> None:
         """Download and validate a certificate, cache the result, and pass it to all waiters."""
         self._counters.add(STIR_CERTIFICATE_FETCHES, 1)
@@ -100,6 +136,8 @@ class CertificateCache:
         finally:
             waiters = self._waiters_by_url.pop(url)
         cache = self._valid_results_by_url if result.status == STATUS_VERIFIED else self._failed_results_by_url
+        if cache.get(url, result).public_key != result.public_key:
+            self._on_dropped(url)
         cache[url] = result
         cache.move_to_end(url)
         if len(cache) > MAX_CACHED_CERTIFICATES:

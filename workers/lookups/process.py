@@ -36,6 +36,7 @@ from workers.lookups.unknown_tokens import (
     is_device_token_unknown,
 )
 from workers.lookups.webhook import WebhookSender
+from workers.runtime.certificate_commands import CACHE_COMMAND_URL, CacheCommand
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, RetryingInboxSender
 from workers.runtime.mailbox import IpcMailbox
@@ -154,6 +155,8 @@ class HttpLookupService:
         self.process_context.heartbeat()  # applies a reload that the worker has already applied
         if self.process_context.config.stir.authorities is None:
             self.send_result(query, 0, LOOKUP_UNREACHABLE)
+        elif query.url == CACHE_COMMAND_URL:
+            self.certificate_service().run_command(CacheCommand.from_query(query))
         else:
             url = query.url.removeprefix(CERTIFICATE_LOOKUP_URL_PREFIX)
             self.certificate_service().get(url, partial(self._send_certificate, query))

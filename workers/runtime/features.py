@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from proxy.api.worker import configure_worker_for_policy
 from proxy.core.async_operations import AsyncOperation
@@ -19,12 +20,14 @@ from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
+from proxy.features.stir_shaken.feature import drop_certificate
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.toll_fraud.protected_mode import ProtectedMode
 from proxy.shm.location_table import LocationTable
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
+from workers.runtime.internal_messages import InternalMessage
 from workers.settings.policy_script import RoutingScript
 from workers.settings.routing_rules import apply_worker_limits, build_rate_limiter, build_script_tables
 from workers.settings.sections import Config
@@ -44,6 +47,7 @@ class FeatureResources:
 
 def install_fixed_features(worker: WorkerContext, config: Config, stored_requests: LocationTable, pid: int) -> None:
     """Install the features that last as long as the worker with this PID."""
+    worker.internal_message_handlers[int(InternalMessage.DROP_STIR_CERTIFICATE)] = partial(drop_certificate, worker)
     store = worker.features[RequestStore] = RequestStore(worker, stored_requests, pid)
     if config.push.supported_providers:
         worker.features[PushNotifier] = PushNotifier(worker, store)

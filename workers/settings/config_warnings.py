@@ -16,7 +16,7 @@ from workers.settings.ineffective import find_ineffective_settings, find_setting
 from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
 from workers.settings.node import guessable_secret_warnings
 from workers.settings.routing import DEFAULT_SCRIPT
-from workers.settings.stir import find_stir_config_warnings
+from workers.settings.stir_warnings import find_stir_config_warnings
 
 if TYPE_CHECKING:
     from workers.settings.policy_script import RoutingScript

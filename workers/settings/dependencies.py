@@ -137,9 +137,9 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "trace": {NOTHING: "hep longest_seconds"},
     "webhook": {NOTHING: "url", _sibling("url"): "secret events batch queue_bytes"},
     "stir": {
-        NOTHING: "key certificate_url authorities revoked",
+        NOTHING: "key certificate_url keys authorities revoked crl_signers",
         _sibling("authorities"): "timeout_seconds repositories",
-        _sibling("authorities", "key"): "fresh_seconds",
+        _sibling("authorities", "key", "keys"): "fresh_seconds profile",
     },
 }
 
@@ -158,5 +158,6 @@ POLICY_REQUIREMENTS: Final[dict[tuple[str, str], str]] = {
     ("media", "table"): "anchor_media park",
     ("metrics", "counters"): "count",
     ("stir", "key"): "attest",
+    ("stir", "keys"): "attest",
     ("stir", "authorities"): "verify_caller",
 }

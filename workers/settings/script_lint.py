@@ -520,7 +520,10 @@ def _check_counter_declared(arguments: _CallArguments, config: Config) -> str:
 
 
 def _check_stir_key(arguments: _CallArguments, config: Config) -> str:
-    return "" if config.stir.key else "[stir] key is not set"
+    name, names = _argument_to_str_or_empty(arguments.get("key")), {item.name for item in config.stir.keys}
+    if name and name not in names:
+        return f"[stir] keys has no key {name}{_did_you_mean(name, names)}"
+    return "" if config.stir.key or (names and "key" in arguments) else "[stir] key is not set"
 
 
 def _check_stir_authorities(arguments: _CallArguments, config: Config) -> str:

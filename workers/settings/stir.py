@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal, NamedTuple
 
 from pydantic import AfterValidator, Field, StrictStr
 
@@ -13,7 +13,8 @@ from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.optional_packages import install_hint_for_missing_packages
 from workers.settings.value_types import FilePath, Seconds, SettingsSection, WholeSeconds
 
-_FILE_PATH_SETTING_NAMES: Final = ("key", "authorities", "revoked")
+_FILE_PATH_SETTING_NAMES: Final = ("key", "authorities", "revoked", "crl_signers")
+_KEY_NAME_REGEX: Final = r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"
 # a reload passes the contents to all processes in shared memory
 _MAX_KEY_OR_CERTIFICATE_FILE_BYTES: Final = 1 << 20
 
@@ -39,6 +40,22 @@ def _normalize_repository(value: str) -> str:
 CertificateRepositoryHost = Annotated[StrictStr, AfterValidator(_normalize_repository), SettingUnitAnnotation("host")]
 
 
+class NamedKey(SettingsSection):
+    """A further signing key, which a policy selects by its name."""
+
+    name: Annotated[StrictStr, Field(pattern=_KEY_NAME_REGEX)]
+    key: FilePath
+    certificate_url: Annotated[StrictStr, Field(min_length=1), AfterValidator(_validate_certificate_url)]
+
+
+class SigningKey(NamedTuple):
+    """A configured key. `name` is empty for the default key; `setting` identifies its file, also in messages."""
+
+    name: str
+    setting: str
+    certificate_url: str
+
+
 class StirSettings(SettingsSection):
     """STIR/SHAKEN caller ID signing and verification; see docs/stir-shaken.md."""
 
@@ -48,12 +65,30 @@ class StirSettings(SettingsSection):
     certificate_url: Annotated[StrictStr, AfterValidator(_validate_certificate_url), RELOADABLE] = ""
     """The public URL of the certificate for `key`, such as "https://cr.example.com/1234.pem"."""
 
+    keys: Annotated[
+        tuple[NamedKey, ...],
+        SettingUnitAnnotation("key"),
+        Field(
+            max_length=256,
+            examples=[[{"name": "acme", "key": "acme.key", "certificate_url": "https://cr.example.com/a.pem"}]],
+        ),
+        RELOADABLE,
+    ] = ()
+    """Further keys with their certificate URLs, such as those of resellers. `attest(key=NAME)` selects one."""
+
+    profile: Annotated[Literal["atis", "france"], RELOADABLE] = "atis"
+    """Where the calling number is looked for first: in P-Asserted-Identity ("atis") or in From ("france")."""
+
     authorities: Annotated[FilePath | None, Field(examples=["/etc/sipherd/sti-ca.pem"]), RELOADABLE] = None
     """The root certificates that `verify_caller()` trusts, as a PEM bundle. Setting it for the
     first time needs a restart, unless the `lookups` process already runs."""
 
     revoked: Annotated[FilePath | None, Field(examples=["/etc/sipherd/sti-pa.crl"]), RELOADABLE] = None
     """The certificate revocation list (CRL) in DER, or one or more in PEM."""
+
+    crl_signers: Annotated[FilePath | None, Field(examples=["/etc/sipherd/sti-pa-crl.pem"]), RELOADABLE] = None
+    """The certificates that may sign the lists in `revoked`, besides `authorities`. If it is set, a list without a
+    valid signature is an error."""
 
     fresh_seconds: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 60
     """The largest accepted difference between a PASSporT's `iat` and the current time."""
@@ -65,6 +100,18 @@ class StirSettings(SettingsSection):
     """Hosts from which certificates may be fetched with plain HTTP, on any port and at private
     addresses. This is meant for tests. With `host:port`, only that port is exempt."""
 
+    @property
+    def signing_keys(self) -> list[SigningKey]:
+        """The default key, if there is one, and the named keys."""
+        default = [SigningKey("", "key", self.certificate_url)] if self.key else []
+        return default + [SigningKey(item.name, f"keys.{item.name}", item.certificate_url) for item in self.keys]
+
+    @property
+    def paths_by_setting(self) -> dict[str, Path]:
+        """The configured files."""
+        paths = {name: path for name in _FILE_PATH_SETTING_NAMES if (path := getattr(self, name))}
+        return paths | {f"keys.{item.name}": item.key for item in self.keys}
+
     @cached_property
     def file_contents_by_setting(self) -> dict[str, bytes]:
         """The contents of the configured files, by setting; raises OSError if one is unreadable.
@@ -72,8 +119,7 @@ class StirSettings(SettingsSection):
         They are read once, when the configuration is validated, and are passed to the child
         processes with it. A restarted worker therefore never sees a file that was not validated.
         """
-        paths = {name: getattr(self, name) for name in _FILE_PATH_SETTING_NAMES}
-        return {name: _read_size_limited_file(path) for name, path in paths.items() if path is not None}
+        return {name: _read_size_limited_file(path) for name, path in self.paths_by_setting.items()}
 
     @property
     def trust_store_hash(self) -> str:
@@ -92,18 +138,25 @@ def _read_size_limited_file(path: Path) -> bytes:
 
 def find_stir_config_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a (setting path, message) pair for each error in `[stir]` and its files."""
-    for name, needed in (("key", "certificate_url"), ("certificate_url", "key"), ("revoked", "authorities")):
+    for name, needed in (
+        ("key", "certificate_url"),
+        ("certificate_url", "key"),
+        ("revoked", "authorities"),
+        ("crl_signers", "revoked"),
+    ):
         if getattr(settings, name) and not getattr(settings, needed):
             yield ("stir", name), f"[stir] {name} needs [stir] {needed}"
-    paths = {name: path for name in _FILE_PATH_SETTING_NAMES if (path := getattr(settings, name))}
+    if len({item.name for item in settings.keys}) < len(settings.keys):
+        yield ("stir", "keys"), "[stir] keys has two keys with the same name"
+    paths = settings.paths_by_setting
     if not paths:
         return
     packages = ("cryptography", "aiohttp") if settings.authorities else ("cryptography",)
-    if hint := install_hint_for_missing_packages("stir", **{name: name for name in packages}):
+    if hint := install_hint_for_missing_packages("stir", OpenSSL="pyOpenSSL", **{name: name for name in packages}):
         yield ("stir",), f"[stir] {hint}"
         return
-    for name, problem in _file_problems(settings, paths):
-        yield ("stir", name), f'[stir] {name} "{paths[name]}" {problem}'
+    for name, problem in list(_file_problems(settings, paths)) or _trust_store_problems(settings):
+        yield ("stir", name.partition(".")[0]), f'[stir] {name} "{paths[name]}" {problem}'
 
 
 def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[tuple[str, str]]:
@@ -124,19 +177,17 @@ def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[t
             yield name, f"is larger than {_MAX_KEY_OR_CERTIFICATE_FILE_BYTES:,} bytes"
             continue
         try:
-            stir_files.LOADERS_BY_SETTING[name](data)
+            stir_files.LOADERS_BY_SETTING[name.partition(".")[0]](data)
         except ValueError as error:
             yield name, str(error)
 
 
-def find_stir_config_warnings(settings: StirSettings, now: float) -> Iterator[str]:
-    """Yield the warnings of `sipherd check` about a valid `[stir]` section."""
-    if settings.certificate_url.startswith("http:"):
-        yield "[stir] certificate_url is not https, so other providers will not fetch it"
-    if settings.revoked is not None:
-        from workers.settings.stir_files import load_crls
+def _trust_store_problems(settings: StirSettings) -> Iterator[tuple[str, str]]:
+    """Build the trust store as the server will, and yield (setting name, reason) for each error."""
+    if settings.authorities is None:
+        return
+    from workers.settings.stir_trust import TrustStore
 
-        for crl in load_crls(settings.file_contents_by_setting["revoked"]):
-            due_at = crl.next_update_utc
-            if due_at is not None and due_at.timestamp() < now:
-                yield f"[stir] revoked has a list whose next update was due on {due_at:%Y-%m-%d}"
+    for crl, is_signed in TrustStore(settings).crls:
+        if settings.crl_signers is not None and not is_signed:
+            yield "revoked", f"has a list of {crl.issuer.rfc4514_string()!r} that none of [stir] crl_signers has signed"

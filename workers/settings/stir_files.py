@@ -7,15 +7,17 @@ encrypted".
 from __future__ import annotations
 
 import base64
-import binascii
 import re
 from collections.abc import Callable
-from typing import Final, TypeVar
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeVar, cast
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 from cryptography.hazmat.primitives.serialization import load_der_private_key
+from OpenSSL import crypto
 
 from workers.settings.text_files import decode_text_file
 
@@ -25,6 +27,7 @@ ParsedItemT = TypeVar("ParsedItemT")
 CRYPTOGRAPHY_PARSE_EXCEPTIONS: Final = (
     ValueError,
     TypeError,
+    crypto.Error,
     UnsupportedAlgorithm,
     x509.DuplicateExtension,
     x509.InvalidVersion,
@@ -32,6 +35,30 @@ CRYPTOGRAPHY_PARSE_EXCEPTIONS: Final = (
 )
 _PEM_BEGIN_PATTERN: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----")
 _ENCRYPTED_KEY_MESSAGE: Final = "is encrypted: remove the password with `openssl pkey -in OLD -out NEW`"
+# The AlgorithmIdentifier of ecdsa-with-SHA224 to SHA512 with a NULL parameter. Group 1 is the OID's value and the NULL.
+_ECDSA_WITH_NULL_PATTERN: Final = re.compile(rb"\x30\x0c\x06\x08(\x2a\x86\x48\xce\x3d\x04\x03[\x01-\x04]\x05\x00)")
+
+
+class Certificate(NamedTuple):
+    """A certificate as it was signed, for OpenSSL's chain validation, and a copy from which its fields are read."""
+
+    signed: crypto.X509
+    fields: x509.Certificate
+
+
+def read_certificate_fields(certificate: crypto.X509) -> x509.Certificate:
+    """Return a certificate for reading its fields. The result must not be used to check its signature.
+
+    Some authorities add a NULL parameter to the ECDSA algorithm, against RFC 5758 §3.2. OpenSSL accepts that, but
+    `cryptography` does not. Extending the OID over the NULL makes it an unknown algorithm, and changes no other length.
+    """
+    der = crypto.dump_certificate(crypto.FILETYPE_ASN1, certificate)
+    return x509.load_der_x509_certificate(_ECDSA_WITH_NULL_PATTERN.sub(b"\x30\x0c\x06\x0a\\1", der))
+
+
+def _load_certificate(der: bytes) -> Certificate:
+    signed = crypto.load_certificate(crypto.FILETYPE_ASN1, der)
+    return Certificate(signed, read_certificate_fields(signed))
 
 
 def load_signing_key(data: bytes) -> ec.EllipticCurvePrivateKey:
@@ -50,9 +77,35 @@ def load_signing_key(data: bytes) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def load_certificates(data: bytes) -> list[x509.Certificate]:
+def load_certificates(data: bytes) -> list[Certificate]:
     """Return the certificates in a file, in their order."""
-    return _parse_pem_or_der_items(data, "CERTIFICATE", "certificate", x509.load_der_x509_certificate)
+    return _parse_pem_or_der_items(data, "CERTIFICATE", "certificate", _load_certificate)
+
+
+def load_authorities(data: bytes) -> tuple[list[Certificate], list[int]]:
+    """Return the readable certificates of a trust list, and the positions of the others, counted from 1.
+
+    A truncated file, or one without any readable certificate, raises ValueError.
+    """
+    readable, unreadable = [], []
+    for number, block in enumerate(_der_blocks(data, "CERTIFICATE", "certificate"), 1):
+        try:
+            readable.append(_load_certificate(block))
+        except CRYPTOGRAPHY_PARSE_EXCEPTIONS:
+            unreadable.append(number)
+    return readable or load_certificates(data), unreadable
+
+
+def verify_crl_signature(crl: x509.CertificateRevocationList, signers: list[Certificate]) -> bool | None:
+    """Return whether one of `signers` has signed a CRL, or None if none of them has the name of its issuer."""
+    result = None
+    for signer in signers:
+        with suppress(*CRYPTOGRAPHY_PARSE_EXCEPTIONS):
+            if _comparable_name(signer.fields.subject) == _comparable_name(crl.issuer):
+                result = result or crl.is_signature_valid(
+                    cast("CertificateIssuerPublicKeyTypes", signer.fields.public_key())
+                )
+    return result
 
 
 def load_crls(data: bytes) -> list[x509.CertificateRevocationList]:
@@ -68,7 +121,9 @@ def _load_crl(der: bytes) -> x509.CertificateRevocationList:
 
 LOADERS_BY_SETTING: Final[dict[str, Callable[[bytes], object]]] = {
     "key": load_signing_key,
-    "authorities": load_certificates,
+    "keys": load_signing_key,
+    "authorities": load_authorities,
+    "crl_signers": load_certificates,
     "revoked": load_crls,
 }
 
@@ -79,8 +134,11 @@ def certificate_id(issuer: x509.Name, serial_number: int) -> CertificateId:
     """Return a key that identifies a certificate by its issuer and serial number. The order, case
     and spacing of the issuer's attributes do not affect the key.
     """
-    name = frozenset((item.oid.dotted_string, " ".join(str(item.value).casefold().split())) for item in issuer)
-    return name, serial_number
+    return _comparable_name(issuer), serial_number
+
+
+def _comparable_name(name: x509.Name) -> frozenset[tuple[str, str]]:
+    return frozenset((item.oid.dotted_string, " ".join(str(item.value).casefold().split())) for item in name)
 
 
 def revoked_certificate_ids(crl: x509.CertificateRevocationList) -> set[CertificateId]:
@@ -118,9 +176,8 @@ def _der_blocks(data: bytes, label: str, description: str) -> list[bytes]:
     """Return the DER data of each PEM block whose label ends in `label`, such as "CERTIFICATE".
 
     Return `[data]` if `data` is not PEM. Text around the blocks, white space in them, and the
-    file's encoding do not matter. A damaged block raises ValueError, because skipping it would
-    silently drop an authority or a revocation. `description` is what error messages call such a
-    block.
+    file's encoding do not matter. A block that is not base64 is returned as empty, and one without
+    its BEGIN or END line raises ValueError. `description` is what error messages call a block.
     """
     try:
         text = decode_text_file(data)
@@ -137,10 +194,12 @@ def _der_blocks(data: bytes, label: str, description: str) -> list[bytes]:
         body, end, _ = rest.partition(f"-----END {name}-----")
         if "Proc-Type:" in body:
             raise ValueError(_ENCRYPTED_KEY_MESSAGE)
+        if not end:
+            raise ValueError(f"has a damaged {description}: number {len(blocks) + 1}")
         try:
-            blocks.append(base64.b64decode("".join(body.split()) if end else "?", validate=True))
-        except (binascii.Error, ValueError):
-            raise ValueError(f"has a damaged {description}: number {len(blocks) + 1}") from None
+            blocks.append(base64.b64decode("".join(body.split()), validate=True))
+        except ValueError:
+            blocks.append(b"")
     if not blocks:
         raise ValueError(f"contains no {description}, only {', '.join(sorted(set(labels)))}")
     if len(re.findall(rf"END [A-Z0-9 ]{{0,40}}{label}", text)) > len(blocks):

@@ -30,7 +30,7 @@ def apply_stir_settings(
         start_certificate_download: A function that starts the download of a certificate URL. Policy
             tests pass a fake; by default, the server's HTTP client process does the download.
     """
-    if settings.key is None and settings.authorities is None:
+    if not settings.signing_keys and settings.authorities is None:
         worker.features[StirShaken] = None
         return
     # cryptography is optional, and slow to import
@@ -38,11 +38,14 @@ def apply_stir_settings(
     from workers.settings.stir_files import load_signing_key
 
     feature = worker.features.get(StirShaken) or StirShaken()
-    feature.signer = feature.verifier = None
-    if settings.key is not None:
-        sign = es256.create_signer(load_signing_key(settings.file_contents_by_setting["key"]))
-        encoder = PassportEncoder(settings.certificate_url, sign)
-        feature.signer = AuthenticationService(encoder, origid_key, settings.fresh_seconds)
+    feature.signers, feature.verifier = {}, None
+    feature.prefers_from = settings.profile == "france"
+    for key in settings.signing_keys:
+        sign = es256.create_signer(load_signing_key(settings.file_contents_by_setting[key.setting]))
+        encoder = PassportEncoder(key.certificate_url, sign)
+        feature.signers[key.name] = AuthenticationService(
+            encoder, origid_key, settings.fresh_seconds, feature.prefers_from
+        )
     if settings.authorities is not None:
         start_certificate_download = start_certificate_download or partial(
             _start_certificate_download, worker, settings.timeout_seconds

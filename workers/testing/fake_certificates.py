@@ -8,7 +8,7 @@ from collections.abc import Callable
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.features.lookups.http_lookup import HttpLookup, HttpLookupClient, HttpResult
-from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_URL_PREFIX
+from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_URL_PREFIX, CERTIFICATE_REFRESH_MARKER
 from workers.settings.stir import StirSettings
 
 
@@ -22,7 +22,7 @@ def fake_certificate_download(settings: StirSettings, worker: WorkerContext) -> 
         from workers.settings.stir_trust import TrustStore  # needs the optional cryptography
 
         web = worker.features[HttpLookupClient]
-        url = url.removeprefix(CERTIFICATE_LOOKUP_URL_PREFIX)
+        url = url.removeprefix(CERTIFICATE_LOOKUP_URL_PREFIX).removeprefix(CERTIFICATE_REFRESH_MARKER)
         result = web.start_lookup(url, None, "", settings.timeout_seconds, worker.now).outcome()
         if not result.failure:
             validated = TrustStore(settings).validate_certificate_chain(result.body, time.time())

@@ -175,7 +175,7 @@ class RequestEditor(RequestFields):
         """
         return self._request.remove_identity()
 
-    def attest(self, level: Literal["A", "B", "C"], origid: str | None = None) -> bool:
+    def attest(self, level: Literal["A", "B", "C"], origid: str | None = None, *, key: str | None = None) -> bool:
         """Sign an initial INVITE with STIR/SHAKEN. Call it before `relay`.
 
         A signed call that is forwarded to another number gets a `div` PASSporT instead.
@@ -183,6 +183,7 @@ class RequestEditor(RequestFields):
         Args:
             level: The attestation level.
             origid: The origination identifier. The default is a UUID for this call.
+            key: The name of a key in `[stir] keys`. The default is `[stir] key`.
 
         Returns:
             False if the call stays unsigned because a party has no telephone number.
@@ -190,7 +191,7 @@ class RequestEditor(RequestFields):
         Example:
             request.attest("A" if request.from_uri.user in own_numbers else "B")
         """
-        return self._request.attest(level, origid)
+        return self._request.attest(level, origid, key)
 
     def verify_caller(self) -> Awaitable[Verdict]:
         """Verify an initial INVITE with STIR/SHAKEN and set `verstat` in the forwarded request.

@@ -19,6 +19,7 @@ from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.stir_shaken.verdict import STATUS_BAD_IDENTITY_INFO, STATUS_VERIFIED, VerificationError
 
 CERTIFICATE_LOOKUP_URL_PREFIX: Final = "certificate:"  # prefix of the URL in a request to `lookups`
+CERTIFICATE_REFRESH_MARKER: Final = "refresh "  # follows that prefix; no certificate URL contains a space
 MAX_CACHED_CERTIFICATES: Final = 4_096
 
 SignatureVerifier = Callable[[bytes, bytes], bool]  # (signed data, signature)
@@ -76,14 +77,23 @@ class SignerCertificateCache:
         self._certificates_by_url.move_to_end(url)
         return credential
 
-    async def fetch(self, request: ProxyRequest, url: str) -> SignerCertificate:
+    def drop(self, url: str) -> None:
+        """Remove the certificate at `url` from the cache, or all certificates if `url` is empty."""
+        if url:
+            self._certificates_by_url.pop(url, None)
+        else:
+            self._certificates_by_url.clear()
+
+    async def fetch(self, request: ProxyRequest, url: str, refresh: bool = False) -> SignerCertificate:
         """Return the validated certificate of a STIR/SHAKEN signer, fetched from `url`.
 
         A separate process, `lookups`, downloads and validates it, so that the worker does not
-        block. Raise VerificationError if that fails.
+        block. With `refresh`, it bypasses its cache as often as its rate limit allows.
+        Raise VerificationError if that fails.
         """
         request.enforce_async_operation_limit()
-        response: HttpResult = await self._http_lookup_function(CERTIFICATE_LOOKUP_URL_PREFIX + url)
+        marker = CERTIFICATE_REFRESH_MARKER if refresh else ""
+        response: HttpResult = await self._http_lookup_function(CERTIFICATE_LOOKUP_URL_PREFIX + marker + url)
         if response.failure:
             detail = f"the certificate cannot be fetched: {response.failure}"
             raise VerificationError(STATUS_BAD_IDENTITY_INFO, detail)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
@@ -23,7 +24,7 @@ _CALL_STATE_CLEANUP_INTERVAL_S: Final = 1.0
 _MAX_POLLS_FOR_FINAL_RESPONSE: Final = 3_600
 
 
-def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool:
+def attest(request: ProxyRequest, level: str, origid: str | None = None, key: str | None = None) -> bool:
     """Sign an initial INVITE, or add a `div` PASSporT if it is signed and is being forwarded.
 
     If the policy changes the numbers afterwards, the request is signed again when it is relayed.
@@ -32,13 +33,14 @@ def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool
         request: The request. Anything but an initial INVITE is left unchanged.
         level: The attestation level: "A", "B" or "C".
         origid: The origination identifier. The default is a UUID for this call.
+        key: The name of a key in `[stir] keys`. The default is `[stir] key`.
 
     Returns:
         True if the request now has a `shaken` PASSporT, ours or a received one. False if it
         cannot be signed because the caller or the callee has no telephone number.
 
     Raises:
-        ValueError: `level` or `origid` is invalid.
+        ValueError: `level`, `origid` or `key` is invalid.
         RuntimeError: `[stir] key` is not set.
     """
     if level not in ATTESTATION_LEVELS:
@@ -46,13 +48,16 @@ def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool
     if origid is not None and not ORIGID_PATTERN.fullmatch(origid):
         raise ValueError(f"origid must be 1 to 128 printable ASCII characters, not {origid!r}")
     feature = request.worker.features.get(StirShaken)
-    if feature is None or feature.signer is None:
+    signer = None if feature is None else feature.signers.get(key or "")
+    if feature is None or signer is None:
+        if key:
+            raise ValueError(f"[stir] keys has no key {key!r}")
         raise RuntimeError("attest() needs [stir] key and certificate_url")
     if not request.forwarding.is_invite or request.in_dialog:
         return False
     call = feature.get_or_create_call_state(request)
-    call.attestation_level, call.requested_origid = level, origid or ""
-    return call.sign(feature.signer)
+    call.attestation_level, call.requested_origid, call.key_name = level, origid or "", key or ""
+    return call.sign(signer)
 
 
 async def verify_caller(request: ProxyRequest) -> Verdict:
@@ -69,18 +74,25 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
     forwarding = request.forwarding
     if not forwarding.is_invite or request.in_dialog:
         return UNSIGNED_VERDICT
-    caller = calling_number(forwarding)
-    verdict = await feature.verifier.verify(request, caller)
-    set_verstat(forwarding, caller, verdict.verstat)
     call = feature.get_or_create_call_state(request)
+    call.verified_caller = calling_number(forwarding, feature.prefers_from)
+    verdict = await feature.verifier.verify(request, call.verified_caller, call.received_at)
     if call.verification_result is None:  # the policy runs again for each redirect
         failure = (
             STIR_UNSIGNED_CALLS_RECEIVED if verdict.status == STATUS_USE_IDENTITY_HEADER else STIR_VERIFICATIONS_FAILED
         )
         request.worker.counters.add(STIR_VERIFIED if verdict.ok else failure, 1)
     call.verification_result = verdict
+    call.update_verstat(feature.prefers_from)
     call.update_cdr()
     return verdict
+
+
+def drop_certificate(worker: WorkerContext, url: bytes) -> None:
+    """Remove the certificate at `url` from a worker's cache, or all certificates if `url` is empty."""
+    feature = worker.features.get(StirShaken)
+    if feature is not None and feature.verifier is not None:
+        feature.verifier.certificate_cache.drop(url.decode())
 
 
 class StirShakenCallState(TimerOwner):
@@ -96,6 +108,11 @@ class StirShakenCallState(TimerOwner):
         self.request = request
         self.call_states_by_invite = call_states_by_invite
         self.verification_result: Verdict | None = None
+        self.verified_caller = ""
+        self.last_marked: object = None  # the verdict, Request-URI and header changes when `verstat` was set
+        # The time of ringing before a diversion does not count towards the age of the received PASSporTs.
+        self.received_at = request.worker.wall
+        self.key_name = ""
         self.attestation_level = ""  # empty until the policy calls `attest`
         self.requested_origid = ""
         self.signed_origid = ""  # empty unless this server has added a `shaken` PASSporT
@@ -128,7 +145,7 @@ class StirShakenCallState(TimerOwner):
             lines[:] = [line for line in lines if line not in self.added_header_lines]
         old_lines = list(lines)
         may_divert = verdict is None or verdict.ok
-        signature = signer.sign(request, self.attestation_level, self.requested_origid, may_divert)
+        signature = signer.sign(request, self.attestation_level, self.requested_origid, may_divert, self.received_at)
         # Earlier lines stay listed, because a failed redirect restores the earlier changes.
         lines = request.forwarding.header_changes().lines_to_insert
         self.added_header_lines += [line for line in lines if line not in old_lines]
@@ -148,6 +165,13 @@ class StirShakenCallState(TimerOwner):
         own_identities = [line for line in self.added_header_lines if line.startswith(b"Identity:")]
         lines = self.request.forwarding.header_changes().lines_to_insert
         return not own_identities or any(line in lines for line in own_identities)
+
+    def update_verstat(self, prefers_from: bool) -> None:
+        """Set `verstat` if the call has a verdict, unless neither has changed since it was last set."""
+        verdict = self.verification_result
+        if verdict is not None and self.last_marked != (verdict, self._current_uri_and_headers()):
+            set_verstat(self.request.forwarding, self.verified_caller, verdict.verstat, prefers_from)
+            self.last_marked = verdict, self._current_uri_and_headers()
 
     def update_cdr(self) -> None:
         """Store the attestation, origid and verstat in the call's dialog, if it has one yet."""
@@ -179,7 +203,8 @@ class StirShaken(Feature):
     """
 
     def __init__(self) -> None:
-        self.signer: AuthenticationService | None = None
+        self.signers: dict[str, AuthenticationService] = {}  # by key name; "" for the default key
+        self.prefers_from = False  # whether the calling number is looked for in From first
         self.verifier: VerificationService | None = None
         self.call_states_by_invite: dict[ForwardingState, StirShakenCallState] = {}
 
@@ -204,12 +229,14 @@ class StirShaken(Feature):
         return call
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
-        """Sign the request again before it is forwarded, if it has changed or its signature is old."""
+        """Bring `verstat` and the signature up to date with the policy's changes and the time."""
         call = self.call_states_by_invite.get(request.forwarding)
         if call is None:
             return
-        if self.signer is not None and call.needs_new_signature():
-            call.sign(self.signer)
+        signer = self.signers.get(call.key_name) if call.needs_new_signature() else None
+        call.update_verstat(self.prefers_from)
+        if signer is not None:
+            call.sign(signer)
         else:
             call.update_cdr()
 

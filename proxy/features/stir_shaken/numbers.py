@@ -19,6 +19,8 @@ _PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[0-9*#().-]+")
 # the fast path
 _PLAIN_NUMBER_URI_PATTERN: Final = re.compile(rb"sip:\+?([0-9]{1,%d})@" % MAX_PHONE_NUMBER_DIGITS)
 _STRIP_SEPARATORS_TABLE: Final = str.maketrans("", "", "+().-")
+SERVICE_URN_PREFIX: Final = "urn:service:"  # RFC 5031
+_MIN_NATIONAL_NUMBER_DIGITS: Final = 8
 _NUMBER_URI_SCHEMES: Final = (b"sip", b"sips", b"tel")
 
 
@@ -42,6 +44,28 @@ def number_in_uri(uri: bytes) -> str:
         return ""
     user = parsed.user.partition(b";")[0].decode("latin-1")
     return canonical_number(unquote(user) if "%" in user else user)
+
+
+def destination_in_uri(uri: bytes) -> str:
+    """Return the number in a URI, or a service URN such as `urn:service:sos` in lower case; else ""."""
+    if number := number_in_uri(uri):
+        return number
+    text = uri.partition(b";")[0].decode("latin-1").lower()
+    return text if text.startswith(SERVICE_URN_PREFIX) else ""
+
+
+def is_same_number(first: str, second: str) -> bool:
+    """Return True if two canonical numbers differ at most in a trunk prefix, country code or technical prefix."""
+    if first == second:
+        return True
+    shorter, longer = sorted((first.lstrip("0"), second.lstrip("0")), key=len)
+    return len(shorter) >= _MIN_NATIONAL_NUMBER_DIGITS and longer.endswith(shorter)
+
+
+def is_emergency_destination(forwarding_state: ForwardingState, destination: str) -> bool:
+    """Return True if a number or service URN is that of an emergency service."""
+    matcher = forwarding_state.worker.emergency_call_matcher
+    return destination.partition(".")[0] == "urn:service:sos" or matcher.is_emergency_number(destination.encode())
 
 
 def number_in_name_addr(value: bytes) -> str:
@@ -75,33 +99,39 @@ def asserted_identities(forwarding_state: ForwardingState) -> list[bytes]:
     return _split_addresses(lines) if lines else lines
 
 
-def calling_number(forwarding_state: ForwardingState) -> str:
-    """Return the number in P-Asserted-Identity, else in From, after the policy's changes."""
-    for value in asserted_identities(forwarding_state):
-        if number := number_in_name_addr(value):
-            return number
-    new_value = (
-        b""
-        if forwarding_state.pending_header_changes is None
-        else forwarding_state.pending_header_changes.new_header_value(FROM)
-    )
-    return number_in_name_addr(new_value) if new_value else number_in_uri(forwarding_state.message.from_uri)
+def calling_number(forwarding_state: ForwardingState, prefers_from: bool) -> str:
+    """Return the number in P-Asserted-Identity, else in From, after the policy's changes.
+
+    `prefers_from` reverses that order.
+    """
+    from_uri = _changed_uri(forwarding_state, FROM) or forwarding_state.message.from_uri
+    return _select_calling_number(asserted_identities(forwarding_state), from_uri, prefers_from)
 
 
-def received_calling_number(forwarding_state: ForwardingState) -> str:
-    """Return the number in P-Asserted-Identity, else in From, as the request was received."""
-    for value in _split_addresses(forwarding_state.message.headers(P_ASSERTED_IDENTITY)):
+def received_calling_number(forwarding_state: ForwardingState, prefers_from: bool) -> str:
+    """Return what `calling_number` returned before the policy changed the request."""
+    message = forwarding_state.message
+    asserted = _split_addresses(message.headers(P_ASSERTED_IDENTITY))
+    return _select_calling_number(asserted, message.from_uri, prefers_from)
+
+
+def _select_calling_number(asserted: list[bytes], from_uri: bytes, prefers_from: bool) -> str:
+    if prefers_from and (number := number_in_uri(from_uri)):
+        return number
+    for value in asserted:
         if number := number_in_name_addr(value):
             return number
-    return number_in_uri(forwarding_state.message.from_uri)
+    return number_in_uri(from_uri)
 
 
 def called_number(forwarding_state: ForwardingState) -> str:
-    """Return the number in To, else in the Request-URI, after the policy's changes."""
-    new_value = (
-        b""
-        if forwarding_state.pending_header_changes is None
-        else forwarding_state.pending_header_changes.new_header_value(TO)
-    )
-    number = number_in_name_addr(new_value) if new_value else number_in_uri(forwarding_state.message.to_uri)
-    return number or number_in_uri(forwarding_state.request_uri)
+    """Return the number or service URN in To, else in the Request-URI, after the policy's changes."""
+    to_uri = _changed_uri(forwarding_state, TO) or forwarding_state.message.to_uri
+    return destination_in_uri(to_uri) or destination_in_uri(forwarding_state.request_uri)
+
+
+def _changed_uri(forwarding_state: ForwardingState, header: int) -> bytes:
+    """Return the URI that the policy has put into From or To; empty if the header is unchanged."""
+    changes = forwarding_state.pending_header_changes
+    value = b"" if changes is None else changes.new_header_value(header)
+    return parse_name_addr(value).uri if value else b""

@@ -46,7 +46,7 @@ class Passport(NamedTuple):
     certificate_url: str
     iat: float
     orig: str
-    dest: tuple[str, ...]
+    dest: tuple[str, ...]  # numbers, then URIs in lower case
     diverted_number: str  # the number that was forwarded; empty in a `shaken` PASSporT
     attest: str  # empty in a `div` PASSporT, as is `origid`
     origid: str
@@ -161,10 +161,7 @@ def _passport_from_claims(ppt: str, url: str, claims: dict[str, Any], signed_dat
     if isinstance(iat, bool) or not isinstance(iat, (int, float)):
         raise _invalid_identity_error("the iat claim is not a number")
     orig = _canonical_claim_number(_telephone_number_of_claim(claims, "orig"), "orig")
-    destinations = _telephone_number_of_claim(claims, "dest")
-    if not isinstance(destinations, list) or not destinations:
-        destinations = [destinations]
-    dest = tuple([_canonical_claim_number(item, "dest") for item in destinations])
+    dest = _parse_dest_claim(claims.get("dest"))
     if ppt == PPT_DIV:
         div = _canonical_claim_number(_telephone_number_of_claim(claims, "div"), "div")
         return Passport(ppt, url, iat, orig, dest, div, "", "", signed_data, signature)
@@ -174,6 +171,20 @@ def _passport_from_claims(ppt: str, url: str, claims: dict[str, Any], signed_dat
     if not isinstance(origid, str) or not ORIGID_PATTERN.fullmatch(origid):
         raise _invalid_identity_error("the origid claim is missing or malformed")
     return Passport(ppt, url, iat, orig, dest, "", attest, origid, signed_data, signature)
+
+
+def _parse_dest_claim(claim: object) -> tuple[str, ...]:
+    """Return the numbers and URIs of a `dest` claim, which may have both (RFC 8225 §5.2.1)."""
+    members = claim if isinstance(claim, dict) else {}
+    destinations = [_canonical_claim_number(item, "dest") for item in _as_list(members.get("tn", []))]
+    destinations += [item.lower() for item in _as_list(members.get("uri", [])) if isinstance(item, str) and ":" in item]
+    if not destinations:
+        raise _invalid_identity_error("the dest claim has no telephone number or URI")
+    return tuple(destinations)
+
+
+def _as_list(value: object) -> list[object]:
+    return value if isinstance(value, list) else [value]
 
 
 def _telephone_number_of_claim(claims: dict[str, Any], name: str) -> object:

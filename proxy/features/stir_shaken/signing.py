@@ -4,18 +4,29 @@
 
 from __future__ import annotations
 
-from email.utils import formatdate
+from email.utils import formatdate, mktime_tz, parsedate_tz
 from functools import lru_cache
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
-from proxy.features.stir_shaken.numbers import called_number, calling_number, number_in_uri, received_calling_number
+from proxy.features.stir_shaken.diversion import PassportChain
+from proxy.features.stir_shaken.numbers import (
+    SERVICE_URN_PREFIX,
+    called_number,
+    calling_number,
+    destination_in_uri,
+    is_emergency_destination,
+    is_same_number,
+    number_in_uri,
+    received_calling_number,
+)
 from proxy.features.stir_shaken.passport import PPT_DIV, PPT_SHAKEN, Passport, PassportEncoder, parse_identity_headers
-from proxy.features.stir_shaken.verification import follow_div_passport_chain
 from proxy.limits.counters import STIR_DIV_PASSPORTS_CREATED, STIR_SIGNED
 from proxy.sip.header_ids import DATE, IDENTITY
+
+_MAX_DATE_ERROR_S: Final = 1  # verifiers compare Date with `iat` (RFC 8224 §6.2, step 4)
 
 
 class SigningResult(NamedTuple):
@@ -26,35 +37,39 @@ class SigningResult(NamedTuple):
 
 
 class AuthenticationService:
-    """The STIR/SHAKEN authentication service, which signs outgoing calls with this provider's key.
+    """The STIR/SHAKEN authentication service, which signs outgoing calls with one key.
 
     Each call's origination identifier (`origid`) is a keyed hash; `secret` provides its key.
+    With `prefers_from`, the calling number in From has priority over that in P-Asserted-Identity.
     """
 
-    def __init__(self, encoder: PassportEncoder, secret: bytes, fresh_seconds: int) -> None:
+    def __init__(self, encoder: PassportEncoder, secret: bytes, fresh_seconds: int, prefers_from: bool) -> None:
+        self._prefers_from = prefers_from
         self._passport_encoder = encoder
         self._origid_hash_key = blake2b(secret, person=b"stir origid", digest_size=32).digest()
         self._max_passport_age_s = fresh_seconds
 
     def sign(
-        self, request: ProxyRequest, attestation_level: str, origid: str, allow_div_passport: bool
+        self, request: ProxyRequest, attestation_level: str, origid: str, allow_div_passport: bool, received_at: int
     ) -> SigningResult:
         """Sign a call for STIR/SHAKEN. An unsigned request gets a `shaken` PASSporT with the given
         attestation level. An already signed request that is forwarded to another number gets a
         `div` (diversion) PASSporT.
 
-        `allow_div_passport` is False if the received PASSporTs have failed verification.
+        `allow_div_passport` is False if the received PASSporTs have failed verification. They must
+        have been fresh at the Unix time `received_at`.
         """
         forwarding = request.forwarding
-        caller = calling_number(forwarding)
+        caller = calling_number(forwarding, self._prefers_from)
         passports = _passports_of(forwarding)
         original = next((passport for passport in passports if passport.ppt == PPT_SHAKEN), None)
         if original is not None:
             if original.orig == caller:
                 if allow_div_passport:
-                    self._add_div_passport_to_signed_call(forwarding, original, passports)
+                    chain = PassportChain(original, [item for item in passports if item.ppt == PPT_DIV])
+                    self._extend_chain(forwarding, chain, received_at)
                 return SigningResult(True)
-            if not caller or caller == received_calling_number(forwarding):
+            if not caller or caller == received_calling_number(forwarding, self._prefers_from):
                 return SigningResult(True)
             # The policy has replaced the calling number, so the call is signed as a new one.
             forwarding.header_changes().remove(b"Identity")
@@ -68,44 +83,49 @@ class AuthenticationService:
             self._add_diversion(forwarding, caller, callee)
         return SigningResult(True, origid)
 
-    def _add_div_passport_to_signed_call(
-        self, forwarding_state: ForwardingState, original: Passport, passports: list[Passport]
-    ) -> None:
-        """Add a `div` PASSporT to an already signed call that is forwarded to another number.
+    def _extend_chain(self, forwarding_state: ForwardingState, chain: PassportChain, received_at: int) -> None:
+        """Add a `div` PASSporT to a signed call if the policy has diverted it (RFC 8946 §4.1).
 
-        Nothing is added if one of the received PASSporTs is too old.
+        The chain must be fresh and end at the number for which the call arrived. Otherwise this server would vouch
+        for a diversion that it knows nothing about.
         """
-        now = forwarding_state.worker.wall
-        if any(abs(now - passport.iat) > self._max_passport_age_s for passport in passports):
+        dialled = destination_in_uri(forwarding_state.message.request_uri)
+        if not chain.is_linked or is_same_number(dialled, destination_in_uri(forwarding_state.request_uri)):
             return
-        diversions = [passport for passport in passports if passport.ppt == PPT_DIV]
-        destinations, _ = follow_div_passport_chain(original, diversions)
-        if not diversions and number_in_uri(forwarding_state.request_uri) in destinations:
-            return
-        dialled = number_in_uri(forwarding_state.message.request_uri)
-        diverted_number = dialled if dialled in destinations else destinations[-1]
-        self._add_diversion(forwarding_state, original.orig, diverted_number)
+        for target in chain.targets:
+            is_dialled = not dialled or is_same_number(target, dialled)
+            if is_dialled and chain.is_fresh(target, received_at, self._max_passport_age_s):
+                self._add_diversion(forwarding_state, chain.original.orig, target)
+                return
 
     def _add_diversion(self, forwarding_state: ForwardingState, caller: str, diverted_number: str) -> None:
         """Add a `div` PASSporT (RFC 8946) for a call that is forwarded from `diverted_number` to
         the number in the Request-URI.
 
-        Nothing is added if the Request-URI has the same number or none.
+        Nothing is added if the Request-URI has the same number or none, or if an emergency call is routed.
         """
         target = number_in_uri(forwarding_state.request_uri)
-        if target and target != diverted_number:
+        if ":" in diverted_number or is_emergency_destination(forwarding_state, diverted_number):
+            return
+        if target and not is_same_number(target, diverted_number):
             self._add_passport(forwarding_state, PPT_DIV, caller, target, {"div": {"tn": diverted_number}})
 
     def _add_passport(
         self, forwarding_state: ForwardingState, ppt: str, caller: str, callee: str, claims: dict[str, object]
     ) -> None:
-        """Add an Identity header whose PASSporT has `claims` plus `orig`, `dest` and `iat`. Add a
-        Date header too if the request has none.
+        """Add an Identity header whose PASSporT has `claims` plus `orig`, `dest` and `iat`.
+
+        A missing or wrong Date header is replaced (RFC 8224 §6.1, step 3).
         """
         worker, changes = forwarding_state.worker, forwarding_state.header_changes()
-        claims.update(dest={"tn": [callee]}, iat=worker.wall, orig={"tn": caller})
+        kind = "uri" if callee.startswith(SERVICE_URN_PREFIX) else "tn"
+        claims.update(dest={kind: [callee]}, iat=worker.wall, orig={"tn": caller})
         may_have_date = changes.lines_to_insert or forwarding_state.message.has(DATE)
-        if not (may_have_date and changes.values_after_changes(b"Date")):
+        dates = changes.values_after_changes(b"Date") if may_have_date else []
+        tolerance_s = _MAX_DATE_ERROR_S if ppt == PPT_SHAKEN else self._max_passport_age_s
+        if len(dates) != 1 or not _is_date_accurate(dates[0], worker.wall, tolerance_s):
+            if dates:
+                changes.remove(b"Date")
             changes.add(b"Date", _sip_date(worker.wall))
         changes.add(b"Identity", self._passport_encoder.encode(ppt, claims))
         worker.counters.add(STIR_SIGNED if ppt == PPT_SHAKEN else STIR_DIV_PASSPORTS_CREATED, 1)
@@ -126,6 +146,14 @@ def _passports_of(forwarding_state: ForwardingState) -> list[Passport]:
     if not changes.lines_to_insert and not forwarding_state.message.has(IDENTITY):
         return []
     return parse_identity_headers(changes.values_after_changes(b"Identity"))[0]
+
+
+def _is_date_accurate(value: bytes, now: int, tolerance_s: int) -> bool:
+    try:
+        date = parsedate_tz(value.decode())
+        return date is not None and value.endswith(b" GMT") and abs(mktime_tz(date) - now) <= tolerance_s
+    except (ValueError, OverflowError, IndexError):
+        return False
 
 
 @lru_cache(1)

@@ -12,6 +12,10 @@ STATUS_BAD_IDENTITY_INFO: Final = 436
 STATUS_UNSUPPORTED_CREDENTIAL: Final = 437
 STATUS_INVALID_IDENTITY_HEADER: Final = 438
 
+VERSTAT_PASSED: Final = "TN-Validation-Passed"
+VERSTAT_FAILED: Final = "TN-Validation-Failed"
+VERSTAT_NOT_VALIDATED: Final = "No-TN-Validation"
+
 REASON_PHRASES: Final = {
     STATUS_VERIFIED: "OK",
     STATUS_STALE_DATE: "Stale Date",
@@ -55,10 +59,13 @@ class Verdict:
 
     @property
     def verstat(self) -> str:
-        """The value of the `verstat` URI parameter, which tells phones the result."""
+        """The value of the `verstat` URI parameter, which tells phones the result.
+
+        Only level A counts as passed, because at B and C the signer does not vouch for the number.
+        """
         if self.status == STATUS_VERIFIED:
-            return "TN-Validation-Passed"
-        return "No-TN-Validation" if self.status == STATUS_USE_IDENTITY_HEADER else "TN-Validation-Failed"
+            return VERSTAT_PASSED if self.attest == "A" else VERSTAT_NOT_VALIDATED
+        return VERSTAT_NOT_VALIDATED if self.status == STATUS_USE_IDENTITY_HEADER else VERSTAT_FAILED
 
 
 class VerificationError(Exception):

@@ -7,12 +7,18 @@ from typing import Final
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges
-from proxy.features.stir_shaken.numbers import ASSERTED_IDENTITY_HEADER_NAME, asserted_identities, number_in_name_addr
+from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_anonymous_uri
+from proxy.features.stir_shaken.numbers import (
+    ASSERTED_IDENTITY_HEADER_NAME,
+    asserted_identities,
+    is_same_number,
+    number_in_name_addr,
+)
+from proxy.features.stir_shaken.verdict import VERSTAT_NOT_VALIDATED, VERSTAT_PASSED
 from proxy.sip.header_ids import FROM
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.uri import parse_uri
 
-_CALLER_IDENTITY_HEADER_NAMES: Final = (ASSERTED_IDENTITY_HEADER_NAME, b"P-Preferred-Identity", b"Remote-Party-ID")
 # Any character of a URI parameter may be percent-escaped (RFC 3261 §19.1.4).
 _VERSTAT_NAME_PATTERN: Final = b"".join(b"(?:%c|%%%x|%%%x)" % (c, c, c - 32) for c in b"verstat")
 _VERSTAT_START_PATTERN: Final = re.compile(rb"(?:;|%%3b)\s*%b" % _VERSTAT_NAME_PATTERN, re.IGNORECASE)
@@ -26,34 +32,45 @@ _VERSTAT_PARAM_PATTERN: Final = re.compile(
 )
 
 
-def set_verstat(forwarding_state: ForwardingState, number: str, verstat: str) -> None:
-    """Replace all received `verstat` parameters in a request with this server's result.
+def set_verstat(forwarding_state: ForwardingState, number: str, verstat: str, prefers_from: bool) -> None:
+    """Replace all `verstat` parameters in a request with this server's result for the calling `number`.
 
-    `verstat` is added to each P-Asserted-Identity URI that has the calling `number`. If there is no
-    such URI, it is added to From. An asserted identity with another number gets no `verstat`,
-    because the result does not apply to that number.
+    `verstat` is added to each P-Asserted-Identity URI that has this number. It is added to From if
+    there is no such URI, if phones will not get it because of privacy, or with `prefers_from`. No
+    other number is marked as passed, because the result does not apply to it.
     """
     changes, message = forwarding_state.header_changes(), forwarding_state.message
     current = changes.new_header_value(FROM) or message.value(message.first_header_index(FROM))
     sender = current
     if changes.lines_to_insert or changes.line_edits or _may_contain_verstat(message.data):
         sender = _without_verstat(current)
-        for name in _CALLER_IDENTITY_HEADER_NAMES:
+        for name in IDENTITY_HEADERS:
             lines = changes.values_after_changes(name)
             cleaned = [_without_verstat(line) for line in lines]
             if cleaned != lines:
                 _replace_header(changes, name, cleaned)
     identities = asserted_identities(forwarding_state)
     marked = [
-        _with_verstat(identity, verstat) if number and number_in_name_addr(identity) == number else identity
+        _with_verstat(identity, verstat)
+        if number and is_same_number(number_in_name_addr(identity), number)
+        else identity
         for identity in identities
     ]
     if marked != identities:
         _replace_header(changes, ASSERTED_IDENTITY_HEADER_NAME, marked)
-    else:
+    if marked == identities or prefers_from or asks_for_identity_privacy(message, changes):
+        if verstat == VERSTAT_PASSED and _names_another_caller(sender, number):
+            verstat = VERSTAT_NOT_VALIDATED
         sender = _with_verstat(sender, verstat)
     if sender != current:
         forwarding_state.rewrite_from_to_or_call_id(FROM, sender)
+
+
+def _names_another_caller(sender: bytes, number: str) -> bool:
+    """Return True if a From value neither has `number` nor is anonymous."""
+    if shown := number_in_name_addr(sender):
+        return not is_same_number(shown, number)
+    return not is_anonymous_uri(parse_uri(parse_name_addr(sender).uri))
 
 
 def _without_verstat(value: bytes) -> bytes:

@@ -33,6 +33,7 @@ from workers.control.commands.media import MediaCommands
 from workers.control.commands.parking import ParkingCommands
 from workers.control.commands.script_tables import ScriptTableCommands
 from workers.control.commands.status_report import StatusReportCommands
+from workers.control.commands.stir import StirCommands
 from workers.control.commands.storage import DatabaseCommands
 from workers.control.commands.tracing import TraceCommands
 from workers.control.statistics import statistic_descriptions
@@ -51,6 +52,7 @@ COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
     GatewayCommands,
     LimitCommands,
     MediaCommands,
+    StirCommands,
     ParkingCommands,
     HistoryCommands,
     LocationCommands,
@@ -187,6 +189,7 @@ COMMAND_GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] =
     "Gateways and routing": (GatewayCommands,),
     "Rate limits and blocking": (LimitCommands,),
     "Media relays": (MediaCommands,),
+    "STIR/SHAKEN": (StirCommands,),
     "Connections": (ConnectionCommands,),
     "Policy tables": (ScriptTableCommands,),
     "Databases": (DatabaseCommands,),

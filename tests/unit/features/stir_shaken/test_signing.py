@@ -17,6 +17,8 @@ from tests.support.features.stir_shaken import (
     OFFICE,
     OUR_SIGNER,
     OUR_URL,
+    THEIR_SIGNER,
+    THEIR_URL,
     Provider,
     claims_of,
     identities,
@@ -223,6 +225,7 @@ def test_cdr_of_a_call_without_stir_has_no_such_fields(tmp_path):
     [
         ('request.attest("a")', "the attestation level must be"),
         ('request.attest("A", "")', "origid must be"),
+        ('request.attest("A", key="acme")', "[stir] keys has no key"),
         ('request.attest("A")', "attest() needs [stir] key"),
         ("await request.verify_caller()", "verify_caller() needs [stir] authorities"),
     ],
@@ -232,3 +235,51 @@ def test_wrong_use_is_a_policy_error(tmp_path, step, error):
     kit = PolicyKit(tmp_path / "policy.py")
     assert kit.request("INVITE", "sip:1@example.com")[-1].message.status == 500
     assert error in kit.log[0]
+
+
+@pytest.mark.parametrize("received", [CALLEE, CALLEE[1:], f"9901{CALLEE}", OFFICE])
+@pytest.mark.parametrize("sent", [None, CALLEE, f"0{CALLEE[1:]}", f"77{CALLEE}", MOBILE])
+def test_div_is_added_only_when_the_signed_number_is_diverted(tmp_path, received, sent):
+    provider = Provider(tmp_path, f'request.change_uri(user="{sent or received}")\n{ATTEST}')
+    *added, _ = identities(provider.call(provider.shaken(), uri=f"sip:{received}@{NEXT_HOP}"))
+    assert list(map(numbers_of, added)) == [(CALLER, CALLEE, MOBILE)] * (sent == MOBILE and received != OFFICE)
+
+
+def test_call_forwarded_after_long_ringing_gets_a_div_passport(tmp_path):
+    verify = "await request.verify_caller()"
+    provider = Provider(tmp_path, f"{verify}\nawait request.relay()\n{verify}\n{FORWARD}\nrequest.relay()")
+    ringing = provider.call(provider.shaken())
+    provider.kit.answer(ringing, 180)
+    provider.kit.advance(90)
+    div, _ = identities(provider.kit.answer(ringing, 480)[-1])
+    assert (numbers_of(div), claims_of(div)["iat"]) == ((CALLER, CALLEE, MOBILE), provider.now)
+
+
+@pytest.mark.parametrize("urn", ["urn:service:sos", "URN:Service:SOS.fire"])
+def test_emergency_urn_is_signed(tmp_path, urn):
+    invite = Provider(tmp_path, f'{ATTEST}\nawait request.relay_to("carriers")').call(uri=urn, to=urn)
+    assert [claims_of(item)["dest"] for item in identities(invite)] == [{"uri": [urn.lower()]}]
+
+
+@pytest.mark.parametrize(
+    "date", ["Thu, 01 Jan 1970 00:03:00 GMT", "Tue, 14 Nov 2023 23:13:20 +0100", "1 Jan 99999 0:0 GMT", "today"]
+)
+def test_wrong_date_is_replaced(tmp_path, date):
+    assert Provider(tmp_path, ATTEST).call(Date=date).message.named(b"Date") == [b"Tue, 14 Nov 2023 22:13:20 GMT"]
+
+
+@pytest.mark.parametrize(("caller", "orig"), [(f"tel:+{CALLER}", CALLER), ("sip:anonymous@anonymous.invalid", OFFICE)])
+def test_french_profile_prefers_from(tmp_path, caller, orig):
+    provider = Provider(tmp_path, f"results.append(await request.verify_caller())\n{ATTEST}", 'profile = "france"')
+    call = {"caller": caller, "P_Asserted_Identity": f"<tel:+{OFFICE}>"}
+    (identity,) = identities(provider.call(**call))
+    assert numbers_of(identity) == (orig, CALLEE)
+    assert "TN-Validation-Passed" in provider.call(identity, **call).header("From")
+
+
+def test_named_key_signs_also_after_a_change(tmp_path):
+    (tmp_path / "acme.key").write_bytes(THEIR_SIGNER.key_pem)
+    keys = f'[[stir.keys]]\nname = "acme"\nkey = "acme.key"\ncertificate_url = "{THEIR_URL}"'
+    steps = f'request.attest("A", key="acme")\nrequest.change_from(user="+{OFFICE}")'
+    (identity,) = identities(Provider(tmp_path, steps, keys).call())
+    assert (claims_of(identity, THEIR_SIGNER)["orig"], THEIR_URL in identity) == ({"tn": OFFICE}, True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import itertools
 import json
 import re
 from email.utils import formatdate
@@ -158,7 +159,7 @@ def test_chain_of_div_passports_is_verified(provider):
     assert "dest is not" in verdict_on(provider, VALID, first, to=mobile).detail
     assert "was not called" in verdict_on(provider, VALID, second, to=mobile).detail
     forged = provider.div(CALLEE, MOBILE, OUR_SIGNER)
-    assert "div PASSporT is wrong" in verdict_on(provider, VALID, forged, to=mobile).detail
+    assert "div PASSporT is wrong" in verdict_on(provider, VALID, forged, uri=mobile).detail
     assert verdict_on(provider, first).status == 428
 
 
@@ -284,4 +285,41 @@ def test_examples_in_the_manual(tmp_path):
         (VALID + ";other=1", date, "438"),
     ):
         assert call("call_in_strict", Identity=identity, Date=sent_at).line.startswith(line)
+    kit.register("sip:911@example.com", "sip:psap@192.0.2.3:5060")
+    for function in ("call_in", "call_in_strict"):
+        sent = kit.request("INVITE", "sip:911@example.com", headers={"Subject": function, "Identity": VALID})
+        assert sent[-1].line.startswith("INVITE sip:psap@")
     assert kit.count("sipherd:policy_errors") == 0
+
+
+@pytest.mark.parametrize("path", [(MOBILE,), (OFFICE, MOBILE), (OFFICE, CALLEE), (OFFICE, CALLEE, MOBILE)])
+def test_chain_verifies_only_for_its_last_number(provider, path):
+    diversions = [provider.div(*step) for step in itertools.pairwise((CALLEE, *path))]
+    for lines, number in itertools.product(itertools.permutations(diversions), (CALLEE, OFFICE, MOBILE, CALLER)):
+        assert verdict_on(provider, VALID, *lines, uri=f"sip:{number[1:]}@{NEXT_HOP}").ok == (number == path[-1])
+
+
+@pytest.mark.parametrize("original_age", [-61, 0, 61, 10_800, 10_801])
+@pytest.mark.parametrize("div_age", [-61, 60, 61])
+def test_only_the_outermost_passport_must_be_fresh(provider, original_age, div_age):
+    lines = provider.shaken(iat=NOW - original_age), provider.div(CALLEE, MOBILE, iat=NOW - div_age)
+    status = verdict_on(provider, *lines, uri=f"sip:+{MOBILE}@{NEXT_HOP}").status
+    assert status == (200 if div_age == 60 and 0 <= original_age <= 10_800 else 403)
+
+
+@pytest.mark.parametrize(
+    "dest", [{"uri": ["urn:service:sos"]}, {"tn": ["911"]}, {"tn": [], "uri": ["URN:service:sos"]}]
+)
+@pytest.mark.parametrize("uri", ["urn:service:sos", "urn:service:sos.fire", "sip:911@example.com", f"tel:+{CALLEE}"])
+def test_emergency_passport_verifies_only_for_emergency_calls(provider, dest, uri):
+    provider.call(provider.shaken(dest=dest), uri=uri, to=uri)
+    assert provider.results[-1].status == (438 if CALLEE in uri else 200)
+
+
+@pytest.mark.parametrize("level", "ABC")
+@pytest.mark.parametrize("change", [f'user="0{CALLER[1:]}"', f'uri="tel:+{CALLER}"', 'display="A"', f'user="{OFFICE}"'])
+def test_verstat_follows_the_verified_number_and_passes_only_level_a(tmp_path, level, change):
+    provider = Provider(tmp_path, f"{VERIFY}\nrequest.change_from({change})")
+    sender = provider.call(provider.shaken(attest=level), caller=f"sip:+{CALLER}@a.example;user=phone").header("From")
+    expected = PASSED if level == "A" and OFFICE not in change else ";verstat=No-TN-Validation"
+    assert re.findall(r";verstat=[\w-]+", sender) == [expected]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import pickle
 import subprocess
 import sys
@@ -21,6 +22,7 @@ from loadtests.machine.shaken_pki import (
     build_key_usage,
     build_revocation_list,
     encode_tn_auth_list,
+    encode_with_null_parameter,
     issue_ca_certificate,
     issue_certificate,
     issue_signer_certificate,
@@ -29,9 +31,9 @@ from proxy.errors import ConfigError
 from tests.support.features.stir_shaken import INTERMEDIATE, OUR_SIGNER, ROOT, THEIR_SIGNER, write_settings
 from workers.settings import reloadable
 from workers.settings.file import load_config
-from workers.settings.stir import find_stir_config_warnings
 from workers.settings.stir_files import load_certificates, load_crls, load_signing_key
 from workers.settings.stir_trust import TrustStore
+from workers.settings.stir_warnings import find_signing_certificate_warnings, find_stir_config_warnings
 
 ADMINISTRATOR = issue_ca_certificate("Policy Administrator")
 CODE = encode_tn_auth_list("1234")
@@ -55,6 +57,9 @@ def test_valid_certificate_is_cached_for_a_day_or_until_its_chain_expires(tmp_pa
     expiring = issue_ca_certificate("Expiring", ROOT, days=(-1, 0.5))
     result = store.validate_certificate_chain(issue_signer_certificate("1234", expiring).chain_pem, now)
     assert result.expires_at == expiring.certificate.not_valid_after_utc.timestamp()
+    for issuer, status in ((expiring, 437), (issue_ca_certificate("Later", ROOT, days=(0.5, 9)), 200)):
+        chain = issue_signer_certificate("1234", issuer).chain_pem
+        assert store.validate_certificate_chain(chain, now + 86_400).status == status
 
 
 def test_minimal_certificates_are_accepted(tmp_path):
@@ -84,7 +89,10 @@ UNUSABLE = {
         ),
         NO_CHAIN,
     ),
-    "key not for signatures": (lambda: issue_certificate("S", ROOT, CODE, build_key_usage(True)), NO_CHAIN),
+    "key not for signatures": (
+        lambda: issue_certificate("S", ROOT, CODE, build_key_usage(True)),
+        "may not be used for signatures",
+    ),
     "other curve": (lambda: issue_signer_certificate("1", ROOT, curve=ec.SECP384R1()), "no P-256 key"),
     "no TNAuthList": (lambda: issue_certificate("S", ROOT, build_key_usage(False)), "no TNAuthList"),
     "two provider codes": (lambda: issue_certificate("S", ROOT, TWO_CODES), "exactly one"),
@@ -148,7 +156,7 @@ SAVED_FORMS = {
 def test_pem_files_are_read_however_they_were_saved(form):
     crl = build_revocation_list(ROOT, INTERMEDIATE)
     data = SAVED_FORMS[form]((OUR_SIGNER.chain_pem + OUR_SIGNER.key_pem + crl).decode())
-    assert load_certificates(data) == [OUR_SIGNER.certificate, INTERMEDIATE.certificate]
+    assert [item.fields for item in load_certificates(data)] == [OUR_SIGNER.certificate, INTERMEDIATE.certificate]
     assert load_signing_key(data).public_key() == OUR_SIGNER.key.public_key()
     assert [each.public_bytes(Encoding.PEM) for each in load_crls(data)] == [crl]
 
@@ -244,3 +252,75 @@ def test_check_reports_a_policy_that_needs_missing_settings(tmp_path):
     errors = subprocess.run(command, capture_output=True, text=True, timeout=120).stderr
     assert "attest(): [stir] key is not set" in errors
     assert "verify_caller(): [stir] authorities is not set" in errors
+
+
+@pytest.mark.parametrize("has_null", list(itertools.product([False, True], repeat=3)))
+def test_null_parameter_is_accepted_anywhere_in_the_chain(tmp_path, has_null):
+    links = (ROOT, ROOT), (INTERMEDIATE, ROOT), (THEIR_SIGNER, INTERMEDIATE)
+    root, intermediate, leaf = (
+        encode_with_null_parameter(*link) if is_odd else link[0].certificate.public_bytes(Encoding.PEM)
+        for link, is_odd in zip(links, has_null, strict=True)
+    )
+    settings = write_settings(tmp_path, REVOKED)
+    (tmp_path / "sti-ca.pem").write_bytes(root)
+    (tmp_path / "sti-pa.crl").write_bytes(build_revocation_list(ROOT, OUR_SIGNER))
+    store = TrustStore(load_config(settings).stir)
+    forged, revoked = (
+        encode_with_null_parameter(THEIR_SIGNER, ROOT),
+        encode_with_null_parameter(OUR_SIGNER, INTERMEDIATE),
+    )
+    results = [store.validate_certificate_chain(item + intermediate, time.time()) for item in (leaf, forged, revoked)]
+    assert [(item.status, item.service_provider_code) for item in results] == [(200, "567J"), (437, ""), (437, "")]
+
+
+@pytest.mark.parametrize("damage", [b"AAA", b"?"])
+def test_unreadable_root_is_only_a_warning(tmp_path, damage):
+    path = write_settings(tmp_path)
+    (tmp_path / "sti-ca.pem").write_bytes(ADMINISTRATOR.chain_pem.replace(b"MII", damage, 1) + ROOT.chain_pem)
+    settings = load_config(path).stir
+    (warning,) = find_stir_config_warnings(settings, time.time())
+    assert "number 1 is unreadable" in warning
+    assert TrustStore(settings).validate_certificate_chain(THEIR_SIGNER.chain_pem, time.time()).status == 200
+
+
+@pytest.mark.parametrize(
+    ("signer", "warning", "status", "is_genuine"),
+    [
+        (ROOT, "", 437, True),
+        (ADMINISTRATOR, "cannot be verified", 437, True),
+        (issue_ca_certificate("Root"), "wrong signature", 200, False),
+        (issue_ca_certificate("Policy Administrator"), "cannot be verified", 437, False),
+        (issue_ca_certificate("Other"), "cannot be verified", 437, False),
+    ],
+)
+def test_signature_of_the_revocation_list(tmp_path, signer, warning, status, is_genuine):
+    store = trust_store(tmp_path, build_revocation_list(signer, THEIR_SIGNER))
+    assert store.validate_certificate_chain(THEIR_SIGNER.chain_pem, time.time()).status == status
+    warnings = find_stir_config_warnings(load_config(tmp_path / "s.toml").stir, time.time())
+    assert [warning in text for text in warnings] == [True] * bool(warning)
+    (tmp_path / "pa.pem").write_bytes(ADMINISTRATOR.chain_pem)
+    strict = write_settings(tmp_path, REVOKED + 'crl_signers = "pa.pem"\n')
+    if is_genuine:
+        assert list(find_stir_config_warnings(load_config(strict).stir, time.time())) == []
+    else:
+        with pytest.raises(ConfigError, match="crl_signers has signed"):
+            load_config(strict)
+
+
+@pytest.mark.parametrize(
+    ("published", "days", "warning"),
+    [
+        (OUR_SIGNER.chain_pem, 0, ""),
+        (OUR_SIGNER.chain_pem, 17, "expires on"),
+        (OUR_SIGNER.chain_pem, 31, "expired on"),
+        (OUR_SIGNER.chain_pem, -2, "is not valid before"),
+        (OUR_SIGNER.certificate.public_bytes(Encoding.PEM), 0, NO_CHAIN),
+        (THEIR_SIGNER.chain_pem, 0, "does not match [stir] key"),
+        (b"<html>", 0, "is unreadable"),
+    ],
+    ids=range(7),
+)
+def test_our_published_certificate_is_checked(tmp_path, published, days, warning):
+    settings = load_config(write_settings(tmp_path)).stir
+    warnings = find_signing_certificate_warnings(settings, time.time() + days * 86_400, lambda url: published)
+    assert [warning in text for text in warnings] == [True] * bool(warning)
