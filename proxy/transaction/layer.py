@@ -117,7 +117,7 @@ class TransactionUser(TimerOwner):
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Handle the end of a transaction. The transaction user must drop its references to it,
-        because reference cycles are never garbage-collected.
+        because the garbage collector does not see all of the core's objects.
         """
 
 

@@ -7,6 +7,7 @@ generation grows to hold every transaction. And a full collection stops the work
 from __future__ import annotations
 
 import gc
+import mmap
 import time
 from collections.abc import Callable
 from typing import Final
@@ -23,7 +24,11 @@ _MAX_SLICE_TIME_S: Final = 0.003  # per tick
 
 _MAX_TRANSACTIONS_WHEN_QUIET: Final = 1_000
 _GROWTH_BETWEEN_FULL_COLLECTIONS: Final = 1.25
+_RESERVE_BYTES: Final = 2 * _MIB  # for the last log line
 _MIN_FREE_BYTES: Final = 6 * _MIB  # the allocators request up to 2 MiB at a time
+_OUT_OF_MEMORY_MESSAGE: Final = (
+    "the worker is out of memory: check what the policy stores, or raise [workers] memory_mb"
+)
 
 
 class CycleCollector:
@@ -85,12 +90,21 @@ class MemoryGuard:
         self._unloaded_policy_count = unloaded_policy_count
         used = self._used_after_collection = self._used_bytes()
         if self._is_exhausted(used, has_failed):
-            raise OutOfMemory(
-                f"the worker is out of memory at {used // _MIB} MiB and is replaced: check what the policy stores, "
-                "or raise [workers] memory_mb"
-            )
+            raise OutOfMemory(_OUT_OF_MEMORY_MESSAGE)
 
     def _is_exhausted(self, used: int, has_failed: bool) -> bool:
         # If most of the memory is free, one request has asked for too much, and a new worker would fail too.
         has_grown = used - self._used_at_start > max(0, self._limit - self._used_at_start) / 3
         return has_grown and (has_failed or self._limit - used < _MIN_FREE_BYTES)
+
+
+def run_with_memory_reserve(serve: Callable[[], int], limit_mb: int) -> int:
+    """Call `serve`. If it fails for lack of memory before `MemoryGuard` has noticed, raise OutOfMemory."""
+    reserve = mmap.mmap(-1, _RESERVE_BYTES, mmap.MAP_PRIVATE)  # counts against the limit, but is never touched
+    try:
+        return serve()
+    except (MemoryError, SystemError):  # the latter if Python could not even allocate a frame
+        reserve.close()
+        if limit_mb * _MIB - memory.private_bytes() < _RESERVE_BYTES + _MIN_FREE_BYTES:
+            raise OutOfMemory(_OUT_OF_MEMORY_MESSAGE) from None
+        raise
