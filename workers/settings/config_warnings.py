@@ -15,6 +15,7 @@ from workers.settings.file_access import missing_hold_music_warnings
 from workers.settings.ineffective import find_ineffective_settings, find_settings_unused_by_policy
 from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
 from workers.settings.node import guessable_secret_warnings
+from workers.settings.policy_importer import find_unusable_libraries
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.stir_warnings import find_stir_config_warnings
 
@@ -42,8 +43,19 @@ def find_policy_warnings(config: Config, script: RoutingScript) -> Iterator[str]
     from workers.settings.script_lint import script_config_warnings  # imports the whole policy API
 
     yield from script_config_warnings(script, config.routing.script, config)
+    yield from _import_warnings(config, script)
     yield from find_settings_unused_by_policy(config, script.referenced_identifiers)
     yield from find_likely_policy_mistakes(config, script.referenced_identifiers)
+
+
+def _import_warnings(config: Config, script: RoutingScript) -> Iterator[str]:
+    if script.code is None:
+        return
+    for message in find_unusable_libraries(script.code, config.routing.script):
+        yield message[0].lower() + message[1:].removesuffix(".")
+    packages = {str(names["__name__"]).partition(".")[0] for names in script.local_modules.values()}
+    for name in sorted(packages - script.code.modules.keys()):
+        yield f"a reload does not apply changes to the policy's module {name}: move it next to the policy"
 
 
 def without_ignored(config: Config, warnings: list[str]) -> list[str]:

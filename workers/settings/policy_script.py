@@ -7,20 +7,20 @@ the file has changed.
 from __future__ import annotations
 
 import inspect
-import marshal
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_PERIODIC_JOBS
+from workers.settings.policy_code import PolicyCode, compile_policy
+from workers.settings.policy_importer import PolicyImporter, add_library_directory, import_error_advice
 from workers.settings.script_modules import collect_identifiers_used_by_script, find_local_modules
-from workers.settings.text_files import decode_text_file
 
 if TYPE_CHECKING:
     from proxy.api.branch_hook import BranchHandler
@@ -48,6 +48,13 @@ class RoutingScript:
     referenced_identifiers: frozenset[str] = field(default=frozenset(), repr=False)
     # the decorated functions; None for a script that uses the first API
     handlers: PolicyHandlers | None = field(default=None, repr=False)
+    code: PolicyCode | None = field(default=None, repr=False)
+    importer: PolicyImporter = field(default_factory=lambda: PolicyImporter({}), repr=False)
+
+    @property
+    def local_modules(self) -> dict[Path, dict[str, object]]:
+        """The namespaces of the operator's own modules that the script has imported, by file."""
+        return find_local_modules(self.namespace, self.importer.modules.values())
 
     @property
     def on_branch(self) -> BranchHandler | None:
@@ -144,23 +151,8 @@ def load_policy(path: Path) -> RoutingScript:
 
 
 def compile_script(path: Path) -> bytes:
-    """Compile a routing script without running it and return the marshalled code."""
-    try:
-        return marshal.dumps(compile(read_script_source(path), str(path), "exec"))
-    except OSError as error:
-        raise ConfigError(
-            [f"The routing script {path} cannot be read: {error.strerror}. Check [routing] script."]
-        ) from None
-    except (SyntaxError, ValueError) as error:
-        line = getattr(error, "lineno", None) or 1
-        raise ConfigError([f"{path}:{line}: the routing script is not valid Python: {error}."]) from None
-
-
-def read_script_source(path: Path) -> str | bytes:
-    """Read a script's source in a form that `compile` accepts."""
-    source = path.read_bytes()
-    # UTF-16; Python decodes other encodings itself
-    return decode_text_file(source) if b"\0" in source else source
+    """Compile a routing script and its local modules without running them, and return the encoded `PolicyCode`."""
+    return compile_policy(path).encode()
 
 
 def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | None = None) -> RoutingScript:
@@ -168,19 +160,25 @@ def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | 
 
     `initial_globals` holds global variables that the script starts with.
     """
+    policy = PolicyCode.decode(code)
+    add_library_directory(path)
+    importer = PolicyImporter(policy.modules)
+    importer.activate()
     module = ModuleType("sipherd_routing")
     namespace: dict[str, object] = vars(module)
     namespace.update(initial_globals or {}, __file__=str(path))
     sys.modules[module.__name__] = module  # dataclasses resolve annotations through sys.modules
     try:
-        exec(module_code := marshal.loads(code), namespace)
+        exec(policy.script, namespace)
     except (Exception, SystemExit) as error:
-        message = f"{_error_location(error, path)}: running the routing script failed: {error!r}."
-        raise ConfigError([message]) from error
+        message = f"{_error_location(error, path, policy)}: running the routing script failed: {error!r}."
+        raise ConfigError([message + import_error_advice(error, path)]) from error
     finally:
         sys.modules.pop(module.__name__, None)
-    used_names = collect_identifiers_used_by_script(module_code, namespace)
-    modules = (namespace, *find_local_modules(namespace).values())
+    local_modules = find_local_modules(namespace, importer.modules.values()).values()
+    codes = [policy.script, *(code for _, code in policy.modules.values() if not isinstance(code, str))]
+    used_names = collect_identifiers_used_by_script(codes, local_modules)
+    modules = (namespace, *local_modules)
     registrations = [handler for names in modules for handler in _registered_handlers(names)]
     if registrations:
         script = _decorated_script(path, namespace, used_names, registrations)
@@ -188,18 +186,14 @@ def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | 
         script = _script_with_named_handlers(path, namespace, used_names)
     if len(script.periodic_tasks) > MAX_PERIODIC_JOBS:
         raise ConfigError([f"{path}: more than {MAX_PERIODIC_JOBS} functions are decorated with @every."])
-    return script
+    return replace(script, code=policy, importer=importer)
 
 
-def _error_location(error: BaseException, path: Path) -> str:
-    """Return "file:line" for the place in the script `path` where `error` was raised.
-
-    This is the innermost traceback frame that belongs to the script. If there is none, return only
-    the file name.
-    """
-    frames = traceback.walk_tb(error.__traceback__)
-    lines = [line for frame, line in frames if frame.f_globals.get("__file__") == str(path)]
-    return f"{path}:{lines[-1]}" if lines else str(path)
+def _error_location(error: BaseException, path: Path, policy: PolicyCode) -> str:
+    """Return "file:line" of the innermost traceback frame in the script or a local module; else the script's path."""
+    files = {str(path), *(file for file, _ in policy.modules.values())}
+    frames = [(frame.f_globals.get("__file__"), line) for frame, line in traceback.walk_tb(error.__traceback__)]
+    return next((f"{file}:{line}" for file, line in reversed(frames) if file in files), str(path))
 
 
 def _registered_handlers(namespace: dict[str, object]) -> list[Any]:

@@ -20,8 +20,8 @@ from proxy.api.public.decorators import PARAMETERS_BY_HANDLER_KIND
 from proxy.api.server import Server
 from proxy.core.reply import Reply
 from proxy.routing.request import Request
-from workers.settings.policy_script import RoutingScript, read_script_source
-from workers.settings.script_modules import find_local_modules
+from workers.settings.policy_code import read_script_source
+from workers.settings.policy_script import RoutingScript
 from workers.settings.script_types import AttributeOrMethodTypeInfo, FunctionNode, describe_class_members
 
 HANDLER_PARAMETER_TYPES: Final = {
@@ -64,8 +64,9 @@ class ScriptAnalysis:
         }
         self.request_handlers: list[FunctionNode] = []  # those with @sipherd.on_request
         self.sources = [ParsedSource(path, ast.parse(read_script_source(path)), script.namespace)]
-        for file, names in find_local_modules(script.namespace).items():
-            self.sources.append(ParsedSource(file, ast.parse(read_script_source(file)), names))
+        for file, names in script.local_modules.items():
+            if file.exists():  # a package needs no __init__.py
+                self.sources.append(ParsedSource(file, ast.parse(read_script_source(file)), names))
         self._parents: dict[ast.AST, ast.AST] = {}
         self._source_by_tree: dict[ast.AST, ParsedSource] = {}
         self._functions: dict[tuple[str, int], FunctionNode] = {}

@@ -11,7 +11,6 @@ import ast
 import builtins
 import dis
 import inspect
-import marshal
 from collections.abc import Callable, Iterator
 from difflib import get_close_matches
 from enum import Enum
@@ -23,7 +22,8 @@ from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.errors import ConfigError
 from proxy.features.lookups.sql_query import SqlParameterValue, encode_sql_query, encode_sql_write
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, TABLES_WITH_ONE_GATEWAY_SET
-from workers.settings.policy_script import RoutingScript, compile_script
+from workers.settings.policy_code import PolicyCode, compile_policy
+from workers.settings.policy_script import RoutingScript
 from workers.settings.script_analysis import (
     API_SERVER_AND_REQUEST_CLASSES,
     HANDLER_PARAMETER_NAMES,
@@ -80,7 +80,11 @@ def lint_script(
         *_find_missing_awaits(analysis),
         *_find_invalid_api_calls(analysis),
     ]
-    errors += _find_undefined_names(marshal.loads(code), script.namespace, path)
+    policy = PolicyCode.decode(code)
+    errors += _find_undefined_names(policy.script, script.namespace, path)
+    for name, (module_file, module_code) in policy.modules.items():
+        if warnings and name in script.importer.modules and isinstance(module_code, CodeType):
+            errors += _find_undefined_names(module_code, vars(script.importer.modules[name]), Path(module_file))
     errors += [*_find_unknown_attributes(analysis), *_find_read_only_assignments(analysis)]
     if config is not None:
         errors += [*_find_missing_settings(analysis, config), *_find_unknown_sharing_tags(script, config, path)]
@@ -100,7 +104,7 @@ def reject_missing_awaits(code: bytes, script: RoutingScript, path: Path) -> Non
     The check is skipped if the file has changed since it was compiled.
     """
     try:
-        is_unchanged = marshal.loads(compile_script(path)) == marshal.loads(code)
+        is_unchanged = compile_policy(path) == PolicyCode.decode(code)
     except ConfigError:
         return
     if is_unchanged and (errors := _format_errors(_find_missing_awaits(ScriptAnalysis(script, path)))):

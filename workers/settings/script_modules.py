@@ -12,13 +12,16 @@ from types import CodeType, ModuleType
 from typing import Final
 
 SIPHERD_PACKAGES: Final = {"proxy", "sipherd", "workers"}
+LIBRARY_DIRECTORY_NAME: Final = "site-packages"  # next to the routing script
 PYTHON_LIBRARY_DIRECTORIES: Final = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
 
 
-def collect_identifiers_used_by_script(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
-    """Return all names and attributes used by a script and its local modules' functions."""
-    codes = [script]
-    for names in find_local_modules(namespace).values():
+def collect_identifiers_used_by_script(
+    files: Iterable[CodeType], local_modules: Iterable[dict[str, object]]
+) -> frozenset[str]:
+    """Return all names and attributes used by a policy's compiled files and by its local modules' functions."""
+    codes = [*files]
+    for names in local_modules:
         local_objects = [item for item in names.values() if defining_module_name(item) == names["__name__"]]
         classes = [item for item in local_objects if isinstance(item, type)]
         for values in (names, *map(vars, classes)):
@@ -54,13 +57,15 @@ def walk_code_objects(code: CodeType) -> Iterator[CodeType]:
             yield from walk_code_objects(co_const)
 
 
-def find_local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]]:
+def find_local_modules(names: dict[str, object], imported: Iterable[ModuleType]) -> dict[Path, dict[str, object]]:
     """Return the namespaces of a script's local modules, by file path.
 
+    These are the `imported` ones next to the script, and any others that its variables lead to.
     The standard library, installed packages and sipherd itself are excluded.
     """
     namespaces: dict[Path, dict[str, object]] = {}
-    seen, pending = set(), [names]
+    seen: set[str] = set()
+    pending: list[dict[str, object]] = [{module.__name__: module for module in imported}, names]
     while pending:
         for value in pending.pop().values():
             name = value.__name__ if isinstance(value, ModuleType) else defining_module_name(value)
@@ -69,14 +74,16 @@ def find_local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]
                 continue
             seen.add(name)
             path = Path(getattr(module, "__file__", None) or "")
-            if path.suffix == ".py" and not any(
-                path.is_relative_to(library_path) for library_path in PYTHON_LIBRARY_DIRECTORIES
-            ):
+            if path.suffix == ".py" and not _is_library_file(path):
                 namespaces[path] = vars(module)
                 pending.append(vars(module))
             elif not path.name and hasattr(module, "__path__"):  # a namespace package
                 pending.append(vars(module))
     return namespaces
+
+
+def _is_library_file(path: Path) -> bool:
+    return LIBRARY_DIRECTORY_NAME in path.parts or any(map(path.is_relative_to, PYTHON_LIBRARY_DIRECTORIES))
 
 
 def defining_module_name(value: object) -> str:

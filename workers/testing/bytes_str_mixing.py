@@ -8,14 +8,14 @@ with a check around each comparison and formatting operation. The checks change 
 from __future__ import annotations
 
 import ast
-import marshal
 import operator
 from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
-from workers.settings.policy_script import RoutingScript, compile_script, read_script_source, run_script
+from workers.settings.policy_code import PolicyCode, compile_policy, read_script_source
+from workers.settings.policy_script import RoutingScript, run_script
 
 # the name of the `BytesStrMixChecker` in the policy
 _BYTES_STR_CHECKER_GLOBAL_NAME: Final = "__sipherd_mixed_text__"
@@ -123,21 +123,23 @@ def load_policy_with_bytes_str_checks(path: Path) -> tuple[RoutingScript, BytesS
     try:
         source = read_script_source(path)
     except (OSError, ValueError):
-        source = b""  # compile_script() fails too, and explains why
+        source = b""  # compile_policy() fails too, and explains why
     code, has_checks = _compile_with_checks(path, source)
+    if code.modules:  # they may have changed
+        code = compile_policy(path)._replace(script=code.script)
     checker = BytesStrMixChecker(path)
     preset = {_BYTES_STR_CHECKER_GLOBAL_NAME: checker} if has_checks else None
-    return run_script(code, path, preset), checker
+    return run_script(code.encode(), path, preset), checker
 
 
 @lru_cache(maxsize=4)  # each test loads the same policy, which may have thousands of lines
-def _compile_with_checks(path: Path, source: str | bytes) -> tuple[bytes, bool]:
-    """Return a policy's marshalled code, and True if bytes/str checks were added to it."""
-    code = compile_script(path)  # raises ConfigError for an unreadable file or a syntax error
+def _compile_with_checks(path: Path, source: str | bytes) -> tuple[PolicyCode, bool]:
+    """Return a policy's code, and True if bytes/str checks were added to it."""
+    code = compile_policy(path)  # raises ConfigError for an unreadable file or a syntax error
     tree = ast.parse(source)
     functions = [item for item in tree.body if isinstance(item, ast.AsyncFunctionDef)]
     if not any(item.name == "on_request" and not item.decorator_list for item in functions):
         return code, False
     _BytesStrCheckInserter().visit(tree)
     ast.fix_missing_locations(tree)
-    return marshal.dumps(compile(tree, str(path), "exec", dont_inherit=True)), True
+    return code._replace(script=compile(tree, str(path), "exec", dont_inherit=True)), True

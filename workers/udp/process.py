@@ -267,9 +267,11 @@ class UdpWorker:
 
         Requests in progress continue with the settings and the policy they started with.
         """
-        revision = PreparedWorkerConfig(
-            process_context, run_script(process_context.policy_bytecode, process_context.config.routing.script)
-        )
+        try:
+            script = run_script(process_context.policy_bytecode, process_context.config.routing.script)
+        finally:
+            self.policy_script.importer.activate()  # the reload may still be rejected
+        revision = PreparedWorkerConfig(process_context, script)
 
         def commit() -> None:
             self.replaced_policy_scripts.append(self.policy_script)
@@ -284,6 +286,7 @@ class UdpWorker:
     def _apply_config_revision(self, revision: PreparedWorkerConfig) -> None:
         """Switch the worker to the settings and policy of a configuration revision."""
         self.policy_script = revision.policy_script
+        self.policy_script.importer.activate()
         self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
         self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
         publish_subscribed_event_names(self.process_context.tables.periodic_task_runs, self.policy_script.on_event)
