@@ -15,7 +15,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from loadtests.machine import certificates
-from loadtests.machine.certificates import OPENSSL_COMMAND
 from workers.lookups import connector
 from workers.lookups.http_client import HttpClient, build_request
 from workers.lookups.http_response import MAX_HEAD_BYTES, HttpResponseParser
@@ -199,8 +198,7 @@ def test_closing_ends_only_a_body_without_length():
 
 
 def test_server_certificate_is_verified(tmp_path, monkeypatch):
-    monkeypatch.setattr(certificates, "OPENSSL_COMMAND", OPENSSL_COMMAND.replace("sip.test", "localhost"))
-    certificates.generate_certificate(tmp_path)
+    certificates.generate_certificate(tmp_path, "localhost")
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
     url = "https://localhost"

@@ -1,0 +1,1 @@
+"""Long calls over TLS between a PJSIP phone and a Kamailio trunk."""
