@@ -10,6 +10,7 @@ from prometheus_client.metrics_core import Metric
 from reference_markdown import code_list, page, table
 
 from proxy.limits.causes import CAUSES
+from proxy.shm.task_statistics import TaskStatistics
 from workers.control import metrics, statistics
 
 INTRODUCTION = """\
@@ -67,6 +68,8 @@ def _collect() -> Iterator[Metric]:
     child.tables.hash_tables = {"location": MagicMock()}
     child.tables.gateways.find_row.return_value = 0
     child.tables.gateways.failures_by_code.return_value = {503: 1}
+    child.tables.task_statistics = TaskStatistics.create(None, 1)
+    child.tables.task_statistics.claim_row("task")
     row: dict[str, object] = defaultdict(int)
     row.update(databases=[row], clusters=[row], status=row, peers=[row])
     gateway = MagicMock()

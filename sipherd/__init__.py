@@ -30,6 +30,7 @@ from proxy.api.public.decorators import (
     on_request,
     on_start,
     password_source,
+    task,
 )
 from proxy.api.public.headers import Headers
 from proxy.api.public.message_snapshot import Snapshot
@@ -45,6 +46,7 @@ from proxy.features.auth.address_groups import AddressRow
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.lookups.sql_query import SqlChange
 from proxy.features.stir_shaken.verdict import Verdict
+from proxy.features.tasks.task import Task, TaskError
 from proxy.gateways.routes import Routes
 from proxy.sip.sdp import MediaStream
 
@@ -71,6 +73,8 @@ __all__ = [
     "SqlResult",
     "Table",
     "Target",
+    "Task",
+    "TaskError",
     "Translation",
     "Uri",
     "User",
@@ -85,4 +89,5 @@ __all__ = [
     "on_request",
     "on_start",
     "password_source",
+    "task",
 ]

@@ -38,6 +38,7 @@ RANK = {package: rank for rank, layer in enumerate(LAYERS) for package in layer}
 FEATURES = (
     "policy_tools",
     "lookups",
+    "tasks",
     "stir_shaken",
     "auth",
     "topology_hiding",
@@ -268,6 +269,7 @@ PROCESSES = (
     "storage",
     "streams",
     "supervisor",
+    "tasks",
     "timekeeper",
     "tracer",
     "udp",

@@ -4,8 +4,8 @@ The handler, called `find_password` internally, replaces the `subscriber` table.
 for credentials with a valid nonce. Requests that wait for the same password share one call. The
 result is cached for as long as a database result.
 
-A LookupError or OSError marks the password source as down. Any other exception fails only that
-query, because a username from the network may have caused it.
+A LookupError, an OSError or an unresponsive task marks the password source as down. Any other
+exception fails only that query, because a username from the network may have caused it.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from proxy.features.auth.policy_password import ha1_per_algorithm
 from proxy.features.auth.user_lookup import PendingUserQuery, QuerySender
 from proxy.features.auth.user_queries import SUBSCRIBER_QUERY_KIND, ColumnValue, ResultRows, SubscriberQuery
 from proxy.features.policy_tools.services import PolicyServices
+from proxy.features.tasks.task import TaskError
 from proxy.limits.bounds import USER_DB_LOOKUP_TIMEOUT_SECONDS
 from proxy.sip.grammar import as_bytes
 from proxy.storage.queries import QueryStatus
@@ -91,6 +92,7 @@ class PasswordLookup(PolicyBackgroundTask):
         """Handle an exception in `find_password` by failing the query."""
         super().on_policy_error(error)
         is_unavailable = type(error) is LookupError or isinstance(error, OSError)
+        is_unavailable |= isinstance(error, TaskError) and error.reason in ("timeout", "queue_full", "crash")
         self._pending_query.finish(
             PasswordLookupResult(QueryStatus.UNAVAILABLE if is_unavailable else QueryStatus.FAILED, [])
         )

@@ -6,9 +6,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from proxy.api.server import PeriodicJobFunction, PolicyBackgroundTask
-from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.limits.bounds import MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB
 from proxy.limits.counters import PERIODIC_JOB_RUNS
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 
@@ -62,32 +60,8 @@ class PeriodicJobRun(PolicyBackgroundTask):
         super().__init__(worker)
         self._job_name = job.__name__
         self._on_finished = on_finished
-        self._async_operations_before_resume = 0
         # This reference keeps the policy loaded if a reload replaces it meanwhile.
         self._reference_keeping_policy_loaded = job.__globals__.get("on_request")
-
-    def resume(self, operation: AsyncOperation) -> None:
-        """Continue the periodic job after `operation` has completed.
-
-        A job may start only a limited number of operations in a row without awaiting one. If the
-        job was awaiting `operation`, counting toward that limit starts again.
-        """
-        if operation is self.awaited_operation:
-            self._async_operations_before_resume = self.operation_count
-        super().resume(operation)
-
-    def enforce_async_operation_limit(self) -> None:
-        """Count an asynchronous operation (request, lookup or sleep) that a periodic job starts.
-        Raise RuntimeError if the job starts too many without waiting for any.
-
-        Unlike a request, a job may work through a list of any length. The limit only stops a loop
-        that would block the worker.
-        """
-        self.operation_count += 1
-        if self.operation_count - self._async_operations_before_resume > MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB:
-            raise RuntimeError(
-                f"the job started {MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB} requests and lookups without waiting for any"
-            )
 
     def on_policy_returned(self) -> None:
         """Mark the job's run as finished."""

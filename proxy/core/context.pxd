@@ -33,6 +33,7 @@ cdef class WorkerContext:
     cdef readonly object policy_error_counter
     cdef readonly LoadShedder load_shedder
     cdef public object policy_reply_handler
+    cdef public object running_policy
     cdef readonly dict internal_message_handlers
     cdef public object hand_over_to_call_id_owner, send_to_anycast_peers
     cdef public object nat_ping_scheduler

@@ -110,6 +110,7 @@ class WorkerContext:
         self.emergency_call_matcher = EmergencyMatcher(DEFAULT_EMERGENCY_DESTINATIONS)
         self.load_shedder = LoadShedder(OverloadRules())
         # the policy's hooks and pending operations
+        self.running_policy: Any = None  # the `PolicyRunner` whose coroutine is executing
         self.policy_reply_handler: ReplyHandler | None = None  # the policy's function, if defined
         self.policy_error_counter = PolicyErrorCounter()
         self.pending_policy_operations = RunningAsyncOperations(transaction_layer.timers, counters)

@@ -90,7 +90,12 @@ class PolicyRunner(ForkResultHandler):
         """
         if RECORDED_MISSING_AWAITS:  # left over from another run
             RECORDED_MISSING_AWAITS.clear()
-        self._advance_policy()
+        outer_policy = self.worker.running_policy
+        self.worker.running_policy = self
+        try:
+            self._advance_policy()
+        finally:
+            self.worker.running_policy = outer_policy
         if RECORDED_MISSING_AWAITS or (self.has_unawaited_authorize and self.coroutine is None):
             self.coroutine = None
             self.on_policy_error(self.make_missing_await_error())

@@ -58,8 +58,11 @@ MAX_ADDED_HEADERS_BYTES: Final = 8_192  # total size of the added header lines
 MAX_ASYNC_OPERATIONS_PER_REQUEST: Final = 100  # relays, lookups and waits per request in a policy
 # INVITEs that failed without a transaction, whose ACKs a worker does not pass to the policy
 MAX_EXPECTED_FAILURE_ACKS: Final = 16_384
-# the same for a periodic job, between two suspensions
-MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB: Final = 10_000
+# requests, lookups and tasks that a handler without a request may start between two suspensions
+MAX_ASYNC_OPERATIONS_WITHOUT_AWAIT: Final = 10_000
+MAX_TASKS: Final = 64  # per policy; each has its own process
+MAX_TASK_DATA_BYTES: Final = 4 << 20  # the arguments of a task call, and its result
+MAX_HTTP_REQUEST_HEADER_BYTES: Final = 8_192  # header lines that a policy adds to an HTTP request
 MAX_HTTP_REQUEST_BODY_BYTES: Final = 16_384  # body of a policy's HTTP request
 MAX_SQL_STATEMENT_BYTES: Final = 4_096  # text of a policy's SQL query
 MAX_SQL_PARAMS: Final = 32  # parameters per query

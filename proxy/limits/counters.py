@@ -581,6 +581,10 @@ CHALLENGES_NOT_WATCHED: Final = declare_counter("sipherd:challenges_not_watched"
 """Digest challenges that came too fast to be checked for the cause `no_credentials`. This is normal under load."""
 ANSWERED_DIALOGS: Final = declare_counter("sipherd:answered_dialogs")
 """Tracked calls that were answered. With `dialog:failed_dialogs`, it gives the answer ratio."""
+TASK_CALLS: Final = declare_counter("sipherd:task_calls")
+"""Calls of the policy's tasks."""
+TASK_FAILURES: Final = declare_counter("sipherd:failed_task_calls")
+"""Calls of tasks that ended with a TaskError."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

@@ -46,7 +46,7 @@ class NamedSharedIntegers:
 
     def find_integer_offset(self, name: bytes) -> int:
         """Return the memory offset of the shared integer called `name`, or 0 if there is none."""
-        name_hash = _hash_name(name)
+        name_hash = hash_name(name)
         return next((offset + 8 for offset in self._slot_offsets if self.arena.u64(offset) == name_hash), 0)
 
     def find_or_allocate_integer(self, name: bytes, names_to_keep: Collection[bytes] = ()) -> int:
@@ -57,7 +57,7 @@ class NamedSharedIntegers:
         """
         arena = self.arena
         while not (existing := self.find_integer_offset(name)):
-            name_hash, hashes_in_use = _hash_name(name), {*map(_hash_name, names_to_keep)}
+            name_hash, hashes_in_use = hash_name(name), {*map(hash_name, names_to_keep)}
             slots = [(arena.u64(offset + 8), arena.u64(offset), offset) for offset in self._slot_offsets]
             if all(slot_hash != name_hash for _, slot_hash, _ in slots):
                 value, slot_hash, offset = min(slot for slot in slots if slot[1] not in hashes_in_use)
@@ -66,5 +66,6 @@ class NamedSharedIntegers:
         return existing
 
 
-def _hash_name(name: bytes) -> int:
+def hash_name(name: bytes) -> int:
+    """Return the hash under which a name is stored. It is never 0, which marks a free slot."""
     return mix64(fnv1a(name, 0)) or 1

@@ -27,6 +27,7 @@ from workers.supervisor.signals import SupervisorPoller
 from workers.supervisor.slots import ChildProcesses
 from workers.supervisor.system import RealSystemCalls
 from workers.supervisor.systemd import SystemdNotifier, take_systemd_fds
+from workers.supervisor.task_launcher import TaskManagerLauncher
 from workers.supervisor.upgrade import report_dry_run_success
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.supervisor.upgrade_restore import (
@@ -105,10 +106,12 @@ def _supervise(resources: SupervisorResources, children: ChildProcesses) -> int:
         raise _describe_os_error(error) from None
     poller.watch_fd(resources.log_output.pipe.reader, resources.log_output.forward_child_lines)
     poller.watch_fd(resources.readiness_pipe[0])
+    system = RealSystemCalls(poller)
+    TaskManagerLauncher(resources, system, poller).watch_requests()
     gc.freeze()  # exclude existing objects from GC, so children keep sharing their pages
     gc.enable()
     priority.raise_priority()
-    return Supervisor(children, resources, RealSystemCalls(poller)).run()
+    return Supervisor(children, resources, system).run()
 
 
 def _dry_run_upgrade(config: Config, specs: list[ChildProcessSpec], state: UpgradeState) -> int:

@@ -54,6 +54,7 @@ from workers.control.statistics import (
     read_private_memory_stats,
     statistic_descriptions,
 )
+from workers.control.task_metrics import collect_task_metrics
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.runtime.health_problems import SEVERITY_BY_HEALTH_PROBLEM
@@ -352,6 +353,7 @@ class NodePrometheusCollector(Collector):
         yield from self._worker_metrics()
         yield from self._dialog_profile_metrics()
         yield from self._gateway_collector.collect()
+        yield from collect_task_metrics(self._process_context.tables.task_statistics)
         yield from self._database_metrics()
         yield from self._cluster_metrics()
         build_info = {"version": VERSION, "python": platform.python_version()}

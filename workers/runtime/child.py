@@ -84,6 +84,7 @@ class ChildProcessContext:
         "stream_tables",
         "supervisor_liveness_fd",
         "tables",
+        "task_request_fd",
         "waker_for_table_change_readers",
         "wakeup_fd",
     )
@@ -112,6 +113,7 @@ class ChildProcessContext:
     secret: bytes
     log: Log
     clusterer_mailbox: IpcMailbox | None  # mailbox of the cluster replication process
+    task_request_fd: int  # where a worker requests connections to task processes
     lookups_mailbox: IpcMailbox | None  # mailbox of the HTTP lookup process
     # tables shared with the streams (TCP/TLS/WebSocket) processes, if any
     stream_tables: StreamListenersAndQueues | None

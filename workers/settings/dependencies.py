@@ -70,6 +70,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "routing": {NOTHING: "script answer_seconds ring_timeout_restart forward_503 emergency"},
     "resolver": {NOTHING: "nameservers timeout_seconds failover_seconds"},
     "lookups": {NOTHING: "enabled", _HTTP_CLIENT: "at_once answer_bytes"},
+    "tasks": {NOTHING: "processes threads at_once memory_mb"},
     "limits": {NOTHING: "transactions timer_c_seconds"},
     "ratelimit": {
         NOTHING: """capacity timer_interval limit_per_interval window_size slot_period expire_time
@@ -147,6 +148,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
 POLICY_REQUIREMENTS: Final[dict[tuple[str, str], str]] = {
     ("auth", "enabled"): "authorize challenge",
     ("lookups", "enabled"): "http_get http_post",
+    **{("tasks", name): "task" for name in ("processes", "threads", "at_once", "memory_mb")},
     ("ratelimit", "pipes"): "rate_limit pipe",
     ("dialog", "profiles"): "join_profile profile_size",
     ("dialog", "profiles_no_value"): "join_profile profile_size",

@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
-from proxy.limits.bounds import MAX_PERIODIC_JOBS
+from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_TASKS
 from workers.settings.policy_code import PolicyCode, compile_policy
 from workers.settings.policy_importer import PolicyImporter, add_library_directory, import_error_advice
 from workers.settings.script_modules import collect_identifiers_used_by_script, find_local_modules
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from proxy.api.request import Policy
     from proxy.api.server import PeriodicJobFunction
     from proxy.core.context import ReplyHandler
+    from proxy.features.tasks.plain_data import PlainDataCodec
+    from proxy.features.tasks.task import Task
 
 # Reference count of an idle handler: the `RoutingScript`, its namespace and getrefcount's argument.
 _REFCOUNT_OF_UNUSED_HANDLER: Final = 3
@@ -50,6 +52,13 @@ class RoutingScript:
     handlers: PolicyHandlers | None = field(default=None, repr=False)
     code: PolicyCode | None = field(default=None, repr=False)
     importer: PolicyImporter = field(default_factory=lambda: PolicyImporter({}), repr=False)
+    tasks: Mapping[str, Task[..., Any]] = field(default_factory=dict, repr=False)
+
+    def create_task_codec(self) -> PlainDataCodec:
+        """Return the serializer for the arguments and results of this script's tasks."""
+        from proxy.features.tasks.plain_data import PlainDataCodec  # not for the supervisor
+
+        return PlainDataCodec([self.namespace, *map(vars, self.importer.modules.values())])
 
     @property
     def local_modules(self) -> dict[Path, dict[str, object]]:
@@ -160,6 +169,8 @@ def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | 
 
     `initial_globals` holds global variables that the script starts with.
     """
+    from proxy.features.tasks.task import collect_tasks  # not for the supervisor
+
     policy = PolicyCode.decode(code)
     add_library_directory(path)
     importer = PolicyImporter(policy.modules)
@@ -186,7 +197,9 @@ def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | 
         script = _script_with_named_handlers(path, namespace, used_names)
     if len(script.periodic_tasks) > MAX_PERIODIC_JOBS:
         raise ConfigError([f"{path}: more than {MAX_PERIODIC_JOBS} functions are decorated with @every."])
-    return replace(script, code=policy, importer=importer)
+    if len(tasks := collect_tasks(modules)) > MAX_TASKS:
+        raise ConfigError([f"{path}: more than {MAX_TASKS} functions are decorated with @sipherd.task."])
+    return replace(script, code=policy, importer=importer, tasks=tasks)
 
 
 def _error_location(error: BaseException, path: Path, policy: PolicyCode) -> str:

@@ -110,3 +110,19 @@ class HttpLookupSettings(SettingsSection):
 
     answer_bytes: Annotated[SizeInBytes, Field(ge=256, le=65_536)] = 16_384
     """Maximum size of an HTTP response. A larger one counts as a failure."""
+
+
+class TaskSettings(SettingsSection):
+    """Limits for the policy's tasks; see docs/tasks.md. They apply to each task separately."""
+
+    processes: Annotated[WholeNumber, Field(ge=1, le=64), RELOADABLE] = 1
+    """Processes per task, at most one per worker. Raise it if a task needs more than one CPU core."""
+
+    threads: Annotated[WholeNumber, Field(ge=1, le=1_000), RELOADABLE] = 64
+    """Maximum number of concurrent calls of a blocking task in one process. Further ones wait for a thread."""
+
+    at_once: Annotated[WholeNumber, Field(ge=1, le=10_000), RELOADABLE] = 2_000
+    """Maximum number of running and waiting calls from one worker. Further ones fail immediately."""
+
+    memory_mb: Annotated[WholeNumber, Field(ge=16, le=1_000_000), RELOADABLE] = 256
+    """A task process is replaced when it has grown by this many MiB since it loaded the policy."""

@@ -10,6 +10,7 @@ import ast
 import builtins
 import inspect
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from pathlib import Path
 from types import FunctionType
 from typing import Final, NamedTuple
@@ -57,6 +58,7 @@ class ScriptAnalysis:
 
     def __init__(self, script: RoutingScript, path: Path) -> None:
         self.are_handlers_found_by_name = script.handlers is None
+        self.has_tasks = bool(script.tasks)
         registrations = () if script.handlers is None else script.handlers.registered_handlers
         # the decorator of each handler, by the file and line at which its definition starts
         self._decorator_by_file_and_line = {
@@ -105,6 +107,18 @@ class ScriptAnalysis:
                         self._assigned_names.setdefault(function, set()).update(node.names)
                         self._values_assigned_to_locals.get(function, {}).update({item: [] for item in node.names})
         self._infer_parameter_types()
+
+    @cached_property
+    def functions_in_workers(self) -> set[ast.AST]:
+        """The functions that certainly run in a worker: handlers, and what they call other than through a task."""
+        callees: dict[ast.AST, list[ast.AST]] = {}
+        for call in self.call_nodes:
+            if callee := self.resolve_called_function(call):
+                callees.setdefault(self.enclosing_function(call), []).append(callee)
+        pending = [function for function, types in self.parameter_types.items() if types]
+        for function in pending:
+            pending += callees.pop(function, ())
+        return set(pending)
 
     def _infer_parameter_types(self) -> None:
         """Propagate the types of arguments to parameters until nothing changes."""

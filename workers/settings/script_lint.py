@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.errors import ConfigError
 from proxy.features.lookups.sql_query import SqlParameterValue, encode_sql_query, encode_sql_write
+from proxy.features.tasks.task import Task
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, TABLES_WITH_ONE_GATEWAY_SET
 from workers.settings.policy_code import PolicyCode, compile_policy
 from workers.settings.policy_script import RoutingScript
@@ -30,6 +31,7 @@ from workers.settings.script_analysis import (
     HANDLER_PARAMETER_TYPES,
     ScriptAnalysis,
 )
+from workers.settings.script_blocking import task_warnings
 from workers.settings.script_caller_id import caller_id_warnings
 from workers.settings.script_modules import walk_code_objects
 from workers.settings.script_open_relay import find_open_relays
@@ -245,9 +247,9 @@ def _find_missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
     wrappers = _functions_returning_awaitables(analysis)
     for call in analysis.call_nodes:
         awaitable_name = _awaitable_call_name(analysis, call, wrappers)
-        if awaitable_name and _is_await_missing(
-            analysis, call, await_optional=awaitable_name in _OPTIONAL_AWAIT_METHODS
-        ):
+        is_task = isinstance(analysis.static_value(call.func), Task)
+        is_optional = is_task or awaitable_name in _OPTIONAL_AWAIT_METHODS
+        if (is_task or awaitable_name) and _is_await_missing(analysis, call, await_optional=is_optional):
             name = ast.unparse(call.func)
             is_in_async = isinstance(analysis.enclosing_function(call), ast.AsyncFunctionDef)
             suffix = "" if is_in_async else " in an `async def`"
@@ -416,6 +418,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         else "forwards any sender's request to the host in its Request-URI. Authenticate the "
         "sender first, or pass targets"
     )
+    yield from task_warnings(analysis)
     for call in find_open_relays(analysis):
         location = f"{analysis.source_file_of_node(call).path}:{call.lineno}"
         yield f"warning: possible open relay at {location}: relay() {risk}"

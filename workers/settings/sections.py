@@ -17,7 +17,7 @@ from workers.settings.node import ListenSettings, LogSettings, MetricSettings, N
 from workers.settings.phones import AuthSettings, LocationSettings, NatSettings, RegistrarSettings
 from workers.settings.push import PushSettings
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
-from workers.settings.routing import HttpLookupSettings, ResolverSettings, RoutingSettings
+from workers.settings.routing import HttpLookupSettings, ResolverSettings, RoutingSettings, TaskSettings
 from workers.settings.script_tables import TableName, TableSettings
 from workers.settings.stir import StirSettings
 from workers.settings.storage import DialogSettings, StorageSettings
@@ -67,6 +67,7 @@ class Config(SettingsSection):
     routing: LazilyValidatedSection[RoutingSettings] = _default_section(RoutingSettings)
     resolver: LazilyValidatedSection[ResolverSettings] = _default_section(ResolverSettings)
     lookups: LazilyValidatedSection[HttpLookupSettings] = _default_section(HttpLookupSettings)
+    tasks: LazilyValidatedSection[TaskSettings] = _default_section(TaskSettings)
     limits: LazilyValidatedSection[TransactionLimitSettings] = _default_section(TransactionLimitSettings)
     ratelimit: LazilyValidatedSection[RatelimitSettings] = _default_section(RatelimitSettings)
     flood: LazilyValidatedSection[FloodSettings] = _default_section(FloodSettings)

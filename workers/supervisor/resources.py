@@ -25,6 +25,7 @@ from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME, SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings, LogPipe, LogSink
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
+from workers.runtime.task_channel import open_descriptor_queue
 from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -119,6 +120,8 @@ class SupervisorResources:
     live_upgrade_history: LiveUpgradeHistory = field(default_factory=LiveUpgradeHistory)
     # wakes all processes of this program version
     eventfd_for_waking_children: int = field(default_factory=lambda: _create_eventfd())
+    # from this program version's workers to its `tasks` process
+    task_request_queue: tuple[int, int] = field(default_factory=open_descriptor_queue)
     _readiness_pipe_buffer: bytearray = field(
         default_factory=lambda: bytearray(signals.ALLOCATION_FREE_READ_BUFFER_BYTES)
     )
@@ -263,6 +266,7 @@ class SupervisorResources:
             listeners=[Address.parse(e.host.encode(), e.port) for e in generation.endpoints],
             listener_ids_by_draining_worker=_listener_numbers_by_old_worker(generation, generations),
             inbox_eventfds=self.inbox_eventfds,
+            task_request_fd=self.task_request_queue[1],
             lookups_mailbox=self.lookups_mailbox,
             clusterer_mailbox=self.clusterer_mailbox,
             stream_tables=self.stream_tables,

@@ -102,6 +102,11 @@ class SupervisorPoller:
             self._read_callbacks[fd] = on_readable
         self._poll.register(fd, select.POLLIN)
 
+    def unwatch_fd(self, fd: int) -> None:
+        """Remove `fd` from the poll set."""
+        self._read_callbacks.pop(fd, None)
+        self._poll.unregister(fd)
+
     def wait(self, timeout_s: float | None, received_signals: deque[int]) -> None:
         """Wait for an event or the timeout, and append any signals to `received_signals`."""
         events = self._poll.poll(None if timeout_s is None else max(0, timeout_s * 1_000))

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from proxy.errors import ShmError
 from proxy.limits import measures
-from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_POLICY_METRICS
+from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_POLICY_METRICS, MAX_TASKS
 from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
@@ -39,6 +39,7 @@ from proxy.shm.script_records import SharedKeyValueStore
 from proxy.shm.shards import CallIdToWorkerMap
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_cluster_state import SharedClusterState
+from proxy.shm.task_statistics import TaskStatistics
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerTable
 from workers.runtime.log_levels import MAX_PROCESS_TABLE_ROWS
 from workers.runtime.logs import Log
@@ -102,6 +103,7 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
     make_non_persistent_file_spec("worker_by_call_id_shard", "shards.table", CallIdToWorkerMap, 1),
     make_non_persistent_file_spec("periodic_task_runs", "runs.state", NamedSharedIntegers, 2 * MAX_PERIODIC_JOBS),
     make_non_persistent_file_spec("policy_counters", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS),
+    make_non_persistent_file_spec("task_statistics", "tasks.state", TaskStatistics, 4 * MAX_TASKS),
     make_non_persistent_file_spec("change_ring", "changes.ring", ChangeLogRingBuffer, CHANGE_RING_CAPACITY_UNITS),
     make_non_persistent_file_spec(
         "storage_query_inbox", "questions.ring", InterProcessQueue, _STORAGE_QUERY_QUEUE_BYTES
@@ -135,6 +137,7 @@ class SharedTables:
     worker_by_call_id_shard: CallIdToWorkerMap
     periodic_task_runs: NamedSharedIntegers  # run state of the policy's periodic tasks
     policy_counters: NamedSharedIntegers  # the policy's custom counters
+    task_statistics: TaskStatistics
     rate_limits: RateLimitTable
     flood_sources: FloodSourceTable | None  # None: no flood guard
     change_ring: ChangeLogRingBuffer

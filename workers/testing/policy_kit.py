@@ -79,6 +79,7 @@ from workers.testing.configured import (
     start_periodic_tasks,
 )
 from workers.testing.fake_gateways import FakeGateways
+from workers.testing.fake_tasks import FakeTasks
 from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, RecordingLog, Sent, address
 
 CALLER = "192.0.2.1:5060"
@@ -295,6 +296,7 @@ class PolicyKit:
 
     `web.answers["http://..."] = (200, b"...")` sets the result of an HTTP lookup;
     `database.script("CREATE TABLE ...; INSERT ...")` fills the database that the policy queries.
+    Tasks really run, unless `tasks["name"] = function` sets a stand-in; `tasks.calls` lists their calls.
     """
 
     def __init__(
@@ -362,6 +364,7 @@ class PolicyKit:
         """
         worker = self.world.worker
         self.web = worker.features[HttpLookupClient] = FakeWebServers()
+        self.tasks = FakeTasks(worker, self.world.script)
         self.database = _FakeDatabase()
         worker.features[PolicySqlClient] = PolicySqlClient(self.database.ask, worker.counters, worker.log)
         services = worker.features[PolicyServices]

@@ -64,12 +64,13 @@ cdef class WorkerEventLoop:
     cdef public list readable_other_worker_sockets
     cdef readonly dict read_handler_by_fd
     cdef list ready_read_handlers
+    cdef readonly list deferred_callbacks
     @cython.locals(other_events=list, now=double)
     cpdef list run_until_heartbeat_or_control_event(self, double last_heartbeat_at)
     @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, inbox_batch=list, stalled_s=double,
                    received_ns="long long", inbox_received_ns="long long", elapsed_s=double)
     cpdef bint run_iteration(self) except *
-    cdef _run_ready_handlers(self)
+    cdef _run_callbacks(self, list callbacks)
     @cython.locals(response_count=Py_ssize_t)
     cdef _decide_wait_for_keepalive_responses(self, Py_ssize_t count, bint has_backlog)
     @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, max_wait_ns="long long",

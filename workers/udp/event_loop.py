@@ -103,6 +103,7 @@ class WorkerEventLoop:
         # by descriptor: called in the iteration after epoll has found it readable
         self.read_handler_by_fd: dict[int, Callable[[], None]] = {}
         self.ready_read_handlers: list[Callable[[], None]] = []
+        self.deferred_callbacks: list[Callable[[], None]] = []  # called once, at the end of the iteration
         self.flood_guard: FloodGuard | None = None
         self.timeout_check_callbacks: list[Callable[[float], None]] = []  # called with `now`
         self.next_timeout_check_at = 0.0  # iterations may be much more frequent
@@ -184,7 +185,7 @@ class WorkerEventLoop:
             return is_full  # only keepalive responses or handed-off datagrams: nothing to do
         self.last_timers_run_at = self.worker.now
         if self.ready_read_handlers:
-            self._run_ready_handlers()
+            self._run_callbacks(self.ready_read_handlers)
         if inbox_batch:
             self.traffic_stats.count_received(inbox_batch)
             self.proxy_core.receive_batch(inbox_batch)
@@ -192,6 +193,8 @@ class WorkerEventLoop:
             self.traffic_stats.count_received(batch)
             self.proxy_core.receive_batch(batch)
         self.run_timers(self.worker.now)
+        if self.deferred_callbacks:
+            self._run_callbacks(self.deferred_callbacks)
         self.waker_for_table_change_readers.wake_readers()
         if self.transaction_layer.outbox:
             self.send_queued_messages()
@@ -204,11 +207,11 @@ class WorkerEventLoop:
         self._adapt_batch_size(self.oldest_backlog_wait_ns > 0)
         return is_full
 
-    def _run_ready_handlers(self) -> None:
-        """Call the handlers of readable descriptors; an exception affects only one handler."""
-        while self.ready_read_handlers:
+    def _run_callbacks(self, callbacks: list[Callable[[], None]]) -> None:
+        """Remove and call each of the callbacks; an exception affects only one."""
+        while callbacks:
             try:
-                self.ready_read_handlers.pop()()
+                callbacks.pop()()
             except Exception as error:  # noqa: BLE001 - one call must not end a worker
                 self.proxy_core.log_internal_error(error)
 
@@ -467,7 +470,7 @@ class WorkerEventLoop:
 
     def poll_timeout_s(self) -> float:
         """Return how long the worker may sleep, in seconds."""
-        if self.transaction_layer.outbox:  # messages caused by a failed send
+        if self.transaction_layer.outbox or self.deferred_callbacks:  # left by a failed send or a reload
             return 0.0
         wait_s = self.max_next_sleep_s
         now = self.poller.monotonic()

@@ -21,6 +21,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import BranchAndRouteSigner
+from proxy.errors import ConfigError
 from proxy.features.auth.required_tables import DatabaseReadinessGate
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
@@ -66,6 +67,7 @@ from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.nat_pinger import NatPinger
 from workers.udp.neighbours import SocketWorkStealer
 from workers.udp.overload import OverloadLogger, random_salt_for_load_shedding
+from workers.udp.policy_versions import PolicyVersions
 from workers.udp.request_recovery import RequestRecoveryAfterCrash
 from workers.udp.resolver import DnsResolver, SocketStateCallback
 from workers.udp.revision import PreparedWorkerConfig
@@ -120,11 +122,8 @@ class UdpWorker:
         pass_to_owner = dispatch.pass_stateful_request_to_owner_worker
         self.worker_context.hand_over_to_call_id_owner = pass_to_owner
         self._setup_http_lookups()
-        self.policy_script = revision.policy_script
-        self.replaced_policy_scripts: list[RoutingScript] = []
-        self.unloaded_policy_count = 0
         self.loop = WorkerEventLoop(
-            ProxyCore(self.worker_context, self.policy_script.on_request),
+            ProxyCore(self.worker_context, revision.policy_script.on_request),
             sockets,
             dispatch,
             process_context.tables.inbox(process_context.index),
@@ -133,6 +132,7 @@ class UdpWorker:
             self.resolver,
             poller_class(self.poller),
         )
+        self.policies = PolicyVersions(process_context, revision.policy_script, self.loop, self.poller)
         error_counts = self.worker_context.registrar.error_counts
         self.counter_publisher = WorkerCounterPublisher(
             counters, self.transaction_layer, self.resolver, error_counts, sockets
@@ -181,7 +181,7 @@ class UdpWorker:
             [
                 self.counter_publisher.copy_counters_to_shared_memory,
                 self._trim_memory,
-                self._release_old_policies,
+                self.policies.tick,
                 tracing.apply_active_traces,
             ]
         )
@@ -262,19 +262,18 @@ class UdpWorker:
         if delayed_responses is not None:
             loop.timeout_check_callbacks.append(delayed_responses.reject_timed_out_registers)
 
-    def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
-        """Prepare a new configuration revision; return the function that applies it.
+    def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback | None:
+        """Prepare a new configuration revision; return the function that applies it, or None until it is ready.
 
         Requests in progress continue with the settings and the policy they started with.
         """
-        try:
-            script = run_script(process_context.policy_bytecode, process_context.config.routing.script)
-        finally:
-            self.policy_script.importer.activate()  # the reload may still be rejected
-        revision = PreparedWorkerConfig(process_context, script)
+        policy = self.policies.prepare(process_context)
+        if policy is None:
+            return None
+        revision = PreparedWorkerConfig(process_context, policy.script)
 
         def commit() -> None:
-            self.replaced_policy_scripts.append(self.policy_script)
+            self.policies.commit(policy)
             self._apply_config_revision(revision)
             self.gateways.tick()
             if self.database_lists is not None:
@@ -286,7 +285,6 @@ class UdpWorker:
     def _apply_config_revision(self, revision: PreparedWorkerConfig) -> None:
         """Switch the worker to the settings and policy of a configuration revision."""
         self.policy_script = revision.policy_script
-        self.policy_script.importer.activate()
         self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
         self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
         publish_subscribed_event_names(self.process_context.tables.periodic_task_runs, self.policy_script.on_event)
@@ -311,12 +309,6 @@ class UdpWorker:
         if self.lifecycle.current_supervisor_command is WorkerCommand.SERVE:
             self.periodic_tasks.run_due_jobs()
 
-    def _release_old_policies(self) -> None:
-        """Free replaced policies that no request is using any more."""
-        in_use = [script for script in self.replaced_policy_scripts if not script.unload_if_no_handler_running()]
-        self.unloaded_policy_count += len(self.replaced_policy_scripts) - len(in_use)
-        self.replaced_policy_scripts = in_use
-
     def schedule_garbage_collection(self, collector: CycleCollector) -> None:
         """Let the event loop collect reference cycles and watch the memory limit."""
         gc.collect()  # so that the first tick does not examine everything that the policy has loaded
@@ -324,7 +316,7 @@ class UdpWorker:
         layer, errors = self.transaction_layer, self.worker_context.policy_error_counter
         self.loop.timeout_check_callbacks.append(collector.tick)
         self.loop.once_per_second_tasks.append(
-            lambda: guard.check(layer.capacity_slots_used, errors.memory_error_count, self.unloaded_policy_count)
+            lambda: guard.check(layer.capacity_slots_used, errors.memory_error_count, self.policies.unloaded_count)
         )
 
     def serve(self) -> int:
@@ -406,6 +398,7 @@ class UdpWorker:
             else _INITIAL_DATA_LOAD_TIMEOUT_S
         )
         deadline = time.monotonic() + timeout_s
+        self._wait_for_task_processes(deadline)
         buffered: list[tuple[int, bytes, int, bytes]] = []
         sources = () if self.database_lists is None else (self.database_lists, self.gateways)
         while not all(source.is_initial_load_done for source in sources):
@@ -430,6 +423,15 @@ class UdpWorker:
         self.worker_context.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         self.policy_tasks.run_start_handlers()
         self.loop.proxy_core.receive_batch(buffered)
+
+    def _wait_for_task_processes(self, deadline: float) -> None:
+        """Wait at start-up until the tasks are ready. If one cannot start, only a restarted worker goes on."""
+        try:
+            while not self.policies.current.poll_ready() and time.monotonic() < deadline:
+                self.lifecycle.wait_for_supervisor(_STARTUP_POLL_INTERVAL_MS)
+        except ConfigError:
+            if not self.process_context.predecessor_last_heartbeat_at:
+                raise
 
     def finish_and_exit(self) -> int:
         """Process the remaining queued messages and return the exit code 0."""

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from types import FrameType
-from typing import Any, Final, NamedTuple, TypeVar, overload
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, overload
 
 from proxy.api import server as first_api
 from proxy.api.public.dispatch import ANY_METHOD
@@ -21,6 +21,8 @@ from proxy.api.public.reply import Reply
 from proxy.api.public.request import Request
 from proxy.api.public.server import Server
 from proxy.api.public.values import Branch
+from proxy.features.tasks.task import TASK_LIST_GLOBAL_NAME, Parameters, Result, Task
+from proxy.limits.bounds import MAX_POLICY_LOOKUP_SECONDS
 from proxy.shm.policy_events import EVENT_NAMES
 
 # the name of the list in a module's namespace
@@ -267,6 +269,58 @@ def password_source(handler: PasswordSource) -> PasswordSource:
     return _register_handler("password_source", handler)
 
 
+class TaskDecorator(Protocol):
+    """The type of `task(timeout=...)`."""
+
+    @overload
+    def __call__(self, function: Callable[Parameters, Coroutine[Any, Any, Result]], /) -> Task[Parameters, Result]: ...
+    @overload
+    def __call__(self, function: Callable[Parameters, Result], /) -> Task[Parameters, Result]: ...
+
+
+@overload
+def task(function: Callable[Parameters, Coroutine[Any, Any, Result]], /) -> Task[Parameters, Result]: ...
+@overload
+def task(function: Callable[Parameters, Result], /) -> Task[Parameters, Result]: ...
+@overload
+def task(*, timeout: float = 5.0) -> TaskDecorator: ...
+def task(function: Any = None, /, *, timeout: float = 5.0) -> Any:
+    """Make a function run in its own process, where it may use any library. Handlers await its calls.
+
+    An `async def` runs on an asyncio loop, and a `def` in a thread pool. Arguments and results are plain data,
+    dataclasses included. A call runs even if it is not awaited; awaiting a failed one raises `TaskError`.
+
+    Args:
+        timeout: The time limit of a call in seconds, at most 300. It is rounded to tenths.
+
+    Raises:
+        TypeError: The decorated object is not a function that returns a value.
+        ValueError: The timeout is out of range.
+
+    Example:
+        @sipherd.task(timeout=0.5)
+        async def carrier_for(number: str) -> bytes | None:
+            return await redis_client.get(f"route:{number}")
+    """
+    if not 0 < timeout <= MAX_POLICY_LOOKUP_SECONDS:
+        raise ValueError(f"a task's timeout must be positive and at most {MAX_POLICY_LOOKUP_SECONDS} seconds")
+    if function is None:
+        return partial(task, timeout=timeout)
+    if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError("write @sipherd.task or @sipherd.task(timeout=...) above a function without `yield`")
+    new_task: Task[..., Any] = Task(function, timeout)
+    _loading_module_frame().f_globals.setdefault(TASK_LIST_GLOBAL_NAME, []).append(new_task)
+    return new_task
+
+
+def _loading_module_frame() -> FrameType:
+    """Return the stack frame of the module that is being executed."""
+    frame = sys._getframe(1)
+    while frame.f_code.co_name != "<module>" and frame.f_back is not None:
+        frame = frame.f_back
+    return frame
+
+
 def _register_for_methods(kind: str, methods: tuple[Any, ...], options: dict[str, Any]) -> Any:
     if len(methods) == 1 and callable(methods[0]):  # the decorator was written without ()
         return _register_handler(kind, methods[0], (ANY_METHOD,), options)
@@ -297,9 +351,7 @@ def _register_handler(
         inspect.signature(handler).bind(*PARAMETERS_BY_HANDLER_KIND[kind])
     except TypeError:
         raise TypeError(f"@sipherd.{kind} must decorate `{signature}`") from None
-    frame: FrameType = sys._getframe(1)
-    while frame.f_code.co_name != "<module>" and frame.f_back is not None:
-        frame = frame.f_back
+    frame = _loading_module_frame()
     location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
     registration = HandlerRegistration(kind, handler, methods_or_events, options or {}, location)
     frame.f_globals.setdefault(HANDLER_LIST_GLOBAL_NAME, []).append(registration)

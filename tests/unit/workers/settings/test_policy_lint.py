@@ -18,6 +18,7 @@ from workers.settings.sections import Config
 from workers.supervisor.reload import load_config_revision
 
 ROOT = Path(__file__).parents[4]
+USE_TASK = "move it into a function with @sipherd.task"
 SCRIPTS = [ROOT / "conf" / "routing.py", *sorted((ROOT / "conf" / "examples").glob("*.py"))]
 
 
@@ -680,35 +681,40 @@ def test_unknown_attributes_of_request_parts_are_reported(text, expected, tmp_pa
         ("request.save", "`request.save` is not called: write `request.save()`."),
         ("1 if not request.save else 2", "`request.save` is not called: write `request.save()`."),
         ("1 if number.isdigit else 2", "`number.isdigit` is not called: write `number.isdigit()`."),
-        ("time.sleep(3)", "time.sleep() blocks all calls of this worker: write `await request.sleep(3)`."),
+        (
+            "time.sleep(3)",
+            f"time.sleep() blocks all calls of this worker: write `await request.sleep(3)`, or {USE_TASK}.",
+        ),
         (
             "await asyncio.sleep(3)",
-            "policies do not run under asyncio, so asyncio.sleep() never returns: write `await request.sleep(3)`.",
+            f"policies do not run under asyncio, so asyncio.sleep() never returns: "
+            f"write `await request.sleep(3)`, or {USE_TASK}.",
         ),
         (
             "await asyncio.wait([])",
-            "policies do not run under asyncio, so asyncio.wait() never returns: await only the request's methods.",
+            f"policies do not run under asyncio, so asyncio.wait() never returns: {USE_TASK}.",
         ),
         (
             "urllib.request.urlopen('http://x')",
-            "urllib.request.urlopen() blocks all calls of this worker: write `await request.http_get(...)`.",
+            f"urllib.request.urlopen() blocks all calls of this worker: "
+            f"write `await request.http_get(...)`, or {USE_TASK}.",
         ),
         (
             "sqlite3.connect('x')",
-            "sqlite3.connect() blocks all calls of this worker: write `await request.sql_query(...)`.",
+            f"sqlite3.connect() blocks all calls of this worker: write `await request.sql_query(...)`, or {USE_TASK}.",
         ),
         (
             "subprocess.run(['x'])",
-            "subprocess.run() blocks all calls of this worker: "
-            "move it to an HTTP service and call `await request.http_post(...)`.",
+            f"subprocess.run() blocks all calls of this worker: {USE_TASK}.",
         ),
-        ("open('x')", "open() blocks all calls of this worker: read files at module level."),
+        ("open('x')", f"open() blocks all calls of this worker: read files at module level, or {USE_TASK}."),
         ("request.is_for_us()", "`request.is_for_us` is not a method: remove the `()`."),
         ("request.peer_names()", "`request.peer_names` is not a method: remove the `()`."),
         ("request.gateway.weight()", "`request.gateway.weight` is not a method: remove the `()`."),
         (
             "await sleep(3)",
-            "policies do not run under asyncio, so sleep() never returns: write `await request.sleep(3)`.",
+            f"policies do not run under asyncio, so sleep() never returns: "
+            f"write `await request.sleep(3)`, or {USE_TASK}.",
         ),
         ("request.reply('404')", "`request.reply` takes a number as `status`: write 404."),
         ("await request.relay(b'sip:x')", "`request.relay` takes a list as `targets`: b'sip:x' is not one."),

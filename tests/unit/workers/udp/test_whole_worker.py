@@ -373,7 +373,7 @@ def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp
     ) == (True, True, True)
     assert before
     harness.worker.loop.run_timers(worker.now + 1.0)
-    assert (before, harness.worker.replaced_policy_scripts) == ({}, [])
+    assert (before, harness.worker.policies.replaced) == ({}, [])
 
 
 def test_old_policies_are_released_after_their_last_request(harness):

@@ -1,0 +1,1 @@
+"""The `tasks` process, and the task processes that it supervises."""
