@@ -15,6 +15,8 @@ _MEDIA_LINE_PATTERN: Final = re.compile(r"m=(\S+) +(\S+) +(\S+)([^\r\n]*)")
 _RTPMAP_PATTERN: Final = re.compile(r"(?m)^a=rtpmap:(\d+) +([^/\s]+)")
 _RTX_FMTP_PATTERN: Final = re.compile(r"(?m)^a=fmtp:(\d+) [^\r\n]*\bapt=(\d+)")  # RFC 4588 §8.1
 _FORMAT_ATTRIBUTE_PATTERN: Final = re.compile(r"(?m)^a=(?:rtpmap|fmtp|rtcp-fb):(\d+)\b[^\n]*\n?")
+_FEEDBACK_ATTRIBUTE_PATTERN: Final = re.compile(r"(?m)^a=(?:rtcp-fb|rtcp-rsize|extmap)\b[^\n]*\n")
+_VIDEO_REPAIR_FORMATS: Final = ("RTX", "RED", "ULPFEC", "FLEXFEC-03")
 
 
 def filter_codecs(sdp: str, media: str, is_wanted: Callable[[str], bool]) -> str | None:
@@ -49,6 +51,12 @@ def _filter_section(section: str, line: re.Match[str], is_wanted: Callable[[str]
         lambda attribute: "" if attribute[1] in removed else attribute[0], section[line.end() :]
     )
     return " ".join([section[: line.end(3)], *remaining]) + attributes
+
+
+def without_rtp_feedback(sdp: str) -> str:
+    """Return the SDP without RTCP feedback (RFC 4585), header extensions and the repair formats of video."""
+    sdp = _FEEDBACK_ATTRIBUTE_PATTERN.sub("", sdp)
+    return filter_codecs(sdp, "video", lambda name: name not in _VIDEO_REPAIR_FORMATS) or sdp
 
 
 def disable_media_streams(sdp: str, media_type: str) -> str:

@@ -21,6 +21,8 @@ _TRANSPORT_ATTRIBUTE_PATTERN: Final = re.compile(
 )
 _SECURE_PROTOCOL_PATTERN: Final = re.compile(rb"(?m)^(m=\S+ \S+ )(?:UDP/TLS/)?RTP/SAVPF?")
 _SOURCE_ATTRIBUTE_PATTERN: Final = re.compile(rb"(?m)^a=(?:ssrc|msid|extmap:\S+ \S+:sdes:mid)\b.*\n")
+_ICE_UFRAG_PATTERN: Final = re.compile(rb"a=ice-ufrag:([A-Za-z0-9]{1,8})")
+_FOUNDATION_PATTERN: Final = re.compile(rb"(?m)^(a=candidate:\S{1,24})(?= )")
 # (offered direction, direction that the answerer wants) -> the direction that §6.1 allows instead
 _CORRECTED_ANSWER_DIRECTIONS: Final = {
     (b"sendonly", b"sendrecv"): b"recvonly",
@@ -142,6 +144,19 @@ def without_direction(sdp: bytes) -> bytes:
 def without_sources(sdp: bytes) -> bytes:
     """Return an SDP without the attributes that tie its streams to particular RTP sources."""
     return _SOURCE_ATTRIBUTE_PATTERN.sub(b"", sdp)
+
+
+def with_unique_foundations(sdp: bytes) -> bytes:
+    """Return an SDP whose ICE candidates change with their stream's credentials.
+
+    After an ICE restart, Chromium keeps the old credentials for a candidate that has not changed.
+    Its checks then fail, and it stops sending a few seconds later.
+    """
+    sections = split_sections(sdp)
+    for index, section in enumerate(sections):
+        if ufrag := _ICE_UFRAG_PATTERN.search(section):
+            sections[index] = _FOUNDATION_PATTERN.sub(rb"\g<1>" + ufrag[1], section)
+    return b"".join(sections)
 
 
 def as_plain_rtp(sdp: bytes) -> bytes:

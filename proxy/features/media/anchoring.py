@@ -31,7 +31,7 @@ from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO, SDPS_FAILED_ON_ALL_M
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
-from proxy.sip.sdp_streams import assign_mids, fit_streams, without_sources
+from proxy.sip.sdp_streams import fit_streams
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, get_u64, mutable_copy, put_u32
@@ -362,8 +362,9 @@ class PendingSdpRewrite:
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and rewritten_sdp:
-                if b"a=ice-ufrag:" in rewritten_sdp:
-                    rewritten_sdp = _adapt_to_browser(rewritten_sdp, session.sdp_from(self.receiver.tag))
+                rewritten_sdp = self.receiver.finish_sdp(
+                    session, rewritten_sdp, session.carries_sdp_answer(self.message)
+                )
                 self._store_result(session, ng_response, rewritten_sdp)
             elif self._retry_or_fail_over(session, ng_response):
                 return
@@ -438,16 +439,6 @@ def _fit_to_receiver(session: MediaSession, message: Message, sdp: bytes, link: 
     if sender_tag != link.tag:
         return sdp
     return fit_streams(sdp, session.sdp_from(receiver_tag), session.carries_sdp_answer(message))
-
-
-def _adapt_to_browser(sdp: bytes, browser_sdp: bytes) -> bytes:
-    """Complete the relay's SDP for a browser whose own latest SDP, if any, is `browser_sdp`.
-
-    A browser plays only the SSRC that the SDP names, or any if it names none. The relay copies the
-    sender's, but uses another one for music, for transcoding and after a transfer.
-    """
-    sdp = without_sources(sdp)
-    return assign_mids(sdp, browser_sdp) if not browser_sdp or b"a=mid:" in browser_sdp else sdp
 
 
 # -- state in the dialog record -------------------------------------------------------------------

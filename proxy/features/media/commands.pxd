@@ -18,4 +18,5 @@ cdef class ReceivingLeg:
     cpdef object media_profile(self, Dialog dialog, MediaSession session, bytes sdp)
     @cython.locals(command=dict)
     cpdef dict build_command(self, Dialog dialog, MediaSession session, bytes sdp, bint is_answer)
+    cpdef bytes finish_sdp(self, MediaSession session, bytes sdp, bint is_answer)
     cdef _add_offer_options(self, dict command, MediaSession session, bint to_caller)

@@ -18,7 +18,11 @@ from proxy.features.media.profiles import (
 )
 from proxy.features.media.session import Link, MediaSession
 from proxy.sip.address import Address
+from proxy.sip.sdp_editing import without_rtp_feedback
+from proxy.sip.sdp_streams import assign_mids, with_unique_foundations, without_sources
 
+# A browser's video offer is larger, and PJSIP rejects a message of more than 4,000 bytes.
+_MAX_OFFER_BYTES_FOR_PHONE: Final = 2_500
 _REPLACED_SDP_FIELDS: Final = ["origin", "SDP-version"]
 
 
@@ -85,6 +89,19 @@ class ReceivingLeg:
         if not is_answer:
             self._add_offer_options(command, session, self.tag == dialog_caller_tag(dialog))
         return command
+
+    def finish_sdp(self, session: MediaSession, sdp: bytes, is_answer: bool) -> bytes:
+        """Make the changes to the relay's SDP that this leg needs and rtpengine 10.5 has no options for."""
+        if b"a=ice-ufrag:" in sdp:
+            # A browser plays only the SSRC that the SDP names, or any if it names none. The relay copies
+            # the sender's, but uses another one for music, for transcoding and after a transfer.
+            sdp, own_sdp = with_unique_foundations(without_sources(sdp)), session.sdp_from(self.tag)
+            return assign_mids(sdp, own_sdp) if not own_sdp or b"a=mid:" in own_sdp else sdp
+        if is_answer or len(sdp) <= _MAX_OFFER_BYTES_FOR_PHONE or b"AVPF " in sdp or b" rtx/" not in sdp:
+            return sdp
+        if self.link is not None and self.link.tag == self.tag and self.link.leads_to_relay:
+            return sdp
+        return without_rtp_feedback(without_sources(sdp).decode("latin-1")).encode("latin-1")
 
     def _add_offer_options(self, command: dict[str, BencodeValue], session: MediaSession, to_caller: bool) -> None:
         family = session.media_address_family(self.tag, self.address)

@@ -1,0 +1,1 @@
+"""The acceptance run with real browsers and softphones."""
