@@ -79,6 +79,16 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Raise [dialog] capacity on {{ $labels.instance }}."
+      - alert: SipherdDialogTableFull
+        expr: increase(sipherd_dialogs_untracked_total[10m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} rejects calls or cannot bill them. Its log names the accounts."
+      - alert: SipherdCallEndUnconfirmed
+        expr: increase(sipherd_unconfirmed_ends_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A gateway may still be billing a call that {{ $labels.instance }} has ended. Its log names the call."
       - alert: SipherdTableAlmostFull
         expr: sipherd_table_fill_ratio{table!~"location|dialogs|subscriptions"} > 0.9
         for: 5m

@@ -129,7 +129,7 @@ class GatewaySettings(SettingsSection):
     """
 
     listener: Annotated[ListenAddress | None, Field(examples=["192.0.2.10:5060"])] = None
-    """Local address to send from; one of `[listen] udp`."""
+    """Local address to send from; one of those in `[listen]`. It applies to every transport."""
 
     our_name: Annotated[StrictStr, AfterValidator(_validate_host_port), SettingUnitAnnotation("host name and port")] = (
         ""
