@@ -58,7 +58,8 @@ def files_in(directory: Path) -> dict[Path, bytes]:
 @pytest.fixture
 def node(make_node) -> StorageNode:
     node = make_node(SQLITE, BILLING + '[log]\nlevel = "info"\n')
-    (node.directory / "policy.py").write_text(POLICY + 'open(__file__.replace("policy.py", "rates.csv")).close()\n')
+    (node.directory / "policy.py").write_text(POLICY + "import rates\n")
+    (node.directory / "rates.py").write_text('open(__file__.replace("rates.py", "rates.csv")).close()\n')
     (node.directory / "rates.csv").write_text("49,0.01\n")
     node.runtime_dir.mkdir(exist_ok=True)
     create_tables(url_of(node))

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from proxy.errors import ConfigError
+from workers.settings.policy_code import compile_policy
 from workers.settings.sections import Config
 from workers.settings.toml_file import parse_config_toml, read_config_text
 
@@ -46,12 +48,14 @@ def _iter_strings(value: object) -> Iterator[str]:
 
 
 def _find_policy_files(script: Path) -> Iterator[str]:
-    """Yield the modules and packages next to a policy, and the names in their code that may be files next to it."""
+    """Yield a policy and its local modules, and the names in their code that may be files next to it."""
     directory = script.parent
-    packages = [marker.parent for marker in directory.glob("*/__init__.py")]
-    for module in sorted(
-        {script, *directory.glob("*.py"), *(file for package in packages for file in package.rglob("*.py"))}
-    ):
+    modules = {script}
+    try:
+        modules.update(Path(file) for file, _ in compile_policy(script).modules.values())
+    except ConfigError:  # a policy that is being edited must not prevent the backup
+        modules.update(directory.glob("*.py"))
+    for module in sorted(modules):
         if module.is_file():
             yield str(module.relative_to(directory))
             for name in _QUOTED_FILE_NAME.findall(module.read_text(errors="replace")):
