@@ -2,108 +2,39 @@
 
 from __future__ import annotations
 
-import gzip
-import os
 import random
 import time
 from pathlib import Path
 
-import orjson
 import pytest
 from sqlalchemy import Engine, text
 
-from proxy.storage import schema
 from tests.storage.conftest import only_on
+from tests.support.storage.cdr_storage import CDR_OPERATIONS, CdrStorage
 from workers.cli.cdr_replay import replay_files
 from workers.runtime import cdr_journal
-from workers.storage.cdr_tables import CdrCopier
 from workers.storage.database_clock import make_past_time_formatter
-from workers.timekeeper.cdr_file import CdrFile
-
-TABLES = (schema.acc_table, schema.missed_calls_table, schema.cdr_export_progress_table, schema.cdr_index_table)
 
 
-class Site:
-    """A node's CDR files and its database, with a method for each thing that can happen to them."""
+class Site(CdrStorage):
+    """A node whose every answered call comes with two failed attempts that have identical rows."""
 
     def __init__(self, directory: Path, url: str, engine: Engine) -> None:
-        self.directory, self.url, self.engine = directory, url, engine
-        self.file = CdrFile(directory / "cdr", directory / cdr_journal.CDR_JOURNAL_FILE)
-        (directory / "old").mkdir()
-        self.now, self.node_id, self.calls = 1_700_000_000, 1, []
-        self.restart()
-        self.back_up_database()
+        super().__init__(directory, url, engine)
+        self.calls: list[tuple[str, str]] = []
 
     def call(self) -> None:
-        self.now += 100_000  # so that index entries expire
-        for answer in (self.now - 60, None, None):  # the failed attempts have identical rows
-            cdr = {"did": f"1.7.{len(self.calls)}", "call_id": f"c{self.now}", "caller_tag": "a", "callee_tag": "b"}
-            cdr |= {"start": self.now - 70, "answer": answer, "end": self.now, "duration": 60 if answer else 0}
-            cdr |= {"code": 200 if answer else 486, "variables": {}}
-            assert self.file.append([orjson.dumps(cdr) + b"\n"])
-            self.calls.append((cdr["call_id"], str(cdr["code"])))
-        os.utime(self.file.path, (self.now, self.now))
-
-    def copy(self) -> None:
-        with self.engine.begin() as connection:
-            while self.copier.copy_batch(connection):
-                pass
-
-    def restart(self) -> None:
-        self.file.close()
-        self.copier = CdrCopier(self.node_id, self.file.path, self.directory, lambda: self.now)
-
-    def change_node_id(self) -> None:
-        self.node_id = self.node_id % 3 + 1
-        self.restart()
-
-    def rotate(self, directory: str = ".") -> Path:
-        self.call()
-        return self.file.path.rename(self.directory / directory / f"cdr.{self.now}")
-
-    def rotate_away(self) -> None:
-        self.rotate("old")
-
-    def copy_and_truncate(self) -> None:
-        self.call()
-        (copy := self.directory / f"cdr.{self.now}.gz").write_bytes(gzip.compress(self.file.path.read_bytes()))
-        os.utime(copy, (self.now, self.now))
-        os.truncate(self.file.path, 0)
-
-    def back_up_database(self) -> None:
-        with self.engine.begin() as connection:
-            self.dump = {table: connection.execute(table.select()).mappings().all() for table in TABLES}
-
-    def restore_database(self) -> None:
-        with self.engine.begin() as connection:
-            for table, rows in self.dump.items():
-                connection.execute(table.delete())
-                if rows:
-                    connection.execute(table.insert(), rows)
-
-    def lose_bookkeeping(self) -> None:
-        self.execute("DELETE FROM sipherd_accounted", "DELETE FROM sipherd_cdr_index")
-        self.restart()
-
-    def replay(self) -> None:
-        files = [str(path) for pattern in ("cdr", "cdr.*") for path in self.directory.rglob(pattern)]
-        assert replay_files(files, None, {"database": self.url}, False) == 0
-
-    def execute(self, *statements: str) -> None:
-        with self.engine.begin() as connection:
-            for statement in statements:
-                connection.execute(text(statement))
+        now = self.now
+        for answer, code in ((now - 60, 200), (None, 486), (None, 486)):
+            cdr = {"did": f"1.7.{len(self.calls)}", "call_id": f"c{now}", "caller_tag": "a", "callee_tag": "b"}
+            times = {"start": now - 70, "answer": answer, "end": now, "duration": 60 if answer else 0}
+            self.append([{**cdr, **times, "code": code, "variables": {}}])
+            self.calls.append((f"c{now}", str(code)))
 
     def is_complete(self) -> bool:
         query = text("SELECT callid, sip_code FROM acc UNION ALL SELECT callid, sip_code FROM missed_calls")
         with self.engine.begin() as connection:
             return sorted(map(tuple, connection.execute(query))) == self.calls
-
-
-ACTIONS = (
-    *(Site.call, Site.copy, Site.copy, Site.restart, Site.change_node_id, Site.rotate, Site.rotate_away),
-    *(Site.copy_and_truncate, Site.back_up_database, Site.restore_database, Site.lose_bookkeeping, Site.replay),
-)
 
 
 @pytest.fixture
@@ -116,7 +47,7 @@ def site(tmp_path, url, engine):
     ("kind", "seed"), [("mariadb", 0), ("postgresql", 0), *(("sqlite", seed) for seed in range(8))]
 )
 def test_each_call_is_billed_once_or_reported_missing(site, seed):
-    for action in random.Random(seed).choices(ACTIONS, k=40):
+    for action in random.Random(seed).choices((Site.call, *CDR_OPERATIONS), k=40):
         action(site)
         assert action is not Site.copy or site.is_complete() or site.copier.gap_description
     site.copy()
@@ -156,7 +87,7 @@ def test_gap_is_reported_until_its_whole_file_is_replayed_or_forgotten(site, cap
     assert replay_files([str(lost)], None, {"database": site.url}, False) == 1
     assert "missing or invalid code" in capsys.readouterr().err
     site.restart(), site.copy()
-    assert "the file that begins at 2023-11-16 02:00:00 UTC" in site.copier.gap_description
+    assert "the file that begins at 2023-11-14 22:13:20 UTC" in site.copier.gap_description
     replay_files([], None, {"database": site.url}, True)
     site.copy()
     assert site.copier.gap_description == ""

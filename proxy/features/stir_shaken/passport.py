@@ -91,7 +91,7 @@ def parse_identity_headers(lines: Iterable[bytes]) -> tuple[list[Passport], list
         try:
             passport = _parse_identity(value)
         except VerificationError as error:
-            # The traceback would form a reference cycle, which workers never collect.
+            # The traceback would form a reference cycle.
             errors.append(VerificationError(error.status, error.detail))
         else:
             if passport is not None:

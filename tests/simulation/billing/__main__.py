@@ -2,6 +2,7 @@
 
 python -m tests.simulation.billing 0-19999
 python -m tests.simulation.billing 17 --trace
+python -m tests.simulation.billing 0-999 --operator
 python -m tests.simulation.billing 0-48599 --product
 """
 
@@ -14,6 +15,7 @@ import tempfile
 from itertools import product
 from pathlib import Path
 
+from tests.simulation.billing.operations import OperatedSimulation
 from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
 
 
@@ -22,16 +24,18 @@ def main() -> int:
     parser.add_argument("seeds", nargs="+", help="a number or FIRST-LAST")
     parser.add_argument("--product", action="store_true", help="let the seeds enumerate all combinations")
     parser.add_argument("--trace", action="store_true", help="print the faults, messages and CDRs")
+    parser.add_argument("--operator", action="store_true", help="add restores, resizes, rotations and new node IDs")
     options, failed = parser.parse_args(), 0
     seeds = [seed for text in options.seeds for seed in range(int(text.split("-")[0]), int(text.split("-")[-1]) + 1)]
     combinations = [*product(*DIMENSIONS.values())] if options.product else []
+    simulation = OperatedSimulation if options.operator else Simulation
     gc.freeze()
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         for seed in seeds:
             scenario = (
                 Scenario(seed, *combinations[seed % len(combinations)]) if combinations else Scenario.from_seed(seed)
             )
-            if violations := Simulation(scenario, Path(directory), options.trace).run():
+            if violations := simulation(scenario, Path(directory), options.trace).run():
                 print(f"{tuple(scenario)}: {'; '.join(violations)}", flush=True)
                 failed += 1
     print(f"{failed} of {len(seeds)} seeds failed")

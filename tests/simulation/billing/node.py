@@ -78,12 +78,23 @@ class Node(FakeWorker):
         super().__init__(directory, _load_policy(directory, hiding), dialogs=dialogs, **fake_worker_options(config))
         self.flows = FlowTable.create(0, 0)
         self.flows.reset()
+        self.cdrs: list[dict[str, Any]] = []
+        self._directory, self._sites = directory, sites
+        self._configure_worker()
+
+    def restart(self) -> None:
+        """Replace the worker and the sweep by new ones, which use the current dialog table and node ID."""
+        (self._directory / "answers.table").unlink()
+        self.start_worker()
+        self._configure_worker()
+
+    def _configure_worker(self) -> None:
+        config, directory, sites = _load_config(), self._directory, self._sites
         self.worker.open_connection_tables = FlowTables([self.flows])
         enable_authentication(self, FakeUsers(dict.fromkeys((ALICE, BOB), PASSWORD)), config, directory)
         sets = {"carriers": ("north", "south"), "mobile": ("south",), "voicemail": ("box",)}
         members = {name: {role: _describe_gateway(role, sites[role]) for role in roles} for name, roles in sets.items()}
         FakeGateways(self, {name: {"order": "listed", "members": members[name]} for name in sets}, {})
-        self.cdrs: list[dict[str, Any]] = []
         self.sweep = _Sweep(self)
 
     def resolve(self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]) -> None:

@@ -1,0 +1,13 @@
+"""Each call is billed once and for its real duration, whatever the operator does meanwhile."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.billing.operations import OperatedSimulation
+from tests.simulation.billing.simulation import FEATURES, Scenario
+
+
+@pytest.mark.parametrize(("seed", "feature"), list(enumerate(FEATURES)))
+def test_ledger_agrees_with_acc_after_the_operators_actions(tmp_path, seed, feature):
+    assert OperatedSimulation(Scenario.from_seed(seed)._replace(feature=feature), tmp_path).run() == []
