@@ -10,7 +10,7 @@ from pathlib import Path
 from proxy.dialog import cdr_fields
 from workers.settings.webhook import EVENT_DESCRIPTIONS
 
-JSON_TYPES = {"str": "string", "int": "number", "float": "number", "list": "list", "dict": "object"}
+JSON_TYPES = {"bool": "boolean", "str": "string", "int": "number", "float": "number", "list": "list", "dict": "object"}
 
 
 def render_cdr_fields() -> str:
