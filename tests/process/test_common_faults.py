@@ -41,9 +41,9 @@ def distrust_certificate(provider: Provider, _: Phone) -> None:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(connection, server_hostname="example.com")
 
 
-def omit_websocket_upgrade(provider: Provider, _: Phone) -> None:
-    with provider.connect("ws") as connection:
-        connection.sendall(b"GET / HTTP/1.1\r\nHost: example.com\r\n\r\n")
+def send_bytes(provider: Provider, transport: str, data: bytes) -> None:
+    with provider.connect(transport) as connection:
+        connection.sendall(data)
         connection.recv(1_000)
 
 
@@ -91,7 +91,8 @@ REGISTRATION_FAULTS: Faults = {
 }
 ANONYMOUS_FAULTS: Faults = {
     "tls_handshake": ("TLS handshake failed (TLSV1_ALERT_UNKNOWN_CA)", distrust_certificate),
-    "websocket_handshake": ("WebSocket", omit_websocket_upgrade),
+    "websocket_handshake": ("WebSocket", lambda p, _: send_bytes(p, "ws", b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")),
+    "wrong_transport": ("no readable SIP", lambda p, _: send_bytes(p, "tcp", b"\x16\x03\x01\x02\x00")),
     "invalid_request": ("malformed", lambda _, phone: phone.send(phone.build_invite("1")[:-20])),
 }
 CALL_FAULTS: Faults = {

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.errors import BadMessage
+from proxy.limits import causes
 from proxy.limits import counters as counter_ids
 from proxy.sip.address import uncached_address_from_sockaddr
 from proxy.sip.parse_error_response import build_parse_error_response
@@ -320,6 +321,8 @@ class ConnectionEventLoop(OpenConnections):
             connection.queue_message(response)
         if connection.websocket_reader is None or connection.websocket_reader.close_code != CLOSE_NORMAL:
             self.counters.add(counter_ids.CONNECTIONS_CLOSED_FOR_BAD_SIP, 1)
+            is_sip = response or connection.has_received_message
+            connection.handshake_failure_cause = causes.INVALID_REQUEST if is_sip else causes.WRONG_TRANSPORT
         self.write(connection, self._pop_pending_output(connection))
         self.close(connection, framing_error.reason)
 

@@ -78,9 +78,10 @@ class DialogExpirySweep(DialogSweep):
         has cleanup to do, notify the worker instead.
         """
         payload, store = dialog.encoded_record, self._dialog_store
+        is_removable = is_dialog_removable(payload, store.wall, store.rules.ended_dialog_retention_s)
         if self._event_history_writer is not None and not awaits_media_statistics(payload, store.wall):
-            self._event_history_writer.record_ended_call(dialog.key, payload)
-        if is_dialog_removable(payload, store.wall, store.rules.ended_dialog_retention_s):
+            self._event_history_writer.record_ended_call(dialog.key, payload, is_removable)
+        if is_removable:
             self._ended_dialogs.append(dialog)
             self._queued_ended_dialog_bytes += len(payload)
         else:

@@ -185,14 +185,15 @@ class EventHistoryWriter:
         if mailbox is not None and not mailbox.put(bytes((InternalMessage.HISTORY_EVENT,)) + body):
             self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST)
 
-    def record_ended_call(self, key: bytes, payload: bytes) -> None:
+    def record_ended_call(self, key: bytes, payload: bytes, is_being_removed: bool = False) -> None:
         """Add an ended call to the event history, unless it is already there.
 
         `key` and `payload` are the call's entry in the dialog table. The call is skipped while a
-        BYE is still pending, and once the writing of its CDR has started. An INVITE that was only
-        challenged (401, 407) is not recorded.
+        BYE is still pending, unless it `is_being_removed`, and once the writing of its CDR has started.
+        An INVITE that was only challenged (401, 407) is not recorded.
         """
-        if get_u32(payload, FLAGS_OFFSET) & (BYE_PENDING_FLAGS | FLAG_CDR_WRITE_STARTED):
+        flags = get_u32(payload, FLAGS_OFFSET)
+        if flags & FLAG_CDR_WRITE_STARTED or (flags & BYE_PENDING_FLAGS and not is_being_removed):
             return
         body = encode_call_event(key, payload, self._node_id)
         if is_answered_call(body):

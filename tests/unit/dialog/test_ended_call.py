@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.ended_call import build_call_history_entry, encode_call_event, extract_user_at_host
 from proxy.dialog.layout import FLAG_CALLER_ANONYMOUS
+from proxy.dialog.states import EndReason
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import (
     MAX_BYTES_PER_TEXT_FIELD,
@@ -85,3 +86,18 @@ def test_event_names_rejecting_party_unless_call_was_answered():
 )
 def test_address_is_extracted_from_uri(uri, address):
     assert extract_user_at_host(uri) == address
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ({"end_reason": EndReason.UPSTREAM_BYE, "media_stats": b'{"caller":{"packets":10}}'}, b""),
+        ({"end_reason": EndReason.SETUP_TIMEOUT}, b"no_ack"),
+        ({"end_reason": EndReason.PING_TIMEOUT}, b"party_lost"),
+        ({"media_stats": b'{"caller":{"packets":0},"callee":{"packets":0}}'}, b"no_audio"),
+        ({"media_stats": b'{"caller":{"packets":0}}', "ended_ms": 2_500}, b""),
+    ],
+)
+def test_answered_call_has_a_cause_only_after_a_fault(fields, cause):
+    record = DialogRecord(b"c\0t", **{"created_ms": 1_000, "answered_ms": 2_000, "ended_ms": 9_000, **fields})
+    assert build_call_history_entry(record).cause == cause

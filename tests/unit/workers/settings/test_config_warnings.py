@@ -76,6 +76,7 @@ def test_every_setting_declares_its_requirements():
     assert declared == existing, "update workers/settings/dependencies.py"
     assert POLICY_REQUIREMENTS.keys() <= existing
     assert {*" ".join(POLICY_REQUIREMENTS.values()).split()} <= {
+        *dir(sipherd),
         *dir(sipherd.Request),
         *dir(sipherd.Server),
         *dir(Request),
