@@ -14,7 +14,7 @@ from proxy.core.next_hop.locate cimport (
     next_hop,
     copy_uri_with_default_transport,
 )
-from proxy.core.privacy cimport asks_for_identity_privacy
+from proxy.core.privacy cimport asks_for_identity_privacy, has_passport_of_anonymous_caller
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address, parse_hostport_with_uri_params
@@ -36,7 +36,7 @@ cdef dict _NO_REWRITTEN_HEADERS
 cdef list _NO_ROUTES
 cdef BytesBuilder _request_buffer
 cdef int CONTACT, FROM, MAX_BREADTH, ROUTE, TO
-cdef tuple IDENTITY_HEADERS, _TARGET_REFRESH_METHODS
+cdef tuple PRIVATE_HEADERS, _TARGET_REFRESH_METHODS
 cdef bytes CALLEE_FLOW_TOKEN_PARAM, CALLER_FLOW_TOKEN_PARAM, CALLER_CONTACT_TOKEN_PARAM
 cdef bytes FROM_TO_TOKEN_PARAM
 

@@ -13,7 +13,12 @@ from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.next_hop.flows import format_connection_id
 from proxy.core.next_hop.locate import copy_uri_with_default_transport, hop_address_if_ip_literal, next_hop
-from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, strip_identity_headers
+from proxy.core.privacy import (
+    PRIVATE_HEADERS,
+    asks_for_identity_privacy,
+    has_passport_of_anonymous_caller,
+    strip_identity_headers,
+)
 from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
     CALLER_FLOW_TOKEN_PARAM,
@@ -344,8 +349,10 @@ class ForwardingState:
         message, identity = self.message, self.worker.server_identity
         changes, own_lines = self.pending_header_changes, target.headers
         if target.methods and asks_for_identity_privacy(message, changes):  # phones are not trusted
-            changes = self.header_changes().copy_with_headers_removed(IDENTITY_HEADERS)
+            changes = self.header_changes().copy_with_headers_removed(PRIVATE_HEADERS)
             own_lines = strip_identity_headers(own_lines)
+        elif target.methods and has_passport_of_anonymous_caller(message, changes):
+            changes = self.header_changes().copy_with_headers_removed((b"Identity",))
         if target.removed_headers is not None:
             changes = self.header_changes() if changes is None else changes
             changes = changes.copy_with_headers_removed(target.removed_headers)

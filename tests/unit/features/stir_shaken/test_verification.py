@@ -323,3 +323,20 @@ def test_verstat_follows_the_verified_number_and_passes_only_level_a(tmp_path, l
     sender = provider.call(provider.shaken(attest=level), caller=f"sip:+{CALLER}@a.example;user=phone").header("From")
     expected = PASSED if level == "A" and OFFICE not in change else ";verstat=No-TN-Validation"
     assert re.findall(r";verstat=[\w-]+", sender) == [expected]
+
+
+@pytest.mark.parametrize("mode", ["", "request.hide()"])
+@pytest.mark.parametrize("is_signed_here", [False, True])
+@pytest.mark.parametrize("withheld_by", ["caller", "policy"])
+def test_phone_gets_verstat_but_no_withheld_number(tmp_path, mode, is_signed_here, withheld_by):
+    anonymous = "sip:anonymous@anonymous.invalid"
+    steps = f'{VERIFY}\nrequest.change_from(uri="{anonymous}")\nrequest.attest("A")\n{mode}'
+    provider = Provider(tmp_path, f"{steps}\nrequest.relay(request.lookup() or None)")
+    provider.kit.register(f"sip:+{CALLEE}@example.com", "sip:desk@192.0.2.2:5060")
+    privacy = {"caller": anonymous, "Privacy": "id", "P_Asserted_Identity": f"<tel:+{CALLER}>"}
+    lines, call = [] if is_signed_here else [VALID], privacy if withheld_by == "caller" else {}
+    invite = provider.call(*lines, uri=f"sip:+{CALLEE}@example.com", **call)
+    assert invite.line.startswith("INVITE sip:desk@")
+    assert (identities(invite), invite.message.named(b"P-Asserted-Identity")) == ([], [])
+    assert (";verstat=No-TN-Validation" if is_signed_here else PASSED) in invite.header("From")
+    assert len(identities(provider.call(*lines, **privacy))) == 1  # a carrier gets it
