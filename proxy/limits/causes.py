@@ -272,3 +272,8 @@ WRONG_TRANSPORT: Final = _declare(
     "the connection carried no readable SIP",
     "Check the client's transport and port, because it may be using TLS or WebSocket on the port for plain TCP.",
 )
+SUSPENDED_USER: Final = _declare(
+    b"suspended_user",
+    "the user is suspended",
+    "Set `suspended` to false with the provisioning API, if that is intended.",
+)

@@ -167,6 +167,8 @@ subscriber_table = _table(
     _text_column("ha1_sha256", 64),
     _text_column("ha1_sha512t256", 64),
     Column("ha1b", _char_type(64), nullable=False, server_default="", info={"optional": True}),
+    # NULL by default, so that a row has the same replication checksum with and without this column
+    Column("suspended", SmallInteger, nullable=True, info={"optional": True}),
     UniqueConstraint("username", "domain", name="account_idx"),
     Index("username_idx", "username"),
 )
@@ -277,6 +279,7 @@ dr_rules_table = _table(
     Column("sort_profile", _UNSIGNED_INT, nullable=True),
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
+    Index("dr_rules_prefix_idx", "prefix", postgresql_ops={"prefix": "varchar_pattern_ops"}),
     info=_INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
 dr_carriers_table = _table(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
+import signal
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
@@ -21,7 +23,10 @@ from loadtests.nodes.api_effects import ProvisioningEndToEndTest, write_policy_a
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
+from loadtests.phones.credentials import Credentials
+from loadtests.phones.phone import Phone
 from tests.storage.conftest import only_on
+from workers.cli.command_line import run_command
 from workers.storage.setup import create_tables
 
 SECRET = "very secret"
@@ -169,6 +174,7 @@ def test_user_is_returned_without_credentials(shared):
         "username": "alice",
         "domain": "example.com",
         "algorithms": ["MD5", "SHA-256", "SHA-512-256"],
+        "suspended": False,
     }
     assert api.request_and_assert_status(200, "GET", "users/alice%40Example.COM.") == alice
     assert api.request_and_assert_status(200, "GET", "users") == {"items": [alice], "next": None}
@@ -191,7 +197,7 @@ def test_commands_are_served_while_api_requests_wait_for_the_database(shared):
 
 def test_lists_are_paged_without_gaps(start):
     api, _ = start()
-    ids = [f"{name}@{domain}.example" for name in ("100", "bob", "zoë") for domain in "abc"]
+    ids = [f"{name}@{domain}.example" for name in ("+100", "+101", "zoë") for domain in "abc"]
     batch = {"put": [{"id": user_id, "password": "x"} for user_id in ids]}
     assert api.request_and_assert_status(200, "PATCH", "users", batch) == {"created": 9, "updated": 0, "deleted": 0}
     api.request_and_assert_status(
@@ -202,7 +208,8 @@ def test_lists_are_paged_without_gaps(start):
     for resource, expected in (("users", ids), ("aliases", ids), ("gateways", names)):
         listed, after = [], ""
         while after is not None:
-            page = api.request_and_assert_status(200, "GET", f"{resource}?limit=4&after={quote(after)}")
+            page = api.request_and_assert_status(200, "GET", f"{resource}?limit=4&after={quote(after, '+')}")
+            assert len(listed) < len(expected)
             listed, after = listed + [item["id"] for item in page["items"]], page["next"]
         assert listed == expected
 
@@ -300,3 +307,120 @@ def test_error_counts_a_standby_when_it_names_the_databases(make_node, url, mari
     finally:
         mariadb.execute_sql("SET GLOBAL read_only = 0")
     assert reply.body["detail"].startswith("Stored in database 1, but database 2 rejected it")
+
+
+def test_no_write_gives_a_user_the_address_of_another(start, engine):
+    api, _ = start()
+    expect, alice, bob = api.request_and_assert_status, "+1@example.com", BOB["id"]
+    expect(200, "PATCH", "users", {"put": [BOB, BOB | {"id": alice}]})
+    dids = [{"id": "+100@example.com", "user": alice}, {"id": "+101@example.com", "user": bob}]
+    assert api.request("PATCH", "aliases", {"put": dids}, {"If-None-Match": "*"}).status == 200
+    assert_problem(api.request("PUT", "aliases/bob@EXAMPLE.com.", {"user": alice}), 409, "id")
+    assert_problem(api.request("PATCH", "users", {"put": [BOB | {"id": "+100@example.com"}]}), 409, "put[0].id")
+    grab = {"put": [{"id": "new@example.com", "user": bob}, dids[0] | {"user": bob}]}
+    assert_problem(api.request("PATCH", "aliases", grab, {"If-None-Match": "*"}), 412, "put[1].id")
+    assert [expect(200, "GET", f"aliases?user={user}")["items"] for user in (alice, bob)] == [dids[:1], dids[1:]]
+
+    with engine.begin() as connection:
+        connection.exec_driver_sql("INSERT INTO subscriber (username, domain) VALUES ('bob', '')")
+    assert expect(200, "PUT", "users/bob@", {"password": SECRET, "suspended": True})["suspended"]
+    expect(204, "DELETE", "users/bob@")
+    assert_problem(api.request("PUT", "users/bob@", {"password": SECRET}), 409, "id")
+    assert not expect(200, "GET", f"users/{bob}")["suspended"]
+
+    spellings = [f"{'+49301'[:size]}{mark}{'+49301'[size:]}" for size in range(7) for mark in " -(\xa0"]
+    prefixes = [*spellings, "+49301", "+493011", "", " ", "4", "(4)", "44", "*1", "*21"]
+    with engine.begin() as connection:
+        values = ", ".join(f"('0', '{prefix}', 'a')" for prefix in prefixes)
+        connection.exec_driver_sql(f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {values}")
+    routes = expect(200, "GET", "routes")["items"]  # reads the whole table
+    assert (len(routes), [expect(200, "GET", f"routes/{route['id']}") for route in routes]) == (7, routes)
+
+
+@only_on("sqlite")
+def test_registration_under_a_did_ends_when_its_owner_loses_it(start):
+    api, node = start("[auth]\nenabled = true\n")
+    did, file, config = "aliases/+100@example.com", node.config_path.with_name("dids.csv"), str(node.config_path)
+    file.write_text("did,user\n+100,bob\n")
+    api.request_and_assert_status(200, "PATCH", "users", {"put": [BOB]})
+    with Phone("+100", ("127.0.0.1", node.port)) as phone:
+
+        def register():
+            return phone.send_request_with_digest_auth("REGISTER", "", Credentials("alice", SECRET))
+
+        for take_away in (
+            lambda: api.request("DELETE", ALICE),
+            lambda: api.request("DELETE", did),
+            lambda: api.request("PUT", did, {"user": BOB["id"]}),
+            lambda: api.request("PUT", ALICE, {"suspended": True}),
+            lambda: run_command(["db", "remove-user", "alice", "-c", config]),
+            lambda: run_command(["db", "import-aliases", str(file), "--move", "-c", config]),
+        ):
+            api.request("PUT", ALICE, {"password": SECRET, "suspended": False})
+            api.request("PUT", did, {"user": "alice@example.com"})
+            assert register().status == 200
+            assert node.is_registered("+100")
+            take_away()
+            assert register().status in (401, 403)
+            assert not node.is_registered("+100")
+
+
+@only_on("sqlite")
+def test_reload_changes_the_token_but_cannot_remove_it(start):
+    api, node = start()
+    settings = node.config_path.read_text()
+    node.config_path.write_text(settings.replace(API_BEARER_TOKEN, ""))
+    os.kill(node.pid, signal.SIGHUP)
+    wait_for(lambda: "api_token cannot" in node.log)
+    node.config_path.write_text(settings.replace(API_BEARER_TOKEN, "the-next-long-token"))
+    os.kill(node.pid, signal.SIGHUP)
+    wait_for(lambda: api.request("GET", "users").status == 401)
+    assert api.request("GET", "users", None, {"Authorization": "Bearer the-next-long-token"}).status == 200
+
+
+CARRIER_POLICY = """
+async def on_request(request):
+    if request.in_dialog:
+        request.relay()
+    elif await request.authorize():
+        request.create_dialog()
+        request.record_route()
+        await request.relay_to("carriers")
+"""
+
+
+@only_on("sqlite")
+def test_suspended_user_makes_and_keeps_only_emergency_calls(start, tmp_path):
+    (tmp_path / "policy.py").write_text(CARRIER_POLICY)
+    with Phone("carrier", ("", 0), "127.0.0.2") as carrier, Phone("alice", ("", 0)) as phone:
+        api, node = start(
+            f'[routing]\nscript = "{tmp_path}/policy.py"\n[auth]\nenabled = true\n[dialog]\nenabled = true\n'
+            f'[gateways.carriers]\nprobe = 0\nmembers.north.uri = "sip:{carrier.address}"\n'
+        )
+        carrier.server = phone.server = ("127.0.0.1", node.port)
+
+        def connect(number: str) -> str:
+            credentials, uri = Credentials("alice", SECRET), f"sip:{number}@example.com"
+            phone.send(invite := phone.build_invite(number))
+            phone.send_ack_for_failure(invite, challenge := phone.receive_matching(lambda got: got.status == 407))
+            credentials.store_challenge(challenge)
+            phone.send(invite := phone.build_invite(number, credentials.authorization_header("INVITE", uri, "c")))
+            received = carrier.receive_matching(lambda got: got.data.startswith(f"INVITE sip:{number}@".encode()))
+            carrier.respond(received, 200, "OK")
+            answer = phone.receive_matching(lambda got: got.status == 200)
+            phone.send(phone.build_in_dialog_request("ACK", invite, answer, 0))
+            return received.get("Call-ID")
+
+        api.request_and_assert_status(201, "PUT", ALICE, {"password": SECRET})
+        paid_call = connect("+4930123")
+        api.request_and_assert_status(200, "PUT", ALICE, {"suspended": True})
+        assert api.request_and_assert_status(200, "PUT", ALICE, {"password": SECRET})["suspended"]
+        for method, number in (("INVITE", "+4930123"), ("MESSAGE", "bob"), ("REGISTER", ""), ("REGISTER", "112")):
+            response = phone.send_request_with_digest_auth(method, number, Credentials("alice", SECRET))
+            assert response.data.startswith(b"SIP/2.0 403 Account suspended")
+        connect("112")
+        api.request_and_assert_status(200, "PUT", ALICE, {"end_calls": True})
+        assert carrier.receive_matching(lambda got: got.method == "BYE").get("Call-ID") == paid_call
+        assert not carrier.receive_matching(lambda got: got.method == "BYE" and got.get("Call-ID") != paid_call, 0.3)
+        api.request_and_assert_status(200, "PUT", ALICE, {"suspended": False})
+        connect("+4930124")

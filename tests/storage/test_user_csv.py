@@ -22,7 +22,7 @@ from workers.storage.subscribers import ROWS_PER_STATEMENT
 
 HEADER = "username,domain,password\n"
 PLAIN = f"{HEADER}alice,example.com,pä ss\n007,example.com,0123\n"
-USERS = "SELECT username, domain, password, ha1, ha1_sha256, ha1b FROM subscriber ORDER BY 1, 2"
+USERS = "SELECT username, domain, password, ha1, ha1_sha256, ha1b, suspended FROM subscriber ORDER BY 1, 2"
 on_sqlite = only_on("sqlite")
 
 
@@ -37,9 +37,9 @@ class Commands:
         self.config, self.file, self.capsys = directory / "s.toml", directory / "users.csv", capsys
         self.config.write_text(f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{url}"]\n')
 
-    def load(self, content: str | bytes, *options: str) -> tuple[str, str]:
+    def load(self, content: str | bytes, *options: str, command: str = "import") -> tuple[str, str]:
         self.file.write_bytes(content.encode() if isinstance(content, str) else content)
-        assert not run_command(["db", "import", str(self.file), *options, "-c", str(self.config)])
+        assert not run_command(["db", command, str(self.file), *options, "-c", str(self.config)])
         return tuple(self.capsys.readouterr())
 
     def export(self) -> str:
@@ -57,6 +57,7 @@ def db(tmp_path, url, capsys) -> Commands:
     "content",
     [
         PLAIN,
+        f"username,password,ha1,ha1b\nalice,NULL,{md5('alice', 'pä ss')},NULL\n007,\\N,{md5('007', '0123')},\\N\n",
         PLAIN.replace(",", ";").replace("\n", "\r\n").encode("utf-8-sig"),
         PLAIN.replace(",", "\t").encode("utf-16"),
         PLAIN.replace("\n", "\r").rstrip(),
@@ -92,7 +93,11 @@ def test_spreadsheet_variants_give_the_same_users(db, rows, content):
         ("bob@example.net,example.com,secret", "another domain"),
         ("my secret,example.com,bob", "contains a space"),
         (f"{'b' * 65},example.com,secret", "too long"),
-        ("4.93012E+11,example.com,secret", "rounded"),
+        *((f"{name},example.com,secret", "rounded") for name in ("4.93012E+11", "1E+10", "1.21e10@example.com")),
+        *((f'"{name}",example.com,secret', "reformatted") for name in ("12125550100.0", "12,125,550,100", "1 000,00")),
+        *((f"bob,example.com,{cell}", "placeholder") for cell in ("NULL", "\\N", "#NAME?", "#N/A", "None", "****")),
+        ("NULL,example.com,secret", "username is empty"),
+        ("#REF!,example.com,secret", "error value"),
         ('bob,example.com,"secret\ncarol,example.com,x', "quotation marks"),
         ('bob,example.com,"secret\ncarol,example.com,x"', "line break"),
         ("alice,example.com,secret", "line 2 has the same user"),
@@ -142,6 +147,11 @@ def test_assumptions_and_unserved_domains_are_reported(db, engine, rows):
     ("row", "warning"),
     [
         ("", "no users"),
+        *(
+            (f"{mark}bob,example.com,x", "no users.\nsipherd: warning: line 2: the row is comm")
+            for mark in ("#", "# ", "//")
+        ),
+        *((f"{name},example.com,x", "separators") for name in ("212-555-0100", "12.125.550.100", "(212)5550100")),
         ("alice,example.com,pa\u0308ss", "line 2: the password has combining accents"),
         ("<b>alice</b>,example.com,x", "line 2: the username contains <"),
     ],
@@ -165,7 +175,7 @@ def test_export_imports_again_unchanged(db, engine, rows):
     db.load(f"{PLAIN}+4930123,example.com,x\n=1+1,example.com,x\n''-1,example.com,x\n")
     assert "2 changed" in db.load(PLAIN.replace("0123", "new").replace("ss\n", "sse\n"))[0]
     with engine.begin() as connection:
-        connection.exec_driver_sql("INSERT INTO subscriber (username, domain) VALUES ('off', 'x')")
+        connection.exec_driver_sql("INSERT INTO subscriber (username, domain, suspended) VALUES ('#off', 'x', 1)")
     before, exported = rows(USERS), db.export()
     cells = [cell for row in csv.reader(io.StringIO(exported)) for cell in row]
     assert {"'+4930123", "'=1+1", "''-1"} < {*cells}
@@ -224,3 +234,25 @@ def test_running_server_rejects_the_old_password_at_once(db, url, make_node, oth
         db.load(f"{HEADER}alice,example.com,new\n{more}")
         assert register("old") != 200
         assert register("new") == 200
+
+
+def test_aliases_are_imported_without_taking_any_from_another_user(db, rows):
+    def load(content: str, *options: str) -> str:
+        return db.load(content, *options, command="import-aliases")[0]
+
+    db.load(PLAIN)
+    assert "2 added" in load("DID;User\n'+100;alice@example.com\n101@example.net;007\n")
+    for row, message in [
+        ("+100,007", "belongs to alice"),
+        ("007,alice", "is a user"),
+        ("102,nobody", "does not exist"),
+        ("200,007", "line 2 has the same alias"),
+        ("1.21E+10,007", "rounded"),
+    ]:
+        with pytest.raises(SipherdError, match=f"line 3: .*{message}"):
+            load(f"alias,user\n200,alice\n{row}\n")
+    with pytest.raises(SipherdError, match=r"line 2: .*is an alias of alice"):
+        db.load(f"{HEADER}+100,example.com,x\n")
+    dump = "alias_username,alias_domain,username,domain\n+100,example.com,007,example.com\n101,example.net,007,\n"
+    assert "0 added, 1 changed, 1 unchanged" in load(dump, "--move")
+    assert rows("SELECT username FROM dbaliases") == [{"username": "007"}] * 2

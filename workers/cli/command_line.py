@@ -9,7 +9,6 @@ import sys
 import time
 from argparse import SUPPRESS, Action, ArgumentParser, HelpFormatter
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
 CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., int | None])
 _EXIT_USAGE: Final = 2  # same exit status as argparse
 # an import of more users clears the whole credential cache
-_MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = 20
 _HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
 _COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",
@@ -372,43 +370,17 @@ def db_check(config: Path) -> None:
 @register_subcommand("db add-user", _SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_add_user(user: str, config: Path) -> None:
     """Add a user or change a password. The password is prompted for, or read from stdin."""
-    from workers.storage import subscribers
+    from workers.cli import provisioning
 
-    settings = _load_config_file(config)
-    name, domain = subscribers.parse_user_at_domain(user, subscribers.local_domains(settings))
-    password = _read_password()
-    realm = settings.auth.realm or domain
-    _first_sql_url(settings)
-    store_plaintext, is_changed = settings.auth.calculate_ha1, False
-    try:
-        for url in _writable_urls(settings):
-            outcome = subscribers.add_user(url, name, domain, realm, password, store_plaintext)
-            is_changed = True
-            print(f"{outcome}.")
-    finally:  # even if a later database is unreachable
-        if is_changed:
-            _invalidate_server_cache(config, "auth_drop", {"user": name, "realm": domain})
+    provisioning.add_user(_load_config_with_sql(config), user, _read_password)
 
 
 @register_subcommand("db remove-user", _SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_remove_user(user: str, config: Path) -> None:
     """Remove a user, including aliases and registrations. Exit status 1 if not found."""
-    from workers.storage import subscribers
+    from workers.cli import provisioning
 
-    settings = _load_config_file(config)
-    name, domain = subscribers.parse_user_at_domain(user, subscribers.local_domains(settings))
-    _first_sql_url(settings)
-    is_found = False
-    try:
-        for url in _writable_urls(settings):
-            is_found |= subscribers.remove_user(url, name, domain)
-        if not is_found:
-            raise SipherdError(f"user {name}@{domain} does not exist")
-        print(f"{name}@{domain} removed.")
-    finally:  # even if a later database is unreachable
-        if is_found:
-            _invalidate_server_cache(config, "auth_drop", {"user": name, "realm": domain, "removed": "1"})
-            _invalidate_server_cache(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
+    provisioning.remove_user(_load_config_with_sql(config), user)
 
 
 @register_subcommand("db users", CONFIG_ARGUMENT)
@@ -431,36 +403,30 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
 
     The columns are username, domain, and password or ha1. If any row is invalid, nothing changes.
     """
+    from workers.cli import provisioning
     from workers.provisioning.user_csv import UserImport
-    from workers.storage.subscribers import SubscriberWriteResult
 
-    settings = _load_config_file(config)
-    _first_sql_url(settings)
-    data = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
-    try:
-        users = UserImport(data, encoding, settings)
-    except SipherdError as error:
-        raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
-    for warning in users.warnings():
-        print(f"sipherd: warning: {warning}.", file=sys.stderr)
-    written_users: set[tuple[str, str]] = set()
-    try:
-        for url in _writable_urls(settings):
-            database = f"database {settings.storage.urls.index(url)}"
-            try:
-                outcomes = users.write_to_database(url)
-            except SipherdError as error:
-                raise SipherdError(f"nothing was imported into {database}: {error}") from None
-            written_users.update(user for user in outcomes if outcomes[user] != SubscriberWriteResult.UNCHANGED)
-            results = list(outcomes.values())
-            counts = (
-                f"{results.count(write_outcome)} {write_outcome.value}" for write_outcome in SubscriberWriteResult
-            )
-            print(f"{database}: {', '.join(counts)}.")
-    finally:  # even if a later database is unreachable
-        invalidations = [{"user": name, "realm": domain} for name, domain in written_users]
-        for params in invalidations if len(invalidations) <= _MAX_USERS_BEFORE_FULL_CACHE_FLUSH else [{}]:
-            _invalidate_server_cache(config, "auth_drop", params)
+    settings = _load_config_with_sql(config)
+    provisioning.import_csv(settings, file, lambda data: UserImport(data, encoding, settings))
+
+
+@register_subcommand(
+    "db import-aliases",
+    _declare_argument("file", help="a CSV file, or - for standard input"),
+    _declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    _declare_argument("--move", action="store_true", help="allow taking aliases from other users"),
+    CONFIG_ARGUMENT,
+)
+def db_import_aliases(file: str, encoding: str | None, move: bool, config: Path) -> None:
+    """Add aliases, such as DIDs, from a CSV file.
+
+    The columns are alias and user. If any row is invalid, nothing changes.
+    """
+    from workers.cli import provisioning
+    from workers.provisioning.alias_csv import AliasImport
+
+    settings = _load_config_with_sql(config)
+    provisioning.import_csv(settings, file, lambda data: AliasImport(data, encoding, settings, move))
 
 
 @register_subcommand("db export", CONFIG_ARGUMENT)
@@ -500,15 +466,11 @@ def _prompt_password_twice() -> str:
         print("The passwords were empty or did not match.", file=sys.stderr)
 
 
-def _invalidate_server_cache(config: Path, method: str, params: dict[str, str]) -> None:
-    """Send a cache invalidation command to the server, if it is running.
-
-    It is not an error if the server does not know the entry.
-    """
-    from workers.control.client import ServerNotRunning, send_command
-
-    with suppress(ServerNotRunning):
-        send_command(runtime_dir(config), method, params)
+def _load_config_with_sql(config: Path) -> Config:
+    """Load the configuration, and raise SipherdError if it has no SQL database."""
+    settings = _load_config_file(config)
+    _first_sql_url(settings)
+    return settings
 
 
 @register_subcommand("db rows", CONFIG_ARGUMENT)

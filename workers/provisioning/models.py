@@ -23,6 +23,7 @@ _MAX_RULES_PER_ROUTE: Final = 100  # for one prefix
 _MAX_INTEGER_VALUE: Final = 1_000_000
 
 HOST_REGEX: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f]*:[0-9A-Fa-f:.]+\])"
+_USERNAME_REGEX: Final = r'[^\x00-\x20\x7f"\\@]{1,64}'
 _GATEWAY_NAME_REGEX: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 _ROUTE_GROUP_REGEX: Final = r"(?:0|[1-9][0-9]{0,8})"
 _ROUTE_PREFIX_REGEX: Final = r"(?:-|\+|\+?[0-9*#]{1,62}|[A-Za-z][0-9A-Za-z+*#._-]{0,62})"
@@ -35,7 +36,9 @@ _IP_ADDRESS_REGEX: Final = (
 EMPTY_ROUTE_PREFIX_IN_URL: Final = "-"
 _PRINTABLE_REGEX: Final = r"^[^\x00-\x1f\x7f]*$"
 
-UserId = Annotated[str, Field(pattern=rf'^[^\x00-\x20\x7f"\\@]{{1,64}}@{HOST_REGEX}$', max_length=129)]
+UserId = Annotated[str, Field(pattern=rf"^{_USERNAME_REGEX}@{HOST_REGEX}$", max_length=129)]
+# Other tools may have stored a user or an alias with an empty domain.
+StoredUserId = Annotated[str, Field(pattern=rf"^{_USERNAME_REGEX}@{HOST_REGEX}?$", max_length=129)]
 DomainId = Annotated[str, Field(pattern=f"^{HOST_REGEX}$", max_length=64)]
 GatewayId = Annotated[str, Field(pattern=f"^{_GATEWAY_NAME_REGEX}$")]
 AddressGroupId = Annotated[str, Field(pattern="^(?:0|[1-9][0-9]{0,4})$")]
@@ -83,6 +86,12 @@ class User(RequestBody):
         default_factory=str, json_schema_extra={"writeOnly": True}
     )
     """The MD5 hash of `username:realm:password`, instead of `password`."""
+
+    suspended: bool = Field(default_factory=bool)
+    """A suspended user can neither register nor call, except for emergency calls. If omitted, it is kept."""
+
+    end_calls: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
+    """End the user's current calls, except for emergency calls. Needs `[dialog] enabled`."""
 
 
 class Alias(RequestBody):

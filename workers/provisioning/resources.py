@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
 
@@ -39,6 +39,8 @@ class ApiResource:
     body_model: type[RequestBody]
     id_type: Any
     path_parameters: tuple[PathParameter, ...]
+    # the description of each query parameter that filters the list
+    filters: dict[str, str] = field(default_factory=dict)
 
     @cached_property
     def record_model(self) -> type[RequestBody]:
@@ -68,16 +70,17 @@ _API_RESOURCE_DEFINITIONS: Final = (
         "user",
         UserStore,
         models.User,
-        models.UserId,
-        (PathParameter("user", models.UserId, "USER@DOMAIN", "alice@example.com"),),
+        models.StoredUserId,
+        (PathParameter("user", models.StoredUserId, "USER@DOMAIN", "alice@example.com"),),
     ),
     ApiResource(
         "aliases",
         "alias",
         AliasStore,
         models.Alias,
-        models.UserId,
-        (PathParameter("alias", models.UserId, "NUMBER@DOMAIN", "+12125550100@example.com"),),
+        models.StoredUserId,
+        (PathParameter("alias", models.StoredUserId, "NUMBER@DOMAIN", "+12125550100@example.com"),),
+        {"user": "List only the aliases of this user, as USER@DOMAIN."},
     ),
     ApiResource(
         "domains",

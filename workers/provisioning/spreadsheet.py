@@ -5,13 +5,14 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from json import detect_encoding
 from typing import Final, NamedTuple, TextIO
 
 from proxy.errors import SipherdError
+from workers.provisioning.damaged_cells import is_formula_error
 
 _CSV_DELIMITERS: Final = ",;\t|"
 _MAX_LINES_ABOVE_HEADER: Final = 50
@@ -26,32 +27,39 @@ _UNESCAPED_FORMULA_PATTERN: Final = re.compile(rf"(^|[;\t\r\n]){_FORMULA_START_R
 _ESCAPED_FORMULA_PATTERN: Final = re.compile(rf"(^|[;\t\r\n])'{_FORMULA_START_REGEX}")
 # ="007" keeps leading zeros in Excel
 _EXCEL_TEXT_FORMULA_PATTERN: Final = re.compile(r'="([^"]*)"')
+_COMMENT_MARKS: Final = ("#", "//", "--")
+# An apostrophe in front keeps a row's first cell from starting a comment; "--" gets one as a formula.
+_COMMENT_LIKE_PATTERN: Final = re.compile(r"'*(?:#|//)")
 _NON_ALPHANUMERIC_PATTERN: Final = re.compile(r"[\W_]")
 
 
 class CsvRow(NamedTuple):
     """One data row of a CSV file.
 
-    It holds the row's first line number, the cells of the known columns, and whether the row has
-    more cells than the header.
+    It holds the row's first line number, the cells of the known columns, whether the row has
+    more cells than the header, and whether it starts like a comment.
     """
 
     line_number: int
     cells: dict[str, str]
     has_extra_cells: bool
+    is_commented_out: bool
 
 
 class CsvFileReader:
     """A CSV file with a header row, from which only the given `columns` are read.
 
     The first of `columns` is mandatory. Raises SipherdError if the file is not text or has no
-    header. `warnings` lists what was assumed or ignored.
+    header. `warnings` lists what was assumed or ignored. `synonyms` maps other header names to columns.
     """
 
-    def __init__(self, data: bytes, columns: Sequence[str], encoding: str | None = None) -> None:
+    def __init__(
+        self, data: bytes, columns: Sequence[str], encoding: str | None = None, synonyms: Mapping[str, str] = {}
+    ) -> None:
         self.warnings: list[str] = []
         self._lines = io.StringIO(self._decode(data, encoding), newline=None).readlines()
         self._columns_by_normalized_name = {_NON_ALPHANUMERIC_PATTERN.sub("", name): name for name in columns}
+        self._synonyms = synonyms
         self._header_index, self._delimiter, self._header = self._find_header(columns[0])
         self._column_positions = self._locate_columns()
 
@@ -59,6 +67,11 @@ class CsvFileReader:
     def columns(self) -> Collection[str]:
         """The names of the expected columns that are present in the CSV file's header row."""
         return self._column_positions.keys()
+
+    @property
+    def first_column(self) -> str:
+        """The name of the leftmost column, or "" if it is not an expected one."""
+        return self._column_of(self._header[0])
 
     @property
     def line_count(self) -> int:
@@ -79,11 +92,14 @@ class CsvFileReader:
         try:
             for row in reader:
                 stripped = [cell.strip().lstrip("\ufeff") for cell in row]
-                is_comment = "".join(stripped[:1]).startswith("#") and not any(stripped[1:])
-                if any(stripped) and not is_comment and stripped != stripped_header:
+                first = "".join(stripped[:1])
+                is_comment = first.startswith(_COMMENT_MARKS) and not is_formula_error(first)
+                if any(stripped[1:] if is_comment else stripped) and stripped != stripped_header:
+                    if _COMMENT_LIKE_PATTERN.match(row[0]):
+                        row[0] = row[0].removeprefix("'")
                     row += [""] * (width - len(row))
                     cells = {name: _unescape(row[position]) for name, position in self._column_positions.items()}
-                    yield CsvRow(line, cells, any(stripped[width:]))
+                    yield CsvRow(line, cells, any(stripped[width:]), is_comment)
                 line = first_line + reader.line_num
         except csv.Error as error:
             raise SipherdError(f"line {line}: check the quotation marks ({error})") from None
@@ -139,7 +155,8 @@ class CsvFileReader:
 
     def _column_of(self, cell: str) -> str:
         """Return the column that a header cell names, ignoring case and punctuation, or ""."""
-        return self._columns_by_normalized_name.get(_NON_ALPHANUMERIC_PATTERN.sub("", cell.lower()), "")
+        name = _NON_ALPHANUMERIC_PATTERN.sub("", cell.lower())
+        return self._columns_by_normalized_name.get(name) or self._synonyms.get(name, "")
 
 
 def _unescape(cell: str) -> str:
@@ -153,4 +170,6 @@ def _unescape(cell: str) -> str:
 def write_csv(file: TextIO, rows: Iterable[Sequence[str]]) -> None:
     """Write comma-separated rows, escaping cells that a spreadsheet would run as formulas."""
     writer = csv.writer(file, lineterminator="\n")
-    writer.writerows([_UNESCAPED_FORMULA_PATTERN.sub(r"\1'", cell) for cell in row] for row in rows)
+    for first, *others in rows:
+        cells = [f"'{first}" if _COMMENT_LIKE_PATTERN.match(first) else first, *others]
+        writer.writerow([_UNESCAPED_FORMULA_PATTERN.sub(r"\1'", cell) for cell in cells])

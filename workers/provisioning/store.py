@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 
+from proxy.sip.uri import escape_user
 from workers.provisioning.models import RequestBody
 from workers.provisioning.problems import FieldPath
 from workers.settings.sections import Config
+from workers.storage.subscribers import local_domains
 
 RecordJson = dict[str, Any]  # a record as the API returns it
 BodyT = TypeVar("BodyT", bound=RequestBody)
@@ -43,7 +45,20 @@ class ChangedRecords:
     # users and aliases, with domains
     changed_users_and_aliases: set[tuple[str, str]] = field(default_factory=set)
     removed_users: set[tuple[str, str]] = field(default_factory=set)
+    # addresses whose registrations end, because their owner was deleted or suspended or has lost them
+    released_addresses: set[tuple[str, str]] = field(default_factory=set)
+    addresses_to_hang_up: set[tuple[str, str]] = field(default_factory=set)
     table: str = ""  # a table that the server keeps in memory as a whole
+
+
+def aors_of(addresses: Iterable[tuple[str, str]], config: Config) -> set[str]:
+    """Return the SIP URIs under which users or aliases can register."""
+    any_domain = () if config.auth.use_domain else local_domains(config)
+    return {
+        f"sip:{escape_user(name.encode()).decode()}@{host}"
+        for name, domain in addresses
+        for host in ((domain,) if domain else any_domain)
+    }
 
 
 class ProvisioningRecordStore(ABC, Generic[BodyT]):
@@ -72,8 +87,8 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
         """Return a record, or None if it does not exist."""
 
     @abstractmethod
-    def list_records(self, after: str, limit: int) -> RecordPage:
-        """Return up to `limit` records that follow the id `after`."""
+    def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
+        """Return up to `limit` records that follow the id `after` and match the resource's `filters`."""
 
     @abstractmethod
     def put(self, entries: Sequence[ApiWriteOperation[BodyT]]) -> int:

@@ -1,7 +1,7 @@
 """Domains, address groups, gateways and routes: the tables that the server loads as a whole.
 
 Other tools write these tables too, with variant spellings such as the prefix "33 1". Each request
-therefore reads the whole table and derives the record ids in the way the server does.
+therefore derives the record ids from the rows, in the way the server does. Only routes are read selectively.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from proxy.shm.database_table_cache import pack_rows
 from proxy.storage import schema
 from proxy.storage.queries import encode_column_value
 from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, AddressGroup, Domain, Gateway, Route, Rule
+from workers.provisioning.prefix_search import build_prefix_query
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import (
     ApiWriteOperation,
@@ -44,6 +45,7 @@ from workers.storage.row_writer import split_into_write_chunks
 _MAX_ADDRESS_GROUP_ID: Final = 65_535
 _MAX_URI_CHARS: Final = 128  # the width of `dr_gateways_table.address`
 _MAX_GWLIST_CHARS: Final = 255  # the width of `dr_rules_table.gwlist`
+_MAX_PREFIX_SEARCHES: Final = 50  # per request; a larger batch reads the whole table once
 _GATEWAY_PROBE_MODES: Final = ("never", "while_down", "always")  # indexed by `probe_mode`
 
 Row = dict[str, Any]
@@ -70,7 +72,24 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
             raise ApiProblem(HTTPStatus.CONFLICT, detail)
         self._table = table(self.table_name, *map(column, self._columns))
         self._rows_by_record_id: defaultdict[str, list[Row]] = defaultdict(list)
-        for row in _read_rows(connection, self.table_name):
+        self._loaded_row_ids: set[Any] = set()
+        self._has_all_rows = False
+
+    def load_record(self, record_id: str) -> bool:
+        """Load at least the rows of one record, and return True if it exists."""
+        self._load_all_rows()
+        return record_id in self._rows_by_record_id
+
+    def _load_all_rows(self) -> None:
+        if not self._has_all_rows:
+            self._has_all_rows = True
+            self._add_rows(_read_rows(self.connection, self.table_name))
+
+    def _add_rows(self, rows: Iterable[Row]) -> None:
+        for row in rows:
+            if row[self.primary_key_column] in self._loaded_row_ids:
+                continue
+            self._loaded_row_ids.add(row[self.primary_key_column])
             with suppress(ValueError):  # the server ignores this row too; `db check` reports it
                 for record_id in self.api_ids_of_database_row(row):
                     self._rows_by_record_id[record_id].append(row)
@@ -95,13 +114,14 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
 
     def get(self, record_id: str) -> RecordJson | None:
         """Return the record with this id, or None if it does not exist."""
-        if record_id not in self._rows_by_record_id:
+        if not self.load_record(record_id):
             return None
         rows = sorted(self._rows_by_record_id[record_id], key=lambda row: row[self.primary_key_column])
         return {"id": record_id, **self.rows_to_record(rows)}
 
-    def list_records(self, after: str, limit: int) -> RecordPage:
+    def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
         """Return up to `limit` records that follow the id `after`, sorted by id as text."""
+        self._load_all_rows()
         ids = sorted(item for item in self._rows_by_record_id if item > after)
         items = [document for item in ids[:limit] if (document := self.get(item))]
         return RecordPage(items, ids[limit - 1] if len(ids) > limit else None)
@@ -110,7 +130,7 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
         """Create or replace API records and return how many were new. Existing rows are updated in
         place, so they keep their row ids and any columns that the API does not know.
         """
-        created_count = sum(entry.id not in self._rows_by_record_id for entry in entries)
+        created_count = sum(not self.load_record(entry.id) for entry in entries)
         changed: list[tuple[Row, Row]] = []
         surplus_rows: list[Row] = []
         new_rows: list[Row] = []
@@ -136,7 +156,7 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
         """Delete the database rows of an API record, and return False if the record does not exist.
         `error_field_path` is the id's position in a batch request, for error messages.
         """
-        exists = record_id in self._rows_by_record_id
+        exists = self.load_record(record_id)
         self._delete_rows(self.pop_cached_rows_by_record_id(record_id))
         self.changed_records.table = self.table_name
         return exists
@@ -301,7 +321,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
 
     def put(self, entries: Sequence[ApiWriteOperation[Gateway]]) -> int:
         """Write gateways; reject the request if the server could then no longer load the table."""
-        added_ids = {entry.id for entry in entries} - self._rows_by_record_id.keys()
+        added_ids = {entry.id for entry in entries if not self.load_record(entry.id)}
         if added_ids:
             names = {*added_ids, *self._rows_by_record_id, *_carrier_names(self.connection)}
             names.update(name for gateway in self.config.gateways.values() for name in gateway.members)
@@ -311,7 +331,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete a gateway, unless a route or a carrier uses it."""
-        if record_id in self._rows_by_record_id and (user := self._referrer_description_by_gateway.get(record_id)):
+        if self.load_record(record_id) and (user := self._referrer_description_by_gateway.get(record_id)):
             raise make_http_409_error(error_field_path, f"gateway {record_id} is used by {user}")
         return super().delete(record_id, error_field_path)
 
@@ -334,6 +354,17 @@ class RouteStore(SqlTableRepository[Route]):
     table_name = "dr_rules"
     column_missing_in_kamailio = "sort_alg"
     primary_key_column = "ruleid"
+    _search_count = 0
+
+    def load_record(self, record_id: str) -> bool:
+        """Load the rows with a route's prefix, and return True if the route exists."""
+        self._search_count += 1
+        if self._has_all_rows or self._search_count > _MAX_PREFIX_SEARCHES:
+            return super().load_record(record_id)
+        prefix = record_id.partition("/")[2].removeprefix(EMPTY_ROUTE_PREFIX_IN_URL)
+        result = self.connection.execute(*build_prefix_query(prefix, self.connection.dialect.name))
+        self._add_rows(map(dict, result.mappings()))
+        return record_id in self._rows_by_record_id
 
     def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
         """Return the API ids of the routes that a `dr_rules` row belongs to: one

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from sqlalchemy import ColumnElement, Select, and_, delete, insert, or_, select, update
+from sqlalchemy import ColumnElement, RowMapping, Select, and_, delete, insert, or_, select, update
 
 from proxy.errors import SipherdError
 from proxy.registrar.domains import normalize_domain
@@ -17,7 +17,16 @@ from workers.provisioning.problems import FieldPath, make_http_409_error, make_i
 from workers.provisioning.store import ApiWriteOperation, ProvisioningRecordStore, RecordJson, RecordPage
 from workers.settings.sections import Config
 from workers.storage import subscribers
-from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition
+from workers.storage.aliases import (
+    UserAddress,
+    address_in_row,
+    aliases_of,
+    is_same_address,
+    owned_by,
+    read_rows_by_name,
+)
+from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition, is_suspended_row
+from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import InvalidSubscriberError, SubscriberUpdate, SubscriberWriteResult
 
 DIGEST_ALGORITHM_BY_COLUMN: Final = {"ha1": "MD5", "ha1_sha256": "SHA-256", "ha1_sha512t256": "SHA-512-256"}
@@ -28,7 +37,7 @@ Row = Mapping[Any, Any]
 
 def _canonical_user(record_id: str, config: Config) -> str:
     try:
-        name, domain = subscribers.parse_user_at_domain(record_id, subscribers.local_domains(config))
+        name, domain = subscribers.parse_stored_user(record_id, subscribers.local_domains(config))
     except SipherdError as error:
         raise ValueError(str(error)) from None
     if len(domain) > subscribers.MAX_NAME_CHARS:
@@ -86,21 +95,38 @@ class UserStore(ProvisioningRecordStore[User]):
         row = subscribers.find_user(self.connection, *_split_user_id(record_id))
         return None if row is None else self._render(row)
 
-    def list_records(self, after: str, limit: int) -> RecordPage:
+    def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
         """Return up to `limit` users that follow the id `after`, sorted by username and domain."""
         key = _subscriber_table_columns.username, _subscriber_table_columns.domain
         return _read_page(self, ALL_SUBSCRIBERS_QUERY, key, self._render, after, limit)
 
     def put(self, entries: Sequence[ApiWriteOperation[User]]) -> int:
         """Create the given users, or change the credentials of existing ones. Return how many were created."""
-        users = [self._build_user_write(entry) for entry in entries]
+        users, auth = [self._build_user_write(entry) for entry in entries], self.config.auth
         try:
-            outcomes = subscribers.write_users(self.connection, users, self.config.auth.calculate_ha1)
+            outcomes = subscribers.write_users(self.connection, users, auth.calculate_ha1, use_domain=auth.use_domain)
         except InvalidSubscriberError as error:
             problem = make_invalid_value_error if error.field == "password" else make_http_409_error
             raise problem((*entries[error.position_in_batch].location_in_batch, error.field), str(error)) from None
         self.changed_records.changed_users_and_aliases.update((user.name, user.domain) for user in users)
+        for entry in entries:
+            self._apply_suspension(entry)
         return outcomes.count(SubscriberWriteResult.ADDED)
+
+    def _apply_suspension(self, entry: ApiWriteOperation[User]) -> None:
+        user, body = _split_user_id(entry.id), entry.body
+        is_stored = "suspended" in body.model_fields_set and subscribers.set_suspended(
+            self.connection, user, body.suspended
+        )
+        if body.suspended:
+            if not is_stored:
+                reason = "table subscriber has no column suspended: run `sipherd db upgrade`, or add it as SMALLINT"
+                raise make_http_409_error((*entry.location_in_batch, "suspended"), reason)
+            self.changed_records.released_addresses.update([user], aliases_of(self.connection, user))
+        if body.end_calls:
+            if not self.config.dialog.enabled:
+                raise make_http_409_error((*entry.location_in_batch, "end_calls"), "needs [dialog] enabled")
+            self.changed_records.addresses_to_hang_up.update([user], aliases_of(self.connection, user))
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete the user with the id `record_id`, and that user's aliases.
@@ -109,13 +135,14 @@ class UserStore(ProvisioningRecordStore[User]):
         interface and is not used.
         """
         user = _split_user_id(record_id)
-        aliases = subscribers.delete_user(self.connection, *user)
+        addresses = subscribers.delete_user(self.connection, *user)
         # Also if the row is gone, because the request may repeat one that failed after its commit.
         self.changed_records.changed_users_and_aliases.add(user)
-        if aliases is None:
+        if not addresses:
             return False
         self.changed_records.removed_users.add(user)
-        self.changed_records.changed_users_and_aliases.update(aliases)
+        self.changed_records.changed_users_and_aliases.update(addresses)
+        self.changed_records.released_addresses.update(addresses)
         return True
 
     def _build_user_write(self, entry: ApiWriteOperation[User]) -> SubscriberUpdate:
@@ -127,7 +154,11 @@ class UserStore(ProvisioningRecordStore[User]):
             return SubscriberUpdate(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
         try:
             return subscribers.build_password_update(
-                name, domain, auth.realm or domain, body.password, auth.calculate_ha1
+                name,
+                domain,
+                auth.realm or domain or subscribers.local_domains(self.config)[0],
+                body.password,
+                auth.calculate_ha1,
             )
         except SipherdError as error:
             raise make_invalid_value_error((*entry.location_in_batch, "password"), str(error)) from None
@@ -144,6 +175,7 @@ class UserStore(ProvisioningRecordStore[User]):
                 for column, algorithm in DIGEST_ALGORITHM_BY_COLUMN.items()
                 if row.get("password" if is_plaintext else column)
             ],
+            "suspended": is_suspended_row(row),
         }
 
 
@@ -151,6 +183,7 @@ class AliasStore(ProvisioningRecordStore[Alias]):
     """Reads and writes aliases in the database table `dbaliases`."""
 
     table_name = "dbaliases"
+    may_move = True  # whether `put` may give an existing alias to another user
     normalize_record_id = staticmethod(_canonical_user)
 
     def get(self, record_id: str) -> RecordJson | None:
@@ -159,14 +192,17 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         rows = [row for row in self._matching_rows(record_id) if row["alias_username"] == name]
         return self._render(rows[0]) if rows else None
 
-    def list_records(self, after: str, limit: int) -> RecordPage:
+    def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
         """Return up to `limit` aliases that follow the id `after`, sorted by name and domain."""
         key = _dbaliases_table_columns.alias_username, _dbaliases_table_columns.alias_domain
-        return _read_page(self, select(schema.dbaliases_table), key, self._render, after, limit)
+        query = select(schema.dbaliases_table)
+        if "user" in filters:
+            query = query.where(owned_by(self._parse_owner(filters["user"], ())))
+        return _read_page(self, query, key, self._render, after, limit)
 
     def put(self, entries: Sequence[ApiWriteOperation[Alias]]) -> int:
         """Create the given aliases, or point existing ones to other users. Return how many were created."""
-        return sum(self._put_one(entry) for entry in entries)
+        return sum(map(self._put_chunk, split_into_write_chunks(entries)))
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete the alias with the id `record_id`, or return False if it does not exist.
@@ -174,34 +210,59 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         `error_field_path` is part of the base class's interface and is not used.
         """
         self.changed_records.changed_users_and_aliases.add(_split_user_id(record_id))
-        if self.get(record_id) is None:
+        if (record := self.get(record_id)) is None:
             return False
+        if record["user"] != record_id:
+            self.changed_records.released_addresses.add(_split_user_id(record_id))
         ids = [row["id"] for row in self._matching_rows(record_id)]
         self.connection.execute(delete(schema.dbaliases_table).where(_dbaliases_table_columns.id.in_(ids)))
         return True
 
-    def _put_one(self, entry: ApiWriteOperation[Alias]) -> bool:
-        """Write one alias and return True if it is new."""
+    def _put_chunk(self, entries: Sequence[ApiWriteOperation[Alias]]) -> int:
+        aliases = [_split_user_id(entry.id) for entry in entries]
+        owners = [self._parse_owner(entry.body.user, entry.location_in_batch) for entry in entries]
+        users = read_rows_by_name(self.connection, _subscriber_table_columns.username, dict(aliases + owners))
+        stored = read_rows_by_name(self.connection, _dbaliases_table_columns.alias_username, dict(aliases))
+        new_rows = []
+        for entry, alias, owner in zip(entries, aliases, owners, strict=True):
+            if owner not in map(address_in_row, users.get(owner[0].casefold(), ())):
+                raise make_http_409_error((*entry.location_in_batch, "user"), f"user {'@'.join(owner)} does not exist")
+            self.changed_records.changed_users_and_aliases.add(alias)
+            similar = stored.get(alias[0].casefold(), [])
+            rows = [row for row in similar if address_in_row(row, "alias_") == alias]
+            if rows and all(address_in_row(row) == owner for row in rows):
+                continue
+            if reason := self._find_conflict(alias, owner, users.get(alias[0].casefold(), []), bool(similar)):
+                raise make_http_409_error((*entry.location_in_batch, "id"), reason)
+            values = {"username": owner[0], "domain": owner[1]}
+            if rows:
+                is_existing_row = _dbaliases_table_columns.id.in_([row["id"] for row in rows])
+                self.connection.execute(update(schema.dbaliases_table).where(is_existing_row), values)
+                self.changed_records.released_addresses.add(alias)
+            else:
+                new_rows.append(values | {"alias_username": alias[0], "alias_domain": alias[1]})
+        if new_rows:
+            self.connection.execute(insert(schema.dbaliases_table), new_rows)
+        return len(new_rows)
+
+    def _find_conflict(self, alias: UserAddress, owner: UserAddress, users: list[RowMapping], may_exist: bool) -> str:
+        """Return why `owner` cannot be given an alias, or "". `users` are those with a name like the alias's."""
+        for user in map(address_in_row, users):
+            if user != owner and is_same_address(user, alias, self.config.auth.use_domain):
+                return f"{'@'.join(user)} is a user"
+        for row in self._matching_rows("@".join(alias)) if may_exist else ():
+            record = self._render(row)
+            if row["alias_username"] != alias[0]:
+                return f"the database cannot distinguish it from {record['id']}"
+            if not self.may_move:
+                return f"{record['id']} belongs to {record['user']}"
+        return "" if alias[1] else "an alias needs a domain"
+
+    def _parse_owner(self, user: str, location: FieldPath) -> UserAddress:
         try:
-            username, domain = _split_user_id(_canonical_user(entry.body.user, self.config))
+            return _split_user_id(_canonical_user(user, self.config))
         except ValueError as error:
-            raise make_invalid_value_error((*entry.location_in_batch, "user"), str(error)) from None
-        if subscribers.find_user(self.connection, username, domain) is None:
-            raise make_http_409_error((*entry.location_in_batch, "user"), f"user {username}@{domain} does not exist")
-        alias_username, alias_domain = _split_user_id(entry.id)
-        rows = self._matching_rows(entry.id)
-        if other_case_rows := [row for row in rows if row["alias_username"] != alias_username]:
-            reason = f"the database cannot distinguish it from {self._render(other_case_rows[0])['id']}"
-            raise make_http_409_error((*entry.location_in_batch, "id"), reason)
-        values = {"username": username, "domain": domain}
-        if rows:
-            is_existing_row = _dbaliases_table_columns.id.in_([row["id"] for row in rows])
-            self.connection.execute(update(schema.dbaliases_table).where(is_existing_row), values)
-        else:
-            values |= {"alias_username": alias_username, "alias_domain": alias_domain}
-            self.connection.execute(insert(schema.dbaliases_table), values)
-        self.changed_records.changed_users_and_aliases.add((alias_username, alias_domain))
-        return not rows
+            raise make_invalid_value_error((*location, "user"), str(error)) from None
 
     def _matching_rows(self, record_id: str) -> Sequence[Row]:
         """Return the `dbaliases` rows for the alias `record_id`. On MySQL, this includes rows whose

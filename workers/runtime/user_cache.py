@@ -60,6 +60,13 @@ def subscriber_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
     ]
 
 
+def user_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
+    """Return the cache keys of a name as a subscriber, as an alias, and for its rows in the table `uri`."""
+    name, domain = user.encode(), normalize_domain(realm.encode())
+    other_keys = [query(name, domain).cache_key for query in (AliasQuery, AllowedUrisQuery)]
+    return subscriber_cache_keys(config, user, realm) + other_keys
+
+
 def get_subscriber_cache(process_context: ChildProcessContext, tables: AccessControlTables) -> UserCache:
     """Return the subscriber lookup cache that all workers share."""
     return build_query_cache(process_context.config.auth, tables)
@@ -106,11 +113,9 @@ def apply_credential_invalidation(process_context: ChildProcessContext, invalida
     if not invalidation.user:
         clear_subscriber_cache(process_context, cache)
         return
-    for key in subscriber_cache_keys(config, invalidation.user, invalidation.realm):
+    for key in user_cache_keys(config, invalidation.user, invalidation.realm):
         cache.invalidate(key)
     user, domain = invalidation.user.encode(), normalize_domain(invalidation.realm.encode())
-    for query in (AliasQuery, AllowedUrisQuery):  # the name may be an alias, or have rows in `uri`
-        cache.invalidate(query(user, domain).cache_key)
     if invalidation.is_user_deleted and "subscriber" in config.cluster.provisioned:
         # This node's database has the row until the deletion is replicated, which clears these
         # entries again. Without them the user could register here in the meantime.

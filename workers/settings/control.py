@@ -34,8 +34,9 @@ class ControlSettings(SettingsSection):
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
 
-    api_token: Annotated[Secret, Field(repr=False, examples=["env:SIPHERD_API_TOKEN"])] = ""
+    api_token: Annotated[Secret, Field(repr=False, examples=["env:SIPHERD_API_TOKEN"]), RELOADABLE] = ""
     """Bearer token that enables the provisioning API at `/api/v1`; see docs/provisioning.md.
+    A reload can change it, but adding or removing it needs a restart.
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
 

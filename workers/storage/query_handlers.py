@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from sqlalchemy import Boolean, ColumnElement, Select, exists, func, literal_column, or_, select
@@ -13,6 +13,7 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import Executable
 from sqlalchemy.sql.functions import FunctionElement
 
+from proxy.features.auth.user_queries import SUSPENSION_FIELDS
 from proxy.features.policy_tools.dialplan import DIALPLAN_TABLE_COLUMNS
 from proxy.storage import schema
 from proxy.storage.queries import (
@@ -291,6 +292,11 @@ def encode_result_messages(query_id: int, status: int, rows: list[FieldValues]) 
         )
 
 
+def is_suspended_row(row: Mapping[Any, Any]) -> bool:
+    """Return True if a `subscriber` row has the optional column `suspended`, and it is 1."""
+    return row.get("suspended") in (1, "1")
+
+
 def row_to_fields(row: Any) -> FieldValues:
     """Convert a database row to the list of fields that is sent to a worker as a query result.
 
@@ -307,5 +313,8 @@ def row_to_fields(row: Any) -> FieldValues:
     ):
         if marker_column in columns:
             converted = convert(columns)
-            return [encode_column_value(converted.get(name)) for name in result_kind]
+            fields = [encode_column_value(converted.get(name)) for name in result_kind]
+            if result_kind is SUBSCRIBER_COLUMNS and is_suspended_row(columns):
+                fields += SUSPENSION_FIELDS
+            return fields
     return [encode_column_value(item) for item in row]

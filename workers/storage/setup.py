@@ -259,13 +259,13 @@ def _upgrade_schema(connection: Connection) -> list[str]:
             connection.exec_driver_sql(f"ALTER TABLE {table.name} ADD COLUMN {clause}")
             messages.append(f"column {table.name}.{column.name} added")
     messages += _update_table_schema_versions(connection)
-    if schema.location_table not in _managed_table_versions(connection):
-        return messages
-    names = {index["name"] for index in inspect(connection).get_indexes(schema.location_table.name)}
-    for index in schema.location_table.indexes:
-        if index.name not in names:
-            index.create(connection)
-            messages.append(f"index {index.name} of location created")
+    for table in (schema.location_table, schema.dr_rules_table):
+        if table in _managed_table_versions(connection):
+            names = {index["name"] for index in inspect(connection).get_indexes(table.name)}
+            for index in table.indexes:
+                if index.name not in names:
+                    index.create(connection)
+                    messages.append(f"index {index.name} of {table.name} created")
     return messages
 
 

@@ -30,11 +30,18 @@ from proxy.limits.bounds import MAX_AOR_BYTES, MAX_PASSWORD_BYTES
 from proxy.registrar.domains import Domains, normalize_domain
 from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage import schema
-from proxy.storage.queries import encode_column_value
 from workers.settings.sections import Config
+from workers.storage.aliases import (
+    UserAddress,
+    address_in_row,
+    aliases_of,
+    column_text,
+    is_same_address,
+    read_rows_by_name,
+)
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition
 from workers.storage.row_writer import dialect_family, split_into_write_chunks
-from workers.storage.setup import run_in_db_transaction
+from workers.storage.setup import open_database, report_database_errors, run_in_db_transaction
 
 # hex digits
 DIGEST_HEX_LENGTH_BY_COLUMN: Final = {"ha1": 32, "ha1_sha256": 64, "ha1_sha512t256": 64, "ha1b": 32}
@@ -98,6 +105,13 @@ def parse_user_at_domain(user: str, domains: Sequence[str]) -> tuple[str, str]:
     return name, domain
 
 
+def parse_stored_user(user: str, domains: Sequence[str]) -> tuple[str, str]:
+    """Parse a user like `parse_user_at_domain`, but accept USER@ for a row whose domain is empty."""
+    if user.endswith("@"):
+        return parse_user_at_domain(user + domains[0], domains)[0], ""
+    return parse_user_at_domain(user, domains)
+
+
 @lru_cache(maxsize=1_024)
 def _canonical_domain(domain: str, domains: tuple[str, ...]) -> str:
     served_domains = Domains([item.encode() for item in domains])
@@ -105,7 +119,9 @@ def _canonical_domain(domain: str, domains: tuple[str, ...]) -> str:
     return (local_domain or normalize_domain(domain.encode())).decode()
 
 
-def add_user(url: str, name: str, domain: str, realm: str, password: str, store_plaintext: bool = False) -> str:
+def add_user(
+    url: str, name: str, domain: str, realm: str, password: str, store_plaintext: bool = False, use_domain: bool = True
+) -> str:
     """Add a user, or change the password if the user exists. Return a message for the operator that
     says which of the two was done.
 
@@ -114,20 +130,17 @@ def add_user(url: str, name: str, domain: str, realm: str, password: str, store_
     user = build_password_update(name, domain, realm, password, store_plaintext)
 
     def operation(connection: Connection) -> list[str]:
-        if write_users(connection, [user], store_plaintext) == [SubscriberWriteResult.ADDED]:
+        if write_users(connection, [user], store_plaintext, use_domain=use_domain) == [SubscriberWriteResult.ADDED]:
             return [f"{name}@{domain} added"]
         return [f"{name}@{domain} has a new password"]
 
     return run_in_db_transaction(url, operation)[0]
 
 
-def remove_user(url: str, name: str, domain: str) -> bool:
-    """Delete a user with its `dbaliases` and `uri` rows. Return False if the user does not exist."""
-
-    def operation(connection: Connection) -> list[str]:
-        return [] if delete_user(connection, name, domain) is None else [name]
-
-    return len(run_in_db_transaction(url, operation)) > 0
+def remove_user(url: str, name: str, domain: str) -> list[UserAddress]:
+    """Call `delete_user` in a transaction of its own."""
+    with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
+        return delete_user(connection, name, domain)
 
 
 def build_password_update(name: str, domain: str, realm: str, password: str, store_plaintext: bool) -> SubscriberUpdate:
@@ -147,30 +160,36 @@ def build_password_update(name: str, domain: str, realm: str, password: str, sto
 def find_user(connection: Connection, name: str, domain: str) -> RowMapping | None:
     """Return a user's row, or None. The name is case-sensitive even if the database is not."""
     rows = connection.execute(ALL_SUBSCRIBERS_QUERY.where(_user_condition(name, domain))).mappings()
-    return next((row for row in rows.all() if _column_text(row["username"]) == name), None)
+    return next((row for row in rows.all() if column_text(row["username"]) == name), None)
 
 
-def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[str, str]] | None:
+def delete_user(connection: Connection, name: str, domain: str) -> list[UserAddress]:
     """Delete a user with its `dbaliases` and `uri` rows.
 
-    Return the names and domains of the deleted aliases, or None if the user does not exist.
+    Return the user's address and its aliases, or [] if the user does not exist.
     """
     if _conflicting_username(connection, name, domain):
-        return None
+        return []
     removal = delete(schema.subscriber_table).where(_user_condition(name, domain))
     if not connection.execute(removal).rowcount:
-        return None
-    aliases = []
+        return []
+    addresses = [(name, domain), *aliases_of(connection, (name, domain))]
     existing_tables = set(inspect(connection).get_table_names())
     for table in (schema.dbaliases_table, schema.uri_table):
         if table.name in existing_tables:
             columns = table.c
             is_same_user = and_(columns.username == name, domain_sql_condition(columns.domain, domain))
-            if table is schema.dbaliases_table:
-                query = select(columns.alias_username, columns.alias_domain).where(is_same_user)
-                aliases = [(_column_text(user), _column_text(host)) for user, host in connection.execute(query)]
             connection.execute(delete(table).where(is_same_user))
-    return aliases
+    return addresses
+
+
+def set_suspended(connection: Connection, user: UserAddress, is_suspended: bool) -> bool:
+    """Suspend or resume a user. Return False if the table has no column `suspended`."""
+    if "suspended" not in (find_user(connection, *user) or ()):
+        return False
+    statement = update(schema.subscriber_table).where(_user_condition(*user))
+    connection.execute(statement, {"suspended": 1 if is_suspended else None})
+    return True
 
 
 def write_users(
@@ -178,16 +197,18 @@ def write_users(
     users: Sequence[SubscriberUpdate],
     needs_plaintext: bool,
     on_progress: Callable[[int, int], None] | None = None,
+    use_domain: bool = True,
 ) -> list[SubscriberWriteResult]:
     """Add users or change their credentials, and return the outcome for each.
 
     `users` must not contain the same user twice. `needs_plaintext` is the value of `[auth]
     calculate_ha1`: if it is True, a user with hashes but no plaintext password is rejected.
     `on_progress` is called with the number of users done so far and the total number.
+    A new user must not have the name of another user's alias; without `use_domain`, in any domain.
 
     If InvalidSubscriberError is raised, the caller must roll the transaction back.
     """
-    planner = _SubscriberBatchWriter(connection, users, needs_plaintext)
+    planner = _SubscriberBatchWriter(connection, users, needs_plaintext, use_domain)
     outcomes: list[SubscriberWriteResult] = []
     # Work in chunks, because the database ends a transaction that is idle for some seconds.
     for chunk in split_into_write_chunks(users, ROWS_PER_STATEMENT):
@@ -201,7 +222,12 @@ def write_users(
 class _SubscriberBatchWriter:
     """Compares users with their stored rows, and collects the rows to insert and to update."""
 
-    def __init__(self, connection: Connection, users: Sequence[SubscriberUpdate], needs_plaintext: bool) -> None:
+    def __init__(
+        self, connection: Connection, users: Sequence[SubscriberUpdate], needs_plaintext: bool, use_domain: bool
+    ) -> None:
+        self._use_domain = use_domain
+        alias_column = schema.dbaliases_table.c.alias_username
+        self._aliases_by_name = read_rows_by_name(connection, alias_column, (user.name for user in users))
         self._connection, self._needs_plaintext_passwords = connection, needs_plaintext
         types = {column["name"]: column["type"] for column in inspect(connection).get_columns("subscriber")}
         # Other schema versions lack some of the credential columns.
@@ -222,7 +248,7 @@ class _SubscriberBatchWriter:
         query = query.where(_subscriber_columns.username.in_(bindparam("names", expanding=True)))
         for names in split_into_write_chunks(sorted({user.name for user in users}), ROWS_PER_STATEMENT):
             for row in connection.execute(query, {"names": names}).mappings():
-                key = _column_text(row["username"]), _normalize_domain_column(row["domain"])
+                key = address_in_row(row)
                 self._stored_rows_by_user.setdefault(key, []).append(row)
                 self._stored_users_casefolded.add((key[0].casefold(), key[1]))
         self.rows_to_insert: list[dict[str, Any]] = []
@@ -248,6 +274,7 @@ class _SubscriberBatchWriter:
         if rows:
             return SubscriberWriteResult.CHANGED
         self._reject_conflicting_username(index, user)
+        self._reject_unavailable_address(index, (user.name, user.domain))
         self.rows_to_insert.append(
             {"username": user.name, "domain": user.domain, **self._blank_value_by_credential_column, **given}
         )
@@ -292,6 +319,14 @@ class _SubscriberBatchWriter:
         if password.endswith(" ") and dialect_family(self._connection.dialect) == "mysql":
             raise InvalidSubscriberError(index, "password", "the column password drops trailing spaces")
 
+    def _reject_unavailable_address(self, index: int, address: UserAddress) -> None:
+        if not address[1]:
+            raise InvalidSubscriberError(index, "id", "a new user needs a domain")
+        for row in self._aliases_by_name.get(address[0].casefold(), ()):
+            owner = address_in_row(row)
+            if owner != address and is_same_address(address_in_row(row, "alias_"), address, self._use_domain):
+                raise InvalidSubscriberError(index, "id", f"{'@'.join(address)} is an alias of {'@'.join(owner)}")
+
     def _reject_conflicting_username(self, index: int, user: SubscriberUpdate) -> None:
         """Raise InvalidSubscriberError if the database treats a new username as equal to an existing name.
 
@@ -307,15 +342,6 @@ class _SubscriberBatchWriter:
         if conflicting_name := _conflicting_username(self._connection, name, domain):
             reason = f"the database cannot distinguish {name}@{domain} from {conflicting_name}@{domain}"
             raise InvalidSubscriberError(index, "id", reason)
-
-
-def _column_text(value: Any) -> str:
-    """Return a column value as a string, decoding it as UTF-8 if the column is binary."""
-    return value if isinstance(value, str) else (encode_column_value(value) or b"").decode("utf-8", "replace")
-
-
-def _normalize_domain_column(domain: Any) -> str:
-    return normalize_domain(_column_text(domain).encode()).decode()
 
 
 def list_subscribers(url: str) -> list[str]:
@@ -339,7 +365,7 @@ def _conflicting_username(connection: Connection, name: str, domain: str) -> str
     The database may ignore case, but SIP usernames are case-sensitive.
     """
     rows = connection.execute(select(_subscriber_columns.username).where(_user_condition(name, domain))).scalars()
-    names = [(encode_column_value(item) or b"").decode("utf-8", "replace") for item in rows]
+    names = [column_text(item) for item in rows]
     return names[0] if names and name not in names else ""
 
 

@@ -6,7 +6,7 @@ from proxy.sip.address cimport Address
 from proxy.registrar.domains cimport Domains
 from proxy.features.auth.result_cache cimport CachedUserQueryResult
 from proxy.features.auth.user_queries cimport AliasQuery, SubscriberQuery, AllowedUrisQuery
-from proxy.features.auth.subscriber cimport get_ha1, has_ha1
+from proxy.features.auth.subscriber cimport get_ha1, has_ha1, is_suspended
 from proxy.core.request cimport ServerRequest
 from proxy.features.auth.user_lookup cimport UserLookup
 from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri

@@ -22,7 +22,8 @@ from proxy.features.auth.challenge_watch import ChallengeWatch
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import build_subscriber_from_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
-from proxy.features.auth.subscriber import get_ha1, has_ha1
+from proxy.features.auth.subscriber import get_ha1, has_ha1, is_suspended
+from proxy.features.auth.suspension import admit_suspended_user
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.features.policy_tools.services import PolicyServices
@@ -659,8 +660,8 @@ async def _authenticate_user(
 ) -> User | None:
     """Return the user whose password matches the credentials, or None.
 
-    `refresh` bypasses the cache. None is also returned if the database is unavailable (503 is sent)
-    or the request was handed to another worker.
+    `refresh` bypasses the cache. None is also returned if the database is unavailable (503 is sent),
+    the user is suspended (403), or the request was handed to another worker.
     """
     realm = credentials.realm
     query: SubscriberQuery | None = auth.build_subscriber_query(credentials.username, realm, domain)
@@ -675,6 +676,8 @@ async def _authenticate_user(
                 _reply_auth_unavailable(request)
                 return None
         if auth.verify_digest_response(request, credentials, result):
+            if is_suspended(result.encoded_rows) and not admit_suspended_user(request):
+                return None
             return User(query.username, realm, query.domain)
         attempt += 1
         is_found = result.lookup_status == RESULT_FOUND and not query.full_name

@@ -5,6 +5,8 @@ from __future__ import annotations
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.features.auth.authentication import Authentication, authorize
+from proxy.features.auth.subscriber import is_suspended
+from proxy.features.auth.suspension import admit_suspended_user
 
 
 def needs_authentication(request: ProxyRequest) -> bool:
@@ -39,7 +41,7 @@ async def authenticate(
     if auth is None:
         raise RuntimeError("authorize() needs [auth] enabled = true")
     if request.forwarded_by is not None:
-        return request.forwarded_by
+        return await _unless_suspended(request, auth, request.forwarded_by)
     # An ACK repeats its INVITE's credentials (RFC 3261 §22.1), which would count as wrong.
     if request.method == "ACK":
         return None
@@ -47,6 +49,15 @@ async def authenticate(
     user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
     if user is not None:
         record_billing_account(request, user)
+    return user
+
+
+async def _unless_suspended(request: ProxyRequest, auth: Authentication, user: User) -> User | None:
+    """Return the user who forwards or transfers a call, or reject the call if that user is known to be suspended."""
+    query = auth.build_subscriber_query(user.name, auth.rules.realm or user.realm, user.domain)
+    result = None if auth.uses_policy_passwords else await auth.user_lookup.lookup(query)
+    if result is not None and is_suspended(result.encoded_rows) and not admit_suspended_user(request):
+        return None
     return user
 
 

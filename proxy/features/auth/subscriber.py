@@ -3,6 +3,8 @@
 A record is a one-byte presence bitmap followed by 80 bytes of HA1 values. A plaintext password is
 hashed when it is read and never stored, so verification costs the same for any column layout and
 the shared file exposes no password.
+
+A suspended user's record is one byte longer. The fast path and older versions therefore do not accept it.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 
 _HA1_SIZES = (16, 32, 32)
 _RECORD_BYTES = 1 + sum(_HA1_SIZES)
+SUSPENDED_MARK = b"s"
 
 
 def encode_ha1_record(
@@ -55,9 +58,14 @@ def _decode_ha1(column: bytes | None, size: int) -> bytes | None:
     return raw if len(raw) == size else None
 
 
+def is_suspended(record: bytes) -> bool:
+    """Return True if a subscriber record is that of a suspended user."""
+    return len(record) == _RECORD_BYTES + 1 and record.endswith(SUSPENDED_MARK)
+
+
 def has_ha1(record: bytes, hash_index: int) -> bool:
     """Return True if a subscriber record has an HA1 for the hash function `hash_index`."""
-    return len(record) == _RECORD_BYTES and (record[0] >> hash_index) & 1 == 1
+    return (len(record) == _RECORD_BYTES or is_suspended(record)) and (record[0] >> hash_index) & 1 == 1
 
 
 def get_ha1(record: bytes, hash_index: int) -> bytes:

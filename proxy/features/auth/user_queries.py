@@ -19,6 +19,8 @@ _PASSWORD_COLUMN = 2
 _FIRST_HA1_COLUMN = 3
 _HA1B_COLUMN = 6  # Kamailio's and older OpenSIPS' `ha1b`: the HA1 of user@domain
 # The other two HA1 values for that name follow; only `find_password` supplies them.
+_SUSPENDED_COLUMN = 9  # absent unless the user is suspended
+SUSPENSION_FIELDS: Final = (None, None, b"1")  # what follows `ha1b` then
 
 
 class UserQuery:
@@ -84,7 +86,8 @@ class SubscriberQuery(UserQuery):
         hashes = [*row[_HA1B_COLUMN if self.full_name else _FIRST_HA1_COLUMN :], None, None, None]
         columns = (hashes[0], hashes[1], hashes[2])
         name = self.full_name or self.username
-        return subscriber.encode_ha1_record(name, self.realm, row[_PASSWORD_COLUMN], columns, self.calculate_ha1)
+        record = subscriber.encode_ha1_record(name, self.realm, row[_PASSWORD_COLUMN], columns, self.calculate_ha1)
+        return record + subscriber.SUSPENDED_MARK if any(row[_SUSPENDED_COLUMN:]) else record
 
 
 def subscriber_cache_key(username: bytes, realm: bytes, domain: bytes, username_with_domain: bytes) -> bytes:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from proxy.sip.uri import escape_user
+from workers.control.api.hang_up import UserCallTerminator
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
-from workers.provisioning.store import ChangedRecords
+from workers.provisioning.store import ChangedRecords, aors_of
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage
@@ -46,6 +46,8 @@ class ProvisioningChangeApplier(CommandGroup):
                 self._reload_table(changes.table)
             if changes.changed_users_and_aliases or changes.removed_users:
                 self._invalidate_cached_users(changes)
+            if aors := aors_of(changes.addresses_to_hang_up, self._process_context.config):
+                UserCallTerminator(self._process_context).end_calls(aors)
         except CommandError as error:
             raise ProvisioningChangeNotAppliedError(str(error)) from None
         finally:
@@ -73,13 +75,12 @@ class ProvisioningChangeApplier(CommandGroup):
             apply_credential_invalidation(
                 self._process_context, CacheInvalidationRequest(user, domain, is_user_deleted=False, issued_at_ms=0)
             )
-        for user, domain in changes.removed_users:
-            self._remove_bindings(user, domain)
+        for aor in aors_of(changes.released_addresses, self._process_context.config):
+            self._remove_bindings(aor)
         for user, domain in names:
             self._notify_peers(user, domain, (user, domain) in changes.removed_users)
 
-    def _remove_bindings(self, user: str, domain: str) -> None:
-        aor = f"sip:{escape_user(user.encode()).decode()}@{domain}"
+    def _remove_bindings(self, aor: str) -> None:
         try:
             self._control_command_registry.call("ul_rm", {"table_name": "location", "aor": aor})
         except CommandError as error:

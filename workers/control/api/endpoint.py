@@ -55,7 +55,6 @@ class ApiEndpoint(HttpCommandEndpoint):
         forks: ForkedProcessRunner,
     ) -> None:
         super().__init__(process_context, address, run, commands, forks)
-        self._bearer_token = process_context.config.control.api_token.encode()
         # separate slots, which commands do not wait for
         self._child_process_runner = ForkedProcessRunner(process_context)
         self._child_process_runner.servers_to_close_in_child = forks.servers_to_close_in_child
@@ -87,7 +86,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         if scheme.lower() != b"bearer":
             reason = "Send [control] api_token in the header Authorization: Bearer TOKEN."
             raise HttpRejection(HTTPStatus.UNAUTHORIZED, reason, WWW_Authenticate=_BEARER_CHALLENGE)
-        if not hmac.compare_digest(token.strip(), self._bearer_token):
+        if not hmac.compare_digest(token.strip(), self._process_context.config.control.api_token.encode()):
             raise HttpWrongPassword("", _BEARER_CHALLENGE)
 
     def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:

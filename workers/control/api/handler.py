@@ -19,7 +19,7 @@ from workers.control.api.requests import (
     ResolvedApiPath,
     WriteRequest,
     parse_batch,
-    parse_paging,
+    parse_list_query,
     parse_put,
     parse_record_id,
 )
@@ -59,7 +59,7 @@ class RequestHandler:
         self._change_activator = ProvisioningChangeApplier(process_context, commands)
         self._write_lock_fd = lock_fd
         self._parsed_request_path, self._api_resource_type = target, target.resource
-        self._databases = [Database(url, process_context.log) for url in self._config.storage.sql_urls]
+        self._databases: list[Database] = []  # opened for a write
 
     def handle(self, request: h11.Request, body: bytes) -> StatusAndBody:
         """Execute a provisioning API request and return the HTTP status and body. A failure is
@@ -83,11 +83,13 @@ class RequestHandler:
         if b"if-match" in headers:  # ignoring it would overwrite what the client wants to protect
             raise make_invalid_value_error(("If-Match",), "is not supported, because records have no entity tags")
         if request.method == b"PATCH":
-            return self._handle_patch(parse_batch(self._api_resource_type, body, self._config))
+            return self._handle_patch(parse_batch(self._api_resource_type, body, headers, self._config))
         if not self._parsed_request_path.path_segments:
-            after, limit = parse_paging(request.target.partition(b"?")[2].decode())
+            after, limit, filters = parse_list_query(
+                self._api_resource_type, request.target.partition(b"?")[2].decode()
+            )
             return HTTPStatus.OK, self._query_first_reachable_database(
-                lambda store: store.list_records(after, limit)
+                lambda store: store.list_records(after, limit, **filters)
             )._asdict()
         record_id = parse_record_id(self._parsed_request_path, self._config)
         if request.method == b"PUT":
@@ -130,6 +132,7 @@ class RequestHandler:
         URL, if it has one.
         """
         changes, results = ChangedRecords(), list[DatabaseWriteResult]()
+        self._databases = [Database(url, self._process_context.log) for url in self._config.storage.sql_urls]
         # A standby gets the changes from its primary.
         numbers = [number for number, item in enumerate(self._databases) if not item.is_standby()]
         try:
@@ -193,9 +196,11 @@ class RequestHandler:
     ) -> DatabaseWriteResult:
         new_store = partial(self._api_resource_type.store_class, connection, self._config, changes)
         store = new_store()
-        if write.is_create_only and store.get(record_id) is not None:
-            detail = f"{self._api_resource_type.name}/{record_id} already exists."
-            raise ApiProblem(HTTPStatus.PRECONDITION_FAILED, detail)
+        for entry in write.records_to_put if write.is_create_only else ():
+            if store.get(entry.id) is not None:
+                detail = f"{self._api_resource_type.name}/{entry.id} already exists."
+                errors = [((*entry.location_in_batch, "id"), detail)] if entry.location_in_batch else []
+                raise ApiProblem(HTTPStatus.PRECONDITION_FAILED, "" if errors else detail, errors)
         deleted = sum(store.delete(*item) for item in write.ids_to_delete)
         created = store.put(write.records_to_put)
         # A store may hold a snapshot of its table, so read the result through a new one.

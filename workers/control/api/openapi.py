@@ -53,7 +53,7 @@ _PAGING_PARAMETERS: Final = (
 _IF_NONE_MATCH_PARAMETER: Final = {
     "name": "If-None-Match",
     "in": "header",
-    "description": "`*` creates the record only if it does not exist.",
+    "description": "`*` only creates: the request fails if a record to be written exists.",
     "schema": _STRING_SCHEMA | {"pattern": r"^\*$"},
 }
 
@@ -107,7 +107,11 @@ def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
     field_errors = {"type": "array", "items": _schema_ref("FieldError")}
     schemas: JsonObject = generated["$defs"] | {
         "UserInfo": _object_schema(
-            id=_STRING_SCHEMA, username=_STRING_SCHEMA, domain=_STRING_SCHEMA, algorithms=algorithms
+            id=_STRING_SCHEMA,
+            username=_STRING_SCHEMA,
+            domain=_STRING_SCHEMA,
+            algorithms=algorithms,
+            suspended={"type": "boolean"},
         ),
         "BatchResult": _object_schema(created=_INTEGER_SCHEMA, updated=_INTEGER_SCHEMA, deleted=_INTEGER_SCHEMA),
         "FieldError": _object_schema(field=_STRING_SCHEMA, detail=_STRING_SCHEMA),
@@ -129,10 +133,15 @@ def _operations_for_collection(resource: ApiResource) -> JsonObject:
     name = resource.name
     page = _build_response("One page. `next` is null on the last one.", f"{resource.body_model.__name__}Page")
     counts = _build_response("All changes are stored and in effect.", "BatchResult")
+    id_schema = resource.path_parameters[0].type_adapter.json_schema()
+    filters = [
+        {"name": key, "in": "query", "description": text, "schema": id_schema} for key, text in resource.filters.items()
+    ]
     return {
-        "get": _build_operation(resource, f"list_{name}", {200: page}) | {"parameters": list(_PAGING_PARAMETERS)},
-        "patch": _build_operation(resource, f"change_{name}", {200: counts}, 400, 413)
-        | {"requestBody": _request_body(resource.patch_request_model)},
+        "get": _build_operation(resource, f"list_{name}", {200: page})
+        | {"parameters": [*_PAGING_PARAMETERS, *filters]},
+        "patch": _build_operation(resource, f"change_{name}", {200: counts}, 400, 412, 413)
+        | {"parameters": [_IF_NONE_MATCH_PARAMETER], "requestBody": _request_body(resource.patch_request_model)},
     }
 
 

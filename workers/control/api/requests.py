@@ -79,44 +79,49 @@ def parse_record_id(target: ResolvedApiPath, config: Config) -> str:
     return _canonical_id(target.resource, "/".join(values), path, config)
 
 
-def parse_paging(query: str) -> tuple[str, int]:
-    """Return the `after` and `limit` parameters of a query string."""
-    pairs = parse_qsl(query, keep_blank_values=True)
-    values = dict(pairs)
+def parse_list_query(resource: ApiResource, query: str) -> tuple[str, int, dict[str, str]]:
+    """Return the `after` and `limit` parameters of a query string, and the filters in it."""
+    # Ids have no spaces, but many start with a "+" that the client has not encoded.
+    pairs = parse_qsl(query.replace("+", "%2B"), keep_blank_values=True)
+    values, known_names = dict(pairs), ("after", "limit", *resource.filters)
     for name in values:
-        if name not in ("after", "limit"):
-            raise make_invalid_value_error((name,), "is not a query parameter; use after and limit")
+        if name not in known_names:
+            raise make_invalid_value_error((name,), f"is not a query parameter; use {' and '.join(known_names)}")
         if sum(name == given_name for given_name, _ in pairs) > 1:
             raise make_invalid_value_error((name,), "is given more than once")
-    after, limit = values.get("after", ""), values.get("limit", str(DEFAULT_PAGE_SIZE))
+    after, limit = values.pop("after", ""), values.pop("limit", str(DEFAULT_PAGE_SIZE))
     if len(after) > MAX_CURSOR_CHARS or "\0" in after:
         raise make_invalid_value_error(("after",), "must be the value of `next` from the previous page")
     is_number = limit.isascii() and limit.isdecimal() and len(limit) < 10
     if not is_number or not 1 <= int(limit) <= MAX_PAGE_SIZE:
         raise make_invalid_value_error(("limit",), f"must be an integer from 1 to {MAX_PAGE_SIZE}")
-    return after, int(limit)
+    return after, int(limit), values
+
+
+def _is_create_only(headers: dict[bytes, bytes]) -> bool:
+    condition = headers.get(b"if-none-match")
+    if condition not in (None, b"*"):
+        raise make_invalid_value_error(("If-None-Match",), "must be *, because records have no entity tags")
+    return condition is not None
 
 
 def parse_put(resource: ApiResource, record_id: str, body: bytes, headers: dict[bytes, bytes]) -> WriteRequest:
     """Parse and validate a provisioning PUT request, and return the write that it asks for."""
-    condition = headers.get(b"if-none-match")
-    if condition not in (None, b"*"):
-        raise make_invalid_value_error(("If-None-Match",), "must be *, because records have no entity tags")
     fields = _load_json(body)
     if isinstance(fields, dict) and fields.get("id") == record_id:
         del fields["id"]  # lets a client send back what it got from GET
     entry = ApiWriteOperation(record_id, _validate(resource.body_model, fields))
-    return WriteRequest(records_to_put=[entry], is_create_only=condition is not None)
+    return WriteRequest(records_to_put=[entry], is_create_only=_is_create_only(headers))
 
 
-def parse_batch(resource: ApiResource, body: bytes, config: Config) -> WriteRequest:
+def parse_batch(resource: ApiResource, body: bytes, headers: dict[bytes, bytes], config: Config) -> WriteRequest:
     """Parse and validate a provisioning PATCH request, and return the writes and deletions that it asks for."""
     batch: Any = _validate(resource.patch_request_model, _load_json(body))
     if len(batch.put) + len(batch.delete) > MAX_RECORDS_PER_BATCH_REQUEST:
         raise make_invalid_value_error(
             (), f"put and delete may have {MAX_RECORDS_PER_BATCH_REQUEST:,} entries in total"
         )
-    write = WriteRequest()
+    write = WriteRequest(is_create_only=_is_create_only(headers))
     for index, record in enumerate(batch.put):
         record_id = _canonical_id(resource, record.id, ("put", index, "id"), config)
         write.records_to_put.append(ApiWriteOperation(record_id, record, ("put", index)))

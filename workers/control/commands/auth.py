@@ -23,6 +23,7 @@ from workers.runtime.user_cache import (
     get_subscriber_cache,
     invalidate_peer_credentials,
     subscriber_cache_keys,
+    user_cache_keys,
 )
 from workers.tables.users import (
     ADDRESS_CACHED_TABLE_ID,
@@ -98,7 +99,7 @@ class AccessCommands(CommandGroup):
             if not sum(
                 [
                     self._get_subscriber_cache().invalidate(key)
-                    for key in subscriber_cache_keys(self._process_context.config, user, realm)
+                    for key in user_cache_keys(self._process_context.config, user, realm)
                 ]
             ):
                 raise CommandError(NOT_FOUND, "User not cached")

@@ -1,0 +1,86 @@
+"""The `sipherd db` commands that change users and aliases, and tell the running server about it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from proxy.errors import SipherdError
+from workers.control import client
+from workers.provisioning.csv_import import CsvImport
+from workers.provisioning.store import ChangedRecords, aors_of
+from workers.settings.sections import Config
+from workers.storage import subscribers
+from workers.storage.setup import filter_writable_database_urls
+from workers.storage.subscribers import SubscriberWriteResult
+
+_MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = 20
+
+
+def add_user(config: Config, user: str, read_password: Callable[[], str]) -> None:
+    """Add a user to every database, or change the password."""
+    name, domain = subscribers.parse_user_at_domain(user, subscribers.local_domains(config))
+    password, auth = read_password(), config.auth
+    with _changing(config) as changes:
+        for url in filter_writable_database_urls(config.storage.sql_urls):
+            outcome = subscribers.add_user(
+                url, name, domain, auth.realm or domain, password, auth.calculate_ha1, auth.use_domain
+            )
+            changes.changed_users_and_aliases.add((name, domain))
+            print(f"{outcome}.")
+
+
+def remove_user(config: Config, user: str) -> None:
+    """Remove a user with its aliases and registrations."""
+    name, domain = subscribers.parse_stored_user(user, subscribers.local_domains(config))
+    with _changing(config) as changes:
+        for url in filter_writable_database_urls(config.storage.sql_urls):
+            if addresses := subscribers.remove_user(url, name, domain):
+                changes.removed_users.add((name, domain))
+                changes.changed_users_and_aliases.update(addresses)
+                changes.released_addresses.update(addresses)
+        if not changes.removed_users:
+            raise SipherdError(f"user {name}@{domain} does not exist")
+        print(f"{name}@{domain} removed.")
+
+
+def import_csv(config: Config, file: str, parse: Callable[[bytes], CsvImport]) -> None:
+    """Import a file, or standard input for "-", into every database."""
+    data = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
+    try:
+        records = parse(data)
+    except SipherdError as error:
+        raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
+    for warning in records.warnings():
+        print(f"sipherd: warning: {warning}.", file=sys.stderr)
+    with _changing(config) as changes:
+        for url in filter_writable_database_urls(config.storage.sql_urls):
+            database = f"database {config.storage.urls.index(url)}"
+            try:
+                counts = records.write_to_database(url, changes)
+            except SipherdError as error:
+                raise SipherdError(f"nothing was imported into {database}: {error}") from None
+            print(f"{database}: {', '.join(f'{counts[item]} {item.value}' for item in SubscriberWriteResult)}.")
+
+
+@contextmanager
+def _changing(config: Config) -> Iterator[ChangedRecords]:
+    """Collect committed changes and pass them to the server if it runs, even if a later database is unreachable."""
+    changes, send = ChangedRecords(), partial(client.send_command, config.node.runtime_dir)
+    try:
+        yield changes
+    finally:
+        changed = changes.changed_users_and_aliases - changes.removed_users
+        drops = [{"user": name, "realm": domain} for name, domain in changed]
+        if len(drops) > _MAX_USERS_BEFORE_FULL_CACHE_FLUSH:
+            drops = [{}]
+        drops += [{"user": name, "realm": domain, "removed": "1"} for name, domain in changes.removed_users]
+        with suppress(client.ServerNotRunning):
+            for params in drops:
+                send("auth_drop", params)
+            for aor in aors_of(changes.released_addresses, config):
+                send("ul_rm", {"table_name": "location", "aor": aor})

@@ -1,0 +1,42 @@
+"""Ends the calls of users, for `end_calls` in the provisioning API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from urllib.parse import unquote_to_bytes
+
+from proxy.core.emergency import EmergencyMatcher
+from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.decoded import DialogRecord
+from proxy.errors import BadMessage, CorruptRecord
+from proxy.sip.uri import parse_uri
+from workers.control.commands.dialog_base import DialogCommandBase
+from workers.settings.routing_rules import build_emergency_matcher
+
+
+class UserCallTerminator(DialogCommandBase):
+    """Finds and ends calls by their users."""
+
+    def end_calls(self, aors: Iterable[str]) -> None:
+        """End the calls that these AoRs have made, forwarded, transferred or received, except emergency calls."""
+        users = {unquote_to_bytes(aor.removeprefix("sip:")) for aor in aors}
+        matcher = build_emergency_matcher(self._process_context.config)
+        for dialog in self._iter_dialogs():
+            with suppress(CorruptRecord, BadMessage):
+                record = dialog.record()
+                if not users.isdisjoint(_users_of(record)) and not _is_emergency_call(record, matcher):
+                    self._terminate_dialog(dialog, b"")
+
+
+def _users_of(record: DialogRecord) -> tuple[bytes, ...]:
+    called = parse_uri(record.to_uri)
+    callee = unquote_to_bytes(record.answered_by_aor or called.user + b"@" + called.host)
+    account = str(build_cdr(record).get("account") or "").encode()
+    return account, record.forwarded_by, record.transferred_by, callee
+
+
+def _is_emergency_call(record: DialogRecord, matcher: EmergencyMatcher) -> bool:
+    """Return True if the dialled or the routed number is an emergency number; a policy may translate either way."""
+    numbers = record.outgoing_called_number, matcher.dialled_number(parse_uri(record.to_uri))
+    return any(map(matcher.is_emergency_number, numbers))

@@ -1,0 +1,189 @@
+"""What the CSV imports of users and of aliases share: addresses, errors by line, warnings and progress."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+import unicodedata
+from abc import ABC, abstractmethod
+from collections import Counter
+from typing import Final
+
+from sqlalchemy import Connection, inspect, select
+
+from proxy.errors import SipherdError
+from proxy.registrar.domains import Domains, normalize_domain
+from proxy.storage import schema
+from workers.provisioning.damaged_cells import check_name, without_null
+from workers.provisioning.models import HOST_REGEX
+from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
+from workers.provisioning.store import ChangedRecords
+from workers.settings.sections import Config
+from workers.storage import subscribers
+from workers.storage.aliases import UserAddress
+from workers.storage.query_handlers import build_domains_query, row_to_fields
+from workers.storage.setup import run_in_db_transaction
+from workers.storage.subscribers import (
+    MAX_NAME_CHARS,
+    SubscriberWriteResult,
+)
+
+_MAX_REPORTED_PROBLEMS: Final = 20  # errors or unserved domains
+_PROGRESS_INTERVAL_S: Final = 0.1
+
+_HOST_PATTERN: Final = re.compile(HOST_REGEX)
+
+
+class _TerminalProgressLine:
+    """A progress line on standard error, shown only if that is a terminal."""
+
+    def __init__(self) -> None:
+        self._is_terminal = sys.stderr.isatty()
+        self._next_update_at = 0.0
+
+    def show(self, activity: str, completed: int, total: int) -> None:
+        """Update the progress line on the terminal, at most ten times a second."""
+        if self._is_terminal and (now := time.monotonic()) >= self._next_update_at:
+            self._next_update_at = now + _PROGRESS_INTERVAL_S
+            percent = 100 * completed // max(total, 1)
+            line = f"\r\x1b[K{activity}: {completed:,} of {total:,} ({percent}%)"
+            print(line, end="", file=sys.stderr, flush=True)
+
+    def clear(self) -> None:
+        """Erase the progress line from the terminal."""
+        if self._is_terminal:
+            self._next_update_at = 0.0
+            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+
+class CsvImport(ABC):
+    """An import from a CSV file. The constructor parses and validates all rows, and raises SipherdError if any is
+    invalid. `write_to_database` then stores them in a database.
+    """
+
+    record_kind: str  # in the plural
+
+    def __init__(self, sheet: CsvFileReader, config: Config) -> None:
+        self._csv_sheet = sheet
+        self._config, self._progress = config, _TerminalProgressLine()
+        self._configured_domains = subscribers.local_domains(config)
+        self._served_domains = Domains(own_domain.encode() for own_domain in self._configured_domains)
+        self._users_without_domain: set[str] = set()  # existing users whose row has an empty domain
+        # the lines that each warning applies to
+        self._line_numbers_by_warning: dict[str, list[int]] = {}
+        self._line_number_by_address: dict[UserAddress, int] = {}
+        run_in_db_transaction(config.storage.sql_urls[0], self._read_domains_and_domainless_users)
+        try:
+            self._parse_all_csv_records()
+        finally:
+            self._progress.clear()
+
+    def warnings(self) -> list[str]:
+        """Return warnings about CSV rows that can be imported but may contain an error, such as an empty domain."""
+        warnings = [*self._csv_sheet.warnings]
+        if not self._line_number_by_address:
+            warnings.append(f"the file has a header but no {self.record_kind}")
+        for warning, lines in self._line_numbers_by_warning.items():
+            more_lines = f" and {len(lines) - 1:,} more" if lines[1:] else ""
+            warnings.append(f"line {lines[0]}{more_lines}: {warning}")
+        counts = Counter(domain for _, domain in self._line_number_by_address if domain)
+        unserved = [item for item in counts if not self._served_domains.is_local_host(item.encode())]
+        warnings += [
+            f"domain {item} is not served ({self.record_kind}: {counts[item]:,}); "
+            "add it to [node] domains or to the table domain"
+            for item in unserved[:_MAX_REPORTED_PROBLEMS]
+        ]
+        if omitted := len(unserved[_MAX_REPORTED_PROBLEMS:]):
+            warnings.append(f"{omitted:,} more domains are not served")
+        return warnings
+
+    @abstractmethod
+    def write_to_database(self, url: str, changes: ChangedRecords) -> Counter[SubscriberWriteResult]:
+        """Write all records in one transaction, add them to `changes`, and count the outcomes.
+
+        If a record is rejected, raise a SipherdError with its line number.
+        """
+
+    @abstractmethod
+    def _add_record(self, record: CsvRow) -> UserAddress:
+        """Parse a row and return its address, or raise SipherdError."""
+
+    def _read_domains_and_domainless_users(self, connection: Connection) -> list[str]:
+        """Load the database contents that are needed to interpret the CSV rows.
+
+        These are the server's SIP domains and the names of the users that are stored without a
+        domain. Both are saved in this object; the returned list of messages is always empty.
+        """
+        if inspect(connection).has_table(schema.domain_table.name):
+            rows = [row_to_fields(row) for row in connection.execute(build_domains_query([]))]
+            self._served_domains.load_rows(rows)
+        user = schema.subscriber_table.c
+        names = connection.scalars(select(user.username).where(user.domain == ""))
+        self._users_without_domain = set(names)
+        return []
+
+    def _parse_all_csv_records(self) -> None:
+        errors = []
+        for record in self._csv_sheet.records():
+            self._progress.show("Reading lines", record.line_number, self._csv_sheet.line_count)
+            try:
+                self._parse_row(record)
+            except SipherdError as error:
+                errors.append(f"line {record.line_number}: {error}")
+        if omitted := len(errors[_MAX_REPORTED_PROBLEMS:]):
+            errors[_MAX_REPORTED_PROBLEMS:] = [f"{omitted:,} more lines have errors"]
+        if errors:
+            raise SipherdError("\n".join(errors))
+
+    def _parse_row(self, record: CsvRow) -> None:
+        # The messages quote no cell: if the columns are shifted, any cell may be a password.
+        if record.is_commented_out:
+            if self._csv_sheet.first_column != "password":
+                self._add_warning("the row is commented out and skipped; a ' in front imports it as it is", record)
+                return
+            self._add_warning("the row starts like a comment, but that is taken as part of the password", record)
+        if record.has_extra_cells:
+            raise SipherdError("more cells than the header; quote values that contain the delimiter")
+        self._line_number_by_address.setdefault(self._add_record(record), record.line_number)
+
+    def _parse_address(self, record: CsvRow, column: str, domain_column: str, default_domain: str = "") -> UserAddress:
+        """Return the address in `column`, which is NAME@DOMAIN or a name whose domain is in `domain_column`."""
+        name, domain = without_null(record.cells[column]), without_null(record.cells.get(domain_column, ""))
+        if not name:
+            raise SipherdError(f"the {column} is empty")
+        self._add_warning(check_name(name.partition("@")[0], column), record)
+        self._warn_of_combining_accents(record, column)
+        if not domain and column == "username" and name in self._users_without_domain:
+            return name, ""
+        local_part, at_sign, own_domain = name.rpartition("@")
+        if at_sign and (not domain or normalize_domain_text(own_domain) == normalize_domain_text(domain)):
+            name, domain = local_part, own_domain
+        if not domain:
+            domain = default_domain or self._configured_domains[0]
+            if domain_column in record.cells:
+                self._add_warning(f"the domain is empty, so {domain} is used", record)
+        if not _HOST_PATTERN.fullmatch(domain):
+            raise SipherdError("the domain is not a host name such as example.com")
+        if "@" in name:
+            raise SipherdError(f"the {column} includes another domain than the column {domain_column}")
+        if max(len(name), len(domain)) > MAX_NAME_CHARS:
+            raise SipherdError(f"the {column} or domain is too long: {MAX_NAME_CHARS} characters fit")
+        try:
+            return subscribers.parse_user_at_domain(f"{name}@{domain}", self._configured_domains)
+        except SipherdError:
+            reason = f"the {column} contains a space, quote or control character"
+            raise SipherdError(reason) from None
+
+    def _warn_of_combining_accents(self, record: CsvRow, column: str) -> None:
+        if not unicodedata.is_normalized("NFC", record.cells.get(column, "")):
+            self._add_warning(f"the {column} has combining accents, which phones may not send that way", record)
+
+    def _add_warning(self, text: str, record: CsvRow) -> None:
+        if text:
+            self._line_numbers_by_warning.setdefault(text, []).append(record.line_number)
+
+
+def normalize_domain_text(domain: str) -> str:
+    """Return a domain in lower case and without a trailing dot."""
+    return normalize_domain(domain.encode()).decode()
