@@ -105,6 +105,7 @@ SUPERVISOR = (
 
 # (importing module, imported module) -> reason for the exception.
 EXCEPTIONS = {
+    ("proxy.api.public.server", "datetime"): "`now()` converts the worker's time, and reads no clock",
     ("proxy.storage.schema", "sqlalchemy"): (
         "tables and statements are data that SQLAlchemy turns into text; what reaches a database, "
         "engines and drivers, is in workers/storage alone"

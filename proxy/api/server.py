@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,7 @@ from proxy.features.lookups.http_lookup import (
     HttpLookupClient,
     HttpResult,
     failed_http_result,
+    format_http_headers,
     validate_http_request,
 )
 from proxy.features.lookups.sql_query import PolicySqlClient, SqlChange, SqlParameterValue, SqlResult
@@ -88,18 +89,29 @@ class Server(_Runner):
         """Suspend the policy for up to five minutes, without blocking the worker."""
         return MissingAwaitDetector("sleep", self.pause(seconds))
 
-    def http_get(self, url: StrOrBytes, timeout: float = 1.0) -> Awaitable[HttpResult]:
+    def http_get(
+        self, url: StrOrBytes, timeout: float = 1.0, *, headers: Mapping[str, str] | None = None
+    ) -> Awaitable[HttpResult]:
         """Send an HTTP GET; await it for the `HttpResult`."""
-        return MissingAwaitDetector("http_get", self._start_http_lookup(ensure_str(url), None, "", timeout))
+        return MissingAwaitDetector("http_get", self._start_http_lookup(ensure_str(url), None, "", timeout, headers))
 
     def http_post(
-        self, url: StrOrBytes, body: StrOrBytes, timeout: float = 1.0, content_type: StrOrBytes = "application/json"
+        self,
+        url: StrOrBytes,
+        body: StrOrBytes,
+        timeout: float = 1.0,
+        content_type: StrOrBytes = "application/json",
+        *,
+        headers: Mapping[str, str] | None = None,
     ) -> Awaitable[HttpResult]:
         """Send an HTTP POST; await it for the `HttpResult`."""
-        return self._start_http_lookup(ensure_str(url), as_bytes(body), ensure_str(content_type), timeout)
+        return self._start_http_lookup(ensure_str(url), as_bytes(body), ensure_str(content_type), timeout, headers)
 
-    def _start_http_lookup(self, url: str, body: bytes | None, content_type: str, timeout: float) -> AsyncOperation:
+    def _start_http_lookup(
+        self, url: str, body: bytes | None, content_type: str, timeout: float, headers: Mapping[str, str] | None
+    ) -> AsyncOperation:
         validate_http_request(url, body, content_type)
+        lines = format_http_headers(headers) if headers else ""
         if body is not None:
             self.ensure_worker_owns_request()
         self.enforce_async_operation_limit()
@@ -108,7 +120,7 @@ class Server(_Runner):
             lookup = HttpLookup()
             lookup.finish(failed_http_result(LOOKUPS_DISABLED))
         else:
-            lookup = worker.features[HttpLookupClient].start_lookup(url, body, content_type, timeout, worker.now)
+            lookup = worker.features[HttpLookupClient].start_lookup(url, body, content_type, timeout, worker.now, lines)
         return lookup
 
     def sql_query(

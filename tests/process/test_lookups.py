@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import signal
 import socket
+import ssl
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from proxy.limits.bounds import MAX_BANNED_ADDRESSES
 from tests.process.sip_phone import options
-from tests.support.servers.process_harness import SETTINGS, wait_for
+from tests.support.servers.process_harness import SETTINGS, SOURCES, wait_for
+from tests.support.streams.pki import certificate
 
 pytestmark = pytest.mark.compiled
 
@@ -46,7 +52,14 @@ class Web(BaseHTTPRequestHandler):
             self.send_header("Location", "/moved")
             self.end_headers()
             return
-        body = b'{"name": "Alice"}' if self.path == "/alice" else b"x" * 100_000
+        if self.path == "/bans":
+            addresses = [f"198.18.{100 + n // 128}.{100 + n % 128}" for n in range(MAX_BANNED_ADDRESSES)]
+            self.respond(200, json.dumps(addresses).encode())
+            return
+        if self.path == "/headers":
+            self.respond(200, " ".join(self.headers.get_all("Authorization") + self.headers.get_all("Accept")).encode())
+            return
+        body = b'{"name": "Alice"}' if self.path == "/alice" else b"x" * 600_000
         self.respond(404 if self.path == "/nobody" else 200, body[: 3 if "no" in self.path else None])
 
     def do_POST(self) -> None:
@@ -66,10 +79,18 @@ class Web(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def web() -> Iterator[int]:
+    with web_server() as port:
+        yield port
+
+
+@contextmanager
+def web_server(tls: ssl.SSLContext | None = None) -> Iterator[int]:
     Web.hold.clear()
     server = ThreadingHTTPServer(("127.0.0.1", 0), Web)
+    if tls is not None:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
     server.handle_error = lambda *_: None  # type: ignore[method-assign]
-    thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+    thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
     thread.start()
     yield server.server_port
     Web.hold.set()
@@ -111,3 +132,41 @@ def test_http_request_fails_if_lookups_are_disabled(make_server):
     server = make_server(SETTINGS, "sip", POLICY).start()
     with server.client() as client:
         assert send_request(client, "nowhere", "1") == "0 [lookups] enabled is false"
+
+
+HTTPS_POLICY = """
+import sipherd
+
+@sipherd.on_request("OPTIONS")
+async def ask(request):
+    result = await request.http_get("https://a:b@localhost:WEB/headers", 20, headers={"authorization": "Bearer x"})
+    assert result.ok or result.failure == "no connection"  # as converted policies expect
+    request.reply(200, result.failure or result.body.decode(), {"Warning": result.failure})
+"""
+
+
+def test_bearer_token_and_private_ca(make_server, tmp_path):
+    authority, key = certificate(tmp_path, "localhost")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(authority, key)
+    with web_server(tls) as port:
+        policy = HTTPS_POLICY.replace("WEB", str(port))
+        server = make_server(SETTINGS + "[lookups]\nenabled = true\n", "sip", policy).start()
+        with server.client() as client:
+            assert send_request(client, "a", "1") == "the server's certificate is not trusted: self-signed certificate"
+            settings = server.config_path.read_text()
+            server.config_path.write_text(settings.replace("[lookups]", f'[lookups]\nserver_ca = "{authority}"'))
+            server.signal(signal.SIGHUP)
+            call_ids = map(str, range(2, 10_000))
+            wait_for(lambda: send_request(client, "a", next(call_ids)) == "Bearer x */*")
+
+
+def test_ban_list_of_the_manual_fills_the_flood_guard(make_server, web):
+    job = re.search(r"@sipherd.every\(300\).*?\n\n\n", (SOURCES / "docs/policy.md").read_text(), re.S)[0]
+    job = job.replace('192.0.2.80/bans"', f'127.0.0.1:{web}/bans", 30')
+    policy = f"import ipaddress, sipherd\n{job}    server.log('all banned', 'warning', count=len(entries))\n"
+    settings = re.sub(r"inbox_bytes.*", "", SETTINGS)
+    server = make_server(settings + "[lookups]\nenabled = true\n[flood]\nenabled = true\n", "sip", policy).start()
+    wait_for(lambda: f"count={MAX_BANNED_ADDRESSES}" in server.log or " error " in server.log, 100)
+    assert " error " not in server.log
+    assert "skipped" not in server.log

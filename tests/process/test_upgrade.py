@@ -154,7 +154,7 @@ BROKEN_VERSIONS = {
         {"tables/shared_files": ('"shards.table", CallIdToWorkerMap', '"shards.table", SharedByteString')},
         "is not a page",
     ),
-    "other settings": ({"settings/routing": ("16_384", "8_192")}, "[lookups] answer_bytes cannot be changed"),
+    "other settings": ({"settings/routing": ("] = 100\n", "] = 50\n")}, "[lookups] at_once cannot be changed"),
     "ends at once": ({"settings/file": ("import json", "import os; os.kill(os.getpid(), 9)")}, "SIGKILL"),
 }
 

@@ -13,7 +13,7 @@ import socket
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import cache
+from functools import lru_cache
 from itertools import chain, zip_longest
 from typing import Any, Final
 
@@ -31,6 +31,7 @@ class AddressCachingTcpConnector:
     """Connects to servers by name, and remembers the address at which each one was reached."""
 
     def __init__(self) -> None:
+        self.private_authorities = b""  # CA certificates in DER, besides the system's
         # by host and port: the address that worked last, and its expiry
         self._cached_addresses: dict[tuple[str, int], tuple[SocketAddress, float]] = {}
 
@@ -40,7 +41,8 @@ class AddressCachingTcpConnector:
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if uses_tls:
-                sock = _tls_context().wrap_socket(sock, server_hostname=host.rstrip("."), do_handshake_on_connect=False)
+                context = _tls_context(self.private_authorities)
+                sock = context.wrap_socket(sock, server_hostname=host.rstrip("."), do_handshake_on_connect=False)
                 await _complete_handshake(sock)
         except BaseException:
             sock.close()
@@ -153,9 +155,11 @@ async def _wait_until_ready(
             timer.cancel()
 
 
-@cache
-def _tls_context() -> ssl.SSLContext:
-    """Return the context that verifies servers against the system's certificate authorities."""
+@lru_cache(maxsize=1)
+def _tls_context(private_authorities: bytes) -> ssl.SSLContext:
+    """Return the context that verifies servers against the system's certificate authorities and these."""
     context = create_client_context()
+    if private_authorities:
+        context.load_verify_locations(cadata=private_authorities)
     context.set_alpn_protocols(["http/1.1"])
     return context

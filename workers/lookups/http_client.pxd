@@ -30,7 +30,7 @@ cdef class HttpConnection:
 
 @cython.final
 cdef class HttpClient:
-    cdef readonly Py_ssize_t max_body_bytes
+    cdef public Py_ssize_t max_body_bytes
     cdef object _connector, _timer
     cdef set _connect_tasks, _active_exchanges
     cdef double _timeout_check_at
@@ -39,7 +39,7 @@ cdef class HttpClient:
     @cython.locals(exchange=PendingHttpRequest, idle=list, connection=HttpConnection)
     cpdef request(
         self, str url, bytes body, str content_type, double seconds, object callback,
-        bint may_retry)
+        bint may_retry, str headers=*)
     cdef complete_request(
         self, PendingHttpRequest pending_request, int status, bytes body, object error
     )
@@ -50,4 +50,4 @@ cdef class HttpClient:
     cdef keep_connection_for_reuse(self, HttpConnection connection)
 
 @cython.locals(target=str)
-cpdef tuple build_request(str url, bytes body, str content_type)
+cpdef tuple build_request(str url, bytes body, str content_type, str headers=*)

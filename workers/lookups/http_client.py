@@ -38,6 +38,10 @@ _WOULD_BLOCK_ERRORS: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWant
 ResponseCallback = Callable[[int, bytes, Exception | None], None]
 
 
+class InvalidResponse(ValueError):
+    """What the server sent is not HTTP/1.1."""
+
+
 class HttpOrigin(NamedTuple):
     """A web server's host and port, and the headers that are sent with every request to it."""
 
@@ -128,7 +132,7 @@ class HttpConnection:
                 return
         except ValueError as error:
             self.close()
-            self.client.complete_request(exchange, 0, b"", error)
+            self.client.complete_request(exchange, 0, b"", InvalidResponse(error))
             return
         self.exchange = None
         if parser.is_connection_reusable and not self.unsent_request_data:
@@ -150,7 +154,7 @@ class HttpConnection:
             exchange.may_retry = False
             client.send_on_new_connection(exchange)
         else:
-            error = ConnectionError("closed before the response was complete")
+            error = ConnectionResetError("closed before the response was complete")
             client.complete_request(exchange, 0, b"", error)
 
     def close(self) -> None:
@@ -184,6 +188,12 @@ class HttpClient:
         self._idle_connections: dict[HttpOrigin, list[HttpConnection]] = {}
         self._idle_connection_count = 0
 
+    def trust_authorities(self, certificates: bytes) -> None:
+        """Trust these CA certificates (DER) besides the system's, from the next connection on."""
+        if certificates != self._connector.private_authorities:
+            self._connector.private_authorities = certificates
+            self.close_idle_connections(0.0)
+
     def request(
         self,
         url: str,
@@ -192,13 +202,14 @@ class HttpClient:
         seconds: float,
         callback: ResponseCallback,
         may_retry: bool,
+        headers: str = "",
     ) -> None:
         """Start a POST, or a GET if `body` is None; `callback` is called once within `seconds`.
 
         With `may_retry`, the request is sent once more if the server closes without a response.
         """
         try:
-            origin, request = build_request(url, body, content_type)
+            origin, request = build_request(url, body, content_type, headers)
         except ValueError as error:
             callback(0, b"", error)
             return
@@ -297,15 +308,34 @@ class HttpClient:
         await asyncio.gather(*self._connect_tasks, return_exceptions=True)
 
 
+def describe_failure(error: Exception) -> str:
+    """Return why a request has failed, or "" if there simply was no connection. The text contains no part of the URL's
+    path and nothing that the server sent.
+    """
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"the server's certificate is not trusted: {error.verify_message}"
+    if isinstance(error, ssl.SSLError):
+        return f"the TLS handshake failed: {error.reason}"
+    if isinstance(error, socket.gaierror):
+        return f"the host name does not resolve: {error.strerror}"
+    if isinstance(error, InvalidResponse):
+        return "the response is not valid HTTP"
+    return (
+        "the server closed the connection before its response was complete"
+        if isinstance(error, ConnectionResetError)
+        else ""
+    )
+
+
 def _send_close_notify(sock: ssl.SSLSocket) -> None:
     """Send TLS's closure alert without waiting for the server's (RFC 9112 §9.8)."""
     with suppress(OSError):
         sock.unwrap()
 
 
-def build_request(url: str, body: bytes | None, content_type: str) -> tuple[HttpOrigin, bytes]:
+def build_request(url: str, body: bytes | None, content_type: str, headers: str = "") -> tuple[HttpOrigin, bytes]:
     """Build an HTTP GET or POST, and return its origin server and its bytes. Raise ValueError if
-    the URL or content type is invalid.
+    the URL or content type is invalid. The lines in `headers` replace default ones of the same name.
     """
     parts = _URL_PATTERN.match(url)
     if parts is None or not content_type.isprintable():
@@ -314,10 +344,17 @@ def build_request(url: str, body: bytes | None, content_type: str) -> tuple[Http
     target = _UNSAFE_URL_CHAR_PATTERN.sub(_percent_encode, parts[2])
     if not target.startswith("/"):
         target = "/" + target
-    if body is None:
-        return origin, f"GET {target} HTTP/1.1\r\n{origin.headers}\r\n".encode()
-    body_headers = f"Content-Type: {content_type}\r\nContent-Length: {len(body)}\r\n"
-    return origin, f"POST {target} HTTP/1.1\r\n{origin.headers}{body_headers}\r\n".encode() + body
+    method, lines = "GET", origin.headers
+    if body is not None:
+        method, lines = "POST", f"{lines}Content-Type: {content_type}\r\nContent-Length: {len(body)}\r\n"
+    if headers:
+        lines = _merge_header_lines(lines, headers)
+    return origin, f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode() + (body or b"")
+
+
+def _merge_header_lines(defaults: str, overrides: str) -> str:
+    by_name = {line.partition(":")[0].lower(): line for line in (defaults + overrides).split("\r\n")}
+    return "\r\n".join(by_name.values())  # the last item is empty
 
 
 def _percent_encode(match: re.Match[str]) -> str:

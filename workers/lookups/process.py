@@ -29,7 +29,7 @@ from proxy.features.lookups.http_lookup import (
     url_host_for_log,
 )
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_URL_PREFIX, CertificateResult
-from workers.lookups.http_client import HttpClient
+from workers.lookups.http_client import HttpClient, describe_failure
 from workers.lookups.unknown_tokens import (
     UNKNOWN_DEVICE_TOKEN_STATUS,
     VOIP_TOKEN_NOT_ALLOWED_STATUS,
@@ -37,7 +37,7 @@ from workers.lookups.unknown_tokens import (
 )
 from workers.lookups.webhook import WebhookSender
 from workers.runtime.certificate_commands import CACHE_COMMAND_URL, CacheCommand
-from workers.runtime.child import ChildProcessContext
+from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.internal_messages import InternalMessage, RetryingInboxSender
 from workers.runtime.mailbox import IpcMailbox
 from workers.system.descriptors import raise_open_file_limit
@@ -85,6 +85,18 @@ class HttpLookupService:
         self.stop_event = asyncio.Event()
         self._certificate_service: CertificateService | None = None
 
+    def prepare_settings(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
+        """Read the files that `[lookups]` names, and return the function that applies that section."""
+        config = process_context.config
+        authorities = config.lookups.read_authorities()
+
+        def commit() -> None:
+            self.settings = config.lookups
+            self.client.max_body_bytes = min(config.lookups.answer_bytes, config.workers.inbox_bytes // 4)
+            self.client.trust_authorities(authorities)
+
+        return commit
+
     async def serve(self) -> int:
         """Run the main loop: process the mailbox and send heartbeats until stopped."""
         if self.process_context.config.push.apple_key or self.process_context.config.push.google_account:
@@ -93,6 +105,8 @@ class HttpLookupService:
             self.push_client = PushServiceClient(self.process_context.config.push)
         if self.process_context.config.stir.authorities is not None:
             self.certificate_service()  # import its packages before the first call needs them
+        self.prepare_settings(self.process_context)()
+        self.process_context.reload_prepare_callback = self.prepare_settings
         loop = asyncio.get_running_loop()
         webhook: set[asyncio.Task[None]] = set()
         if self.process_context.config.webhook.url:
@@ -185,6 +199,7 @@ class HttpLookupService:
                 query.timeout_ms / 1_000,
                 partial(self._on_lookup_response, query),
                 may_retry=query.body is None,
+                headers=query.headers,
             )
         else:
             self.send_result(query, 0, LOOKUP_LIMIT_EXCEEDED)
@@ -194,12 +209,12 @@ class HttpLookupService:
         self.active_lookup_count -= 1
         if error is not None:
             self._send_failure(query, error)
-        elif len(body) > self.settings.answer_bytes:
+        elif len(body) > self.client.max_body_bytes:
             self.send_result(query, 0, LOOKUP_RESPONSE_TOO_LARGE)
             self.process_context.log.warning(
                 "HTTP response exceeds [lookups] answer_bytes",
                 host=url_host_for_log(query.url),
-                limit=self.settings.answer_bytes,
+                limit=self.client.max_body_bytes,
             )
         else:
             self.send_result(query, status, LOOKUP_OK, body)
@@ -238,7 +253,7 @@ class HttpLookupService:
         if isinstance(error, TimeoutError):
             self.send_result(query, 0, LOOKUP_TIMED_OUT)
             return
-        self.send_result(query, 0, LOOKUP_UNREACHABLE)
+        self.send_result(query, 0, LOOKUP_UNREACHABLE, describe_failure(error).encode())
         self.process_context.log.debug(
             "HTTP request failed", host=url_host_for_log(query.url), error=type(error).__name__
         )
@@ -249,7 +264,7 @@ class HttpLookupService:
         inbox is full, delivery is retried for a while.
         """
         if query.url == PUSH_NOTIFICATION_URL_MARKER and not 200 <= status < 300:
-            self._log_push_failure(query, status, FAILURE_TEXT_BY_CODE[failure])
+            self._log_push_failure(query, status, body.decode() or FAILURE_TEXT_BY_CODE[failure])
         data = encode_http_result(query.lookup_id, status, failure, body)
         self.result_sender.send(query.worker_index, InternalMessage.HTTP_RESULT, data)
         if self.result_sender.pending_messages and not self.is_result_resend_scheduled:

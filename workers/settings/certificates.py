@@ -304,7 +304,7 @@ class TlsContexts:
         }
         if self.server is not None and len({info.host_names for info in self.certificate_infos}) > 1:
             self.server.sni_callback = self._on_sni
-        self._server_authorities = None if settings.server_ca is None else _read_ca_certificates(settings.server_ca)
+        self._server_authorities = None if settings.server_ca is None else read_ca_certificates(settings.server_ca)
         self.client = _client_context(settings, self.key_pairs, self._server_authorities)
         self._settings = settings
         # the host names that the first certificate lacks; a context is built on first use, because it holds all CAs
@@ -344,7 +344,7 @@ class TlsContexts:
         for pair in reversed(pairs):  # the last one loaded of each key type wins
             pair.load_into_context(context)
         if settings.client_ca is not None:
-            context.load_verify_locations(cadata=_read_ca_certificates(settings.client_ca))
+            context.load_verify_locations(cadata=read_ca_certificates(settings.client_ca))
             # the policy decides which clients need a certificate
             context.verify_mode = ssl.CERT_OPTIONAL
         return context
@@ -400,7 +400,7 @@ def _client_context(
     return context
 
 
-def _read_ca_certificates(path: Path) -> bytes:
+def read_ca_certificates(path: Path) -> bytes:
     """Return a CA file's certificates in DER. Raise CertificateError if OpenSSL rejects them."""
     certificates = b"".join(_read_certificates(path))
     try:

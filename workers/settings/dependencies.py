@@ -69,7 +69,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     },
     "routing": {NOTHING: "script answer_seconds ring_timeout_restart forward_503 emergency"},
     "resolver": {NOTHING: "nameservers timeout_seconds failover_seconds"},
-    "lookups": {NOTHING: "enabled", _HTTP_CLIENT: "at_once answer_bytes"},
+    "lookups": {NOTHING: "enabled", _HTTP_CLIENT: "at_once answer_bytes server_ca"},
     "tasks": {NOTHING: "processes threads at_once memory_mb"},
     "limits": {NOTHING: "transactions timer_c_seconds"},
     "ratelimit": {

@@ -6,6 +6,7 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, Field, StrictBool, model_validator
 
 from workers.settings.declaration import RELOADABLE
+from workers.settings.streams import ReadableFile
 from workers.settings.value_types import (
     EmergencyDestination,
     FilePath,
@@ -108,8 +109,27 @@ class HttpLookupSettings(SettingsSection):
     at_once: Annotated[WholeNumber, Field(ge=1, le=10_000)] = 100
     """Maximum number of concurrent HTTP requests. Further ones fail immediately."""
 
-    answer_bytes: Annotated[SizeInBytes, Field(ge=256, le=65_536)] = 16_384
-    """Maximum size of an HTTP response. A larger one counts as a failure."""
+    answer_bytes: Annotated[SizeInBytes, Field(ge=256, le=1 << 20), RELOADABLE] = 524_288
+    """Maximum size of an HTTP response, at most a quarter of `[workers] inbox_bytes`. A larger one is a failure."""
+
+    server_ca: Annotated[ReadableFile | None, Field(examples=["company-ca.pem"]), RELOADABLE] = None
+    """Private CA certificates that `http_get`, `http_post` and `[push] url` trust besides the system's."""
+
+    def read_authorities(self) -> bytes:
+        """Return the certificates of `server_ca` in DER; none if it is not set."""
+        if self.server_ca is None:
+            return b""
+        from workers.settings.certificates import CertificateError, read_ca_certificates  # loads OpenSSL
+
+        try:
+            return read_ca_certificates(self.server_ca)
+        except CertificateError as error:
+            raise ValueError(f"server_ca: {error}".removesuffix(".")) from None
+
+    @model_validator(mode="after")
+    def _check_authorities(self) -> Self:
+        self.read_authorities()
+        return self
 
 
 class TaskSettings(SettingsSection):

@@ -26,6 +26,7 @@ import textwrap
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -254,12 +255,16 @@ class FakeWebServers(HttpLookupClient):
     def __init__(self) -> None:  # makes no real requests
         self.answers: dict[str, tuple[int, bytes]] = {}
         self.asked: list[tuple[str, bytes | None]] = []
+        self.headers: list[dict[str, str]] = []  # of each request in `asked`
 
-    def start_lookup(self, url: str, body: bytes | None, content_type: str, seconds: float, now: float) -> HttpLookup:
+    def start_lookup(
+        self, url: str, body: bytes | None, content_type: str, seconds: float, now: float, headers: str = ""
+    ) -> HttpLookup:
         """Record a policy's HTTP request in `asked`, and return a lookup that has already completed
         with the response in `answers`. A URL that is not in `answers` fails as unreachable.
         """
         self.asked.append((url, body))
+        self.headers.append(dict(line.split(": ", 1) for line in headers.split("\r\n")[:-1]))
         lookup = HttpLookup()
         response = self.answers.get(url)
         lookup.finish(HttpResult(*response) if response else failed_http_result(LOOKUP_UNREACHABLE))
@@ -388,6 +393,15 @@ class PolicyKit:
         result = worker.registrar.save(message, address(source_address), listener, worker.wall_ms)
         if result.status != 200:
             raise SipherdError(f"{contact} cannot be registered: {result.reason.decode()}")
+
+    def set_time(self, when: datetime | str) -> None:
+        """Set what `now()` returns, as a datetime or in ISO 8601; without a time zone, it is UTC.
+
+        `advance` moves it on. The jump itself expires no registration and fires no timer.
+        """
+        moment = datetime.fromisoformat(when) if isinstance(when, str) else when
+        unix_ms = round(1_000 * moment.replace(tzinfo=moment.tzinfo or UTC).timestamp())
+        self.world.worker.features[PolicyServices].clock_offset_ms = unix_ms - self.world.worker.wall_ms
 
     def add_address(self, group: int, network: str, *, info: str = "", port: int = 0) -> None:
         """Add a row to the `address` table: a network such as 192.0.2.0/24, or one address."""

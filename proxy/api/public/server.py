@@ -5,8 +5,11 @@ queries, logging and rate limits.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from datetime import UTC, datetime, tzinfo
+from functools import cache
 from typing import Any, Literal
+from zoneinfo import ZoneInfo
 
 import cython
 
@@ -29,6 +32,7 @@ from proxy.api.server import Server as InternalServer
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.lookups.sql_query import SqlChange
 from proxy.features.lookups.typed_columns import decode_sql_value_with_type
+from proxy.features.policy_tools.services import PolicyServices
 
 SqlValue = str | bytes | int | float | None
 _TYPES_TO_LOG_AS_IS = (str, bytes, int, float, type(None), list, tuple, dict)
@@ -90,6 +94,23 @@ class Server:
             if not isinstance(value, _TYPES_TO_LOG_AS_IS):
                 fields[name] = str(value)
         self._internal_server.log(event, level, **fields)
+
+    def now(self, zone: str | tzinfo = "UTC") -> datetime:
+        """Return the current date and time. Unlike `datetime.now()`, it follows the clock of the test kit.
+
+        Args:
+            zone: The time zone, such as "Europe/Berlin".
+
+        Raises:
+            KeyError: The time zone is unknown.
+
+        Example:
+            now = request.now("Europe/Berlin")
+            is_open = now.weekday() < 5 and 8 <= now.hour < 18
+        """
+        worker = self._internal_server.worker
+        seconds = (worker.wall_ms + worker.features[PolicyServices].clock_offset_ms) / 1_000.0
+        return datetime.fromtimestamp(seconds, _time_zone(zone) if isinstance(zone, str) else zone)
 
     def sleep(self, seconds: float) -> Awaitable[None]:
         """Suspend the handler for up to five minutes, without blocking the worker.
@@ -180,27 +201,36 @@ class Server:
         """
         mark_gateway_down(self._internal_server.worker, gateway.name)
 
-    def http_get(self, url: str, timeout: float = 1.0) -> Awaitable[HttpResult]:
+    def http_get(
+        self, url: str, timeout: float = 1.0, *, headers: Mapping[str, str] | None = None
+    ) -> Awaitable[HttpResult]:
         """Send an HTTP GET request. This needs `[lookups]`.
 
         Args:
             url: The URL. Apply `urllib.parse.quote` to any text from the network.
             timeout: The time limit in seconds.
+            headers: Further headers, such as `{"Authorization": "Bearer ..."}`.
 
         Returns:
             The result. If no response arrived, its `status` is 0 and `failure` says why.
 
         Raises:
-            ValueError: The URL is invalid.
+            ValueError: The URL or a header is invalid.
 
         Example:
             result = await request.http_get(f"http://192.0.2.80/route?to={quote(number)}")
             gateway = result.json({}).get("gateway")
         """
-        return self._internal_server.http_get(url, timeout)
+        return self._internal_server.http_get(url, timeout, headers=headers)
 
     def http_post(
-        self, url: str, body: str | bytes, timeout: float = 1.0, content_type: str = "application/json"
+        self,
+        url: str,
+        body: str | bytes,
+        timeout: float = 1.0,
+        content_type: str = "application/json",
+        *,
+        headers: Mapping[str, str] | None = None,
     ) -> Awaitable[HttpResult]:
         """Send an HTTP POST request, even if the result is not awaited. This needs `[lookups]`.
 
@@ -209,17 +239,18 @@ class Server:
             body: The body. A str is encoded as UTF-8.
             timeout: The time limit in seconds.
             content_type: The Content-Type.
+            headers: Further headers, such as `{"Authorization": "Bearer ..."}`.
 
         Returns:
             The result. If no response arrived, its `status` is 0 and `failure` says why.
 
         Raises:
-            ValueError: The URL is invalid, or the body is too large.
+            ValueError: The URL or a header is invalid, or the body is too large.
 
         Example:
             request.http_post("http://192.0.2.80/missed", json.dumps({"to": request.uri.user}))
         """
-        return self._internal_server.http_post(url, body, timeout, content_type)
+        return self._internal_server.http_post(url, body, timeout, content_type, headers=headers)
 
     def sql_query(self, statement: str, *, timeout: float = 1.0, **values: SqlValue) -> Awaitable[SqlResult]:
         """Run a SELECT on the `[storage]` databases. At most 200 rows and 64 kB are returned.
@@ -391,6 +422,11 @@ class Server:
 
     def _to_public_relay_result(self, outcome: Any) -> RelayResult:
         return to_public_relay_result(self._internal_server, outcome)
+
+
+@cache  # ZoneInfo itself keeps only eight zones, and would read the files of others again and again
+def _time_zone(name: str) -> tzinfo:
+    return UTC if name == "UTC" else ZoneInfo(name)
 
 
 def _to_public_sql_result(result: Any) -> SqlResult:

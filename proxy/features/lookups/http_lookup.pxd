@@ -13,7 +13,7 @@ cdef class HttpLookupClient:
     cdef readonly dict lookups_by_id
     @cython.locals(lookup=HttpLookup)
     cpdef HttpLookup start_lookup(
-        self, object url, object body, object content_type, double seconds, double now)
+        self, object url, object body, object content_type, double seconds, double now, object headers=*)
     @cython.locals(lookup=HttpLookup)
     cpdef on_result(self, bytes data)
     cdef _complete_lookup(self, HttpLookup lookup, object result)

@@ -8,7 +8,7 @@ of raising, so the policy decides how the call continues.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import orjson
 
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation, RunningAsyncOperations
-from proxy.limits.bounds import MAX_HTTP_REQUEST_BODY_BYTES, MAX_SIP_URI_BYTES
+from proxy.limits.bounds import MAX_HTTP_REQUEST_BODY_BYTES, MAX_HTTP_REQUEST_HEADER_BYTES, MAX_SIP_URI_BYTES
 from proxy.limits.counters import POLICY_HTTP_FAILURES, POLICY_HTTP_REQUESTS
 from proxy.shm.process_table import Counters
 
@@ -48,6 +48,27 @@ _REQUEST_HEADER_STRUCT: Final = Struct("<QHIHHB")
 _RESULT_HEADER_STRUCT: Final = Struct("<QHB")  # id, status, failure
 _URL_PATTERN: Final = re.compile(r"https?://[!-~]+")
 _CONTENT_TYPE_PATTERN: Final = re.compile(r"[ -~]{1,128}")
+_HEADER_NAME_PATTERN: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")  # RFC 9110 §5.6.2
+_CONTROL_CHARACTER_PATTERN: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]")
+_FRAMING_HEADERS: Final = frozenset({"connection", "content-length", "expect", "transfer-encoding", "upgrade"})
+
+
+class ConnectionFailure(str):
+    """A `failure` text that names why a server is unusable, such as an untrusted certificate.
+
+    It also equals "no connection", which released policies, converted ones included, compare with.
+    """
+
+    __slots__ = ()
+
+    def __eq__(self, other: object) -> bool:
+        return other in (str(self), FAILURE_TEXT_BY_CODE[LOOKUP_UNREACHABLE])
+
+    def __ne__(self, other: object) -> bool:
+        return not self.__eq__(other)
+
+    def __hash__(self) -> int:
+        return hash(FAILURE_TEXT_BY_CODE[LOOKUP_UNREACHABLE])
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,10 +104,12 @@ class HttpLookupRequest(NamedTuple):
     url: str
     content_type: str = ""
     body: bytes | None = None
+    headers: str = ""  # complete lines
 
     def encode(self) -> bytes:
         """Encode the HTTP request for sending it to the process that performs it (`lookups`)."""
-        url, kind = self.url.encode(), self.content_type.encode()
+        # An older `lookups` process rejects this type, rather than send the request without its headers.
+        url, kind = self.url.encode(), (self.content_type + (self.headers and "\0" + self.headers)).encode()
         has_body = self.body is not None
         head = _REQUEST_HEADER_STRUCT.pack(
             self.lookup_id, self.worker_index, self.timeout_ms, len(url), len(kind), has_body
@@ -99,15 +122,15 @@ class HttpLookupRequest(NamedTuple):
         number, worker, milliseconds, url, kind, has_body = _REQUEST_HEADER_STRUCT.unpack_from(data)
         rest = data[_REQUEST_HEADER_STRUCT.size :]
         body = rest[url + kind :] if has_body else None
-        text = rest[: url + kind].decode()
-        return cls(number, worker, milliseconds, text[:url], text[url:], body)
+        content_type, _, headers = rest[url : url + kind].decode().partition("\0")
+        return cls(number, worker, milliseconds, rest[:url].decode(), content_type, body, headers)
 
 
 def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = b"") -> bytes:
     """Encode the result of an HTTP lookup for the worker that requested it.
 
     `status` is the HTTP status. `failure` is the code that says why there was no response, such as
-    `LOOKUP_TIMED_OUT`.
+    `LOOKUP_TIMED_OUT`. With `LOOKUP_UNREACHABLE`, `body` may name the cause.
     """
     return _RESULT_HEADER_STRUCT.pack(lookup_id, status, failure) + body
 
@@ -163,7 +186,9 @@ class HttpLookupClient:
         self.log = log
         self.lookups_by_id: dict[int, HttpLookup] = {}
 
-    def start_lookup(self, url: str, body: bytes | None, content_type: str, seconds: float, now: float) -> HttpLookup:
+    def start_lookup(
+        self, url: str, body: bytes | None, content_type: str, seconds: float, now: float, headers: str = ""
+    ) -> HttpLookup:
         """Start an HTTP request, and return an awaitable for its `HttpResult`.
 
         The request is a GET if `body` is None, and otherwise a POST. `seconds` is the timeout. If
@@ -172,7 +197,7 @@ class HttpLookupClient:
         self.last_lookup_id += 1
         lookup = HttpLookup(self, self.last_lookup_id, url)
         request = HttpLookupRequest(
-            self.last_lookup_id, self.worker_index, max(1, round(seconds * 1_000)), url, content_type, body
+            self.last_lookup_id, self.worker_index, max(1, round(seconds * 1_000)), url, content_type, body, headers
         )
         self.counters.add(POLICY_HTTP_REQUESTS, 1)
         if not self.pending_policy_operations.try_add_with_timeout(
@@ -191,10 +216,13 @@ class HttpLookupClient:
         """
         lookup_id, status, failure = _RESULT_HEADER_STRUCT.unpack_from(data)
         lookup = self.lookups_by_id.pop(lookup_id, None)
-        if lookup is not None:
-            self._complete_lookup(
-                lookup, HttpResult(status, data[_RESULT_HEADER_STRUCT.size :], FAILURE_TEXT_BY_CODE[failure])
-            )
+        if lookup is None:
+            return
+        body = data[_RESULT_HEADER_STRUCT.size :]
+        if failure and body:
+            self._complete_lookup(lookup, HttpResult(failure=ConnectionFailure(body.decode())))
+        else:
+            self._complete_lookup(lookup, HttpResult(status, body, FAILURE_TEXT_BY_CODE[failure]))
 
     def _complete_lookup(self, lookup: HttpLookup, result: HttpResult) -> None:
         """Pass `result` to the policy that awaits an HTTP lookup, and log and count it if it is a failure."""
@@ -240,3 +268,19 @@ def validate_http_request(url: str, body: bytes | None, content_type: str) -> No
         raise ValueError(f"an HTTP request body must not exceed {MAX_HTTP_REQUEST_BODY_BYTES} bytes")
     if body is not None and not _CONTENT_TYPE_PATTERN.fullmatch(content_type):
         raise ValueError(f"{content_type!r} is not a valid content type")
+
+
+def format_http_headers(headers: Mapping[str, str]) -> str:
+    """Return a policy's HTTP headers as lines. Raise ValueError, which quotes no value, if one is invalid."""
+    lines = ""
+    for name, value in dict(headers).items():
+        if not isinstance(name, str) or not isinstance(value, str):
+            raise TypeError(f"the name and the value of the HTTP header {name!r} must be str")
+        if not _HEADER_NAME_PATTERN.fullmatch(name) or name.lower() in _FRAMING_HEADERS:
+            raise ValueError(f"{name!r} is not an HTTP header that a policy can set")
+        if _CONTROL_CHARACTER_PATTERN.search(value):
+            raise ValueError(f"the HTTP header {name} has a line break, a control character or invalid UTF-8")
+        lines += f"{name}: {value}\r\n"
+    if len(lines.encode()) > MAX_HTTP_REQUEST_HEADER_BYTES:
+        raise ValueError(f"the HTTP headers must not exceed {MAX_HTTP_REQUEST_HEADER_BYTES} bytes")
+    return lines

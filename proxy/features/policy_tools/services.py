@@ -33,6 +33,7 @@ class PolicyServices:
 
     def __init__(self) -> None:
         self.tables: Mapping[str, ScriptTable] = {}  # the policy's shared tables, by name
+        self.clock_offset_ms = 0  # added to `now()`; the test kit sets it
         self.bans: BanList | None = None  # set if [flood] is enabled
         self.custom_counters: CustomCounters | None = None
         self.find_password: Callable[..., Any] | None = None  # the policy's function, if defined

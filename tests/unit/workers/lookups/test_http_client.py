@@ -188,13 +188,13 @@ def test_connection_is_not_reused_after_a_timeout():
 
 def test_only_repeatable_request_is_sent_again_and_only_once():
     assert run_requests([[HELLO, b""], [HELLO]], 2) == [b"hello", b"hello"]
-    assert run_requests([[HELLO, b""], [HELLO]], 2, False) == [b"hello", ConnectionError]
-    assert run_requests([[b""], [b""], [HELLO]], 1) == [ConnectionError]
+    assert run_requests([[HELLO, b""], [HELLO]], 2, False) == [b"hello", ConnectionResetError]
+    assert run_requests([[b""], [b""], [HELLO]], 1) == [ConnectionResetError]
 
 
 def test_closing_ends_only_a_body_without_length():
     results = run_requests([[OK + b"\r\nhello"], [HELLO[:-1]]], 2, url="http://localhost")
-    assert results == [b"hello", ConnectionError]
+    assert results == [b"hello", ConnectionResetError]
 
 
 def test_server_certificate_is_verified(tmp_path, monkeypatch):
@@ -204,7 +204,7 @@ def test_server_certificate_is_verified(tmp_path, monkeypatch):
     url = "https://localhost"
     assert run_requests([[HELLO]], 1, url=url, tls=server) == [ssl.SSLCertVerificationError]
     trusting = ssl.create_default_context(cafile=tmp_path / "server.crt")
-    monkeypatch.setattr(connector, "_tls_context", lambda: trusting)
+    monkeypatch.setattr(connector, "_tls_context", lambda _: trusting)
     assert run_requests([[HELLO, HELLO]], 2, url=url, tls=server) == [b"hello"] * 2
     mismatch = run_requests([[HELLO]], 1, url="https://127.0.0.1", tls=server)
     assert mismatch == [ssl.SSLCertVerificationError]
@@ -240,7 +240,7 @@ def test_each_request_times_out_at_its_own_deadline():
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_aborting_a_request_at_any_step_closes_its_socket(scheme, monkeypatch):
     """A timeout aborts a request in the same way as `close`."""
-    monkeypatch.setattr(connector, "_tls_context", lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    monkeypatch.setattr(connector, "_tls_context", lambda _: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
 
     async def run(url: str) -> None:
         before = set(os.listdir("/proc/self/fd"))
