@@ -25,7 +25,7 @@ cdef class BranchEventHandler:
     cdef public unsigned int original_cseq
     cdef public int forwarding_attempt_number
     cdef public long long final_response_deadline_ms
-    cdef public bytes dialog_key, dialog_id, answered_tag, billed_user
+    cdef public bytes dialog_key, dialog_id, answered_tag
     cdef public ReplyRewriter response_rewriter
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)

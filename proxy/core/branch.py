@@ -54,8 +54,7 @@ class BranchEventHandler:
     original_cseq: int  # the original CSeq if the request was forwarded with another, else 0
     dialog_key: bytes  # key of the tracked dialog, set after the first 2xx
     dialog_id: bytes
-    answered_tag: bytes  # this and the next are set when a gateway answers, in case it answers a second time
-    billed_user: bytes
+    answered_tag: bytes  # set when a gateway answers, in case it answers a second time
     response_rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
     forwarding_attempt_number: int  # counts the `relay()` calls that have used this fork
     final_response_deadline_ms: int  # wall-clock time at which the latest `relay()` times out; 0 for never

@@ -98,7 +98,7 @@ class Fork(ResponseContext):
         self.original_cseq = forwarding_state.original_cseq
         self.is_invite = forwarding_state.is_invite
         self.is_in_dialog = len(forwarding_state.message.to_tag) > 0
-        self.dialog_key = self.dialog_id = self.answered_tag = self.billed_user = EMPTY_BYTES
+        self.dialog_key = self.dialog_id = self.answered_tag = EMPTY_BYTES
         self.dialog_observer = None  # set if the dialog is tracked
         self.response_rewriter = None
         self.owner: ForkResultHandler | None = owner
@@ -237,6 +237,8 @@ class Fork(ResponseContext):
             self.close_branch(branch, 487, None, now)
         elif dns_result.targets:
             branch.resolved_addresses = dns_result.targets
+            if len(self.branches) > 1:
+                branch.resolved_addresses = _put_challenger_first(self.branches, branch)
             self.send_branch(branch, now)
         else:
             self.worker.log.debug("host name not resolved", failure=dns_result.failure_reason)
@@ -809,3 +811,13 @@ class Fork(ResponseContext):
                 key, "CANCEL", datagram, address, listener, NULL_TRANSACTION_USER, now, invite_transaction.call_id_hash
             )
             layer.timers.start(now, layer.transaction_timeout_s, timer_owner, CANCEL_TIMEOUT_TIMER_ID)
+
+
+def _put_challenger_first(branches: list[Branch], branch: Branch) -> tuple[Address, ...]:
+    """Return a branch's addresses, led by any that has challenged its target. Only that server knows the nonce."""
+    challengers = [
+        each.destination.hostport
+        for each in branches
+        if each.target is branch.target and each.destination is not None and each.failure_status in (401, 407)
+    ]
+    return tuple(sorted(branch.resolved_addresses, key=lambda address: address.hostport not in challengers))

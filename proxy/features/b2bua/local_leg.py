@@ -135,7 +135,9 @@ class CallParkingUas:
         )
 
         def build_response(rewritten: Message) -> None:
-            response = self.build_200(forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener)
+            response = self.build_200(
+                forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener, forwarding.our_name_in_responses
+            )
             _pass_through_media_relay(
                 media, dialog, restore_topology_in_response(self.worker, response), request.source, send_response
             )
@@ -150,11 +152,13 @@ class CallParkingUas:
 
         _pass_through_media_relay(media, dialog, request.message, None, build_response)
 
-    def build_200(self, request: Message, offer: bytes, local_dialog: Dialog, listener: int) -> Message:
+    def build_200(
+        self, request: Message, offer: bytes, local_dialog: Dialog, listener: int, our_name: bytes = b""
+    ) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
         parking_state = read_parking_state(local_dialog.encoded_record) or ParkingState()
         identity, media = self.worker.server_identity, self.worker.features.get(MediaAnchor)
-        headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
+        headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, our_name), b""
         headers += B2BUA_ALLOW_LINE + parking_state.connected_identity_header
         if offer or request.method == "INVITE":
             has_music = media is not None and bool(media.music_on_hold_path) and is_media_anchored(local_dialog)

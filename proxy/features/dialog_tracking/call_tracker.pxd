@@ -63,6 +63,7 @@ cdef class CallTracker(DialogObserver):
     cdef GatewayAndTrustedAddresses toll_fraud_protected_addresses
     cdef public object bridged_calls, call_setup_takeover
     cdef dict _pending_byes
+    cdef readonly object recent_answers
     cdef object _table_reserve
     cdef int _calls_before_reserve
     cdef _remember_pending_bye(self, Dialog dialog)

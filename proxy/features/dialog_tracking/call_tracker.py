@@ -6,6 +6,7 @@ messages that are forwarded statelessly after a worker crash (rule R4 in ARCHITE
 
 from __future__ import annotations
 
+from collections import deque
 from functools import partial
 from typing import Any
 
@@ -130,6 +131,7 @@ STATE_DELETED = int(DialogState.DELETED)
 EMPTY_BYTES = b""
 END_REASON_FAILED = int(EndReason.FAILED)
 END_REASON_CANCELLED = int(EndReason.CANCELLED)
+_MAX_RECENT_ANSWERS = 4_096
 _MAX_PENDING_BYES = 4_096  # beyond this, the oldest no longer takes precedence over a failed ping
 _SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
 # result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
@@ -161,6 +163,8 @@ class CallTracker(DialogObserver):
         self._pending_byes: dict[bytes, float] = {}
         self._table_reserve = DialogTableReserve(dialog_tracker.store)
         self._calls_before_reserve = 0
+        # the Via branch, To tag and payer of gateways' answers, in case another follows after the call has ended
+        self.recent_answers: deque[tuple[bytes, bytes, bytes]] = deque(maxlen=_MAX_RECENT_ANSWERS)
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -590,7 +594,8 @@ class CallTracker(DialogObserver):
             store_cseq_offset_of_initial_invite(dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq)
         if branch.is_gateway and message.status >= 200 and forwarding is not None:
             fork.answered_tag = message.to_tag
-            fork.billed_user = dialog.get_optional_field(b"forwarded_by") or forwarding.authenticated_caller
+            payer = dialog.get_optional_field(b"forwarded_by") or forwarding.authenticated_caller
+            self.recent_answers.append((branch.via_branch, fork.answered_tag, payer))
             if dialog.encoded_record[STATE_OFFSET] == STATE_DELETED and require_bye_after_answer(
                 dialog, message.to_tag
             ):

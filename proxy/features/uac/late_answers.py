@@ -24,6 +24,7 @@ from proxy.dialog.pending_byes import mark_bye_pending
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.states import DialogState, EndReason
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.uac.byes import ByeSender
 from proxy.features.uac.dialog_client import OneShotCallback
@@ -53,8 +54,7 @@ class Attempt(NamedTuple):
     dialog_id: bytes
     encoded_call: bytes  # the call's dialog record; empty if it is unknown
     cdr_fields: dict[bytes, bytes]
-    source: bytes = b""  # this and the next replace an unknown record
-    billed_user: bytes = b""
+    source: bytes = b""  # the caller's address, if the record is unknown
 
 
 def _remember(cache: dict[bytes, Any], key: bytes, value: object) -> None:
@@ -83,7 +83,7 @@ class LateAnswers:
             attempt = _attempt_of_branch(fork, fork.forwarding.dialog, branch)
         else:
             source = fork.server_transaction.address.hostport_with_uri_params
-            unknown = Attempt(fork.dialog_key, fork.dialog_id, b"", {}, source, fork.billed_user)
+            unknown = Attempt(fork.dialog_key, fork.dialog_id, b"", {}, source)
             attempt = self._attempts.get(branch.via_branch, unknown)
         call = self._load_call(attempt)
         if call is not None and _can_take_answer(call, response.to_tag, not self._are_peers_in_sync(), True):
@@ -99,9 +99,12 @@ class LateAnswers:
         if attempt is None:
             return False
         call = self._load_call(attempt)
-        if call is not None:
-            if _can_take_answer(call, response.to_tag, True, False) and (call.answered_ms or not has_failed):
+        if call and _can_take_answer(call, response.to_tag, True, False) and (call.answered_ms or not has_failed):
+            return False
+        if first_tag := self._find_first_answer(response)[0]:
+            if first_tag == response.to_tag:
                 return False
+        elif call is not None:
             if call.flags & layout.FLAG_CDR_WRITTEN and call.answered_ms and known is None:
                 return False  # a tombstone has no tags, so this may be a retransmission
         elif known is None and self._tracker.store.rules.replicated:
@@ -119,6 +122,11 @@ class LateAnswers:
             and self._are_peers_in_sync()
         ):
             self._hang_up(attempt, response, source, listener)
+
+    def _find_first_answer(self, response: Message) -> tuple[bytes, bytes]:
+        """Return the To tag and the payer of the 2xx that was accepted on the same branch; empty if unknown."""
+        answers, via_branch = self._worker.features[CallTracker].recent_answers, response.branch
+        return next(((tag, payer) for branch, tag, payer in answers if branch == via_branch), (b"", b""))
 
     def _are_peers_in_sync(self) -> bool:
         return self._tracker.store.peer_replication_state() == PEERS_IN_SYNC
@@ -140,7 +148,11 @@ class LateAnswers:
         caller_via = parse_via(internal.values(VIA)[1])
         caller, origin = response_destination(internal.via, caller_via)
         internal = restore_cseq_from_via_branch(worker, internal, caller_via.branch, origin)
-        if caller is None or not signer.verify_via_branch(internal.branch, caller_via.branch, origin, internal):
+        # The branch of a transfer's INVITE is signed for the transferor, whose address is not in the response.
+        if caller is None or not (
+            signer.verify_via_branch(internal.branch, caller_via.branch, origin, internal)
+            or worker.server_identity.is_ours(parse_uri(b"sip:" + caller.hostport))
+        ):
             return None
         for uri in (parse_uri(parse_name_addr(value).uri) for value in internal.values(RECORD_ROUTE)):
             did = uri.param(b"did") or b""
@@ -201,7 +213,8 @@ class LateAnswers:
         )
         if call is None or call.flags & layout.FLAG_CDR_WRITTEN:
             call = DialogRecord(attempt.key, from_uri=from_uri, to_uri=to_uri, source=attempt.source)
-            call.caller_account, call.sharing_tag = attempt.billed_user, store.rules.default_sharing_tag
+            call.caller_account = self._find_first_answer(response)[1]
+            call.sharing_tag = store.rules.default_sharing_tag
         # Every worker and node derives the same ID, so a retransmission cannot give a second CDR.
         did = store.table.to_opensips_id(store.new_dialog_id(), call.call_id)
         did = cluster_wide_dialog_id(did, mix64(fnv1a(response.branch + response.to_tag, 0)) & 0xFFFF_FFFF)

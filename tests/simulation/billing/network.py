@@ -147,7 +147,9 @@ class Network:
                 self.send(party, build_response(message, status))
             return
         self._trace_message(f"no party at {address.hostport_with_uri_params.decode()} gets", data)
-        if not (party is not None and party.is_offline) and not (host == DEAD_IP and not message.tag("to")):
+        if not (party is not None and party.is_offline) and not (
+            host == DEAD_IP and self._may_try_any_address(message)
+        ):
             self.problems.append(f"{message.start_line} is sent to {address.hostport_with_uri_params.decode()}")
         if needs_response and host == ACCOMPLICE_IP:
             self._deliver_to_node(build_response(message, 200, f"Contact: <sip:{host}>\r\n"), address, listener)
@@ -155,3 +157,8 @@ class Network:
             self.node.set_time(self.scheduler.now)
             on_request_send_failed(self.node.worker, data)
             self.flush()
+
+    def _may_try_any_address(self, request: ReceivedSipMessage) -> bool:
+        """Return False if a request belongs to the server that has answered or challenged the call."""
+        has_failed = any(leg.invite_final_status == 503 for party in self.parties.values() for leg in party.legs)
+        return not request.tag("to") and (has_failed or not request.get("proxy-authorization"))

@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
+from unittest.mock import patch
 
 import orjson
 
@@ -66,6 +67,7 @@ def _describe_gateway(role: str, site: Site) -> dict[str, str]:
 class Node(FakeWorker):
     """A server whose trunks are at the given sites."""
 
+    @patch("proxy.shm.attach._MIN_TABLE_BYTES", 2 << 20)  # allocating the tables would take most of a run's time
     def __init__(self, directory: Path, hiding: str, sites: dict[str, Site], dialogs: DialogSettings) -> None:
         for file in directory.glob("*.table"):
             file.unlink()

@@ -63,7 +63,7 @@ class OperatedSimulation(Simulation):
 
     def _interrupt(self) -> None:
         super()._interrupt()
-        self._wait(1.5 - self.network.scheduler.now % 1)  # a stopping server waits for the responses to its pings
+        self.wait(1.5 - self.network.scheduler.now % 1)  # a stopping server waits for the responses to its pings
         self.node.set_time(self.network.scheduler.now)
         action = self._choices.choice((self._resize, self._restore, self._change_node_id))
         self.network.trace(f"* {action.__name__}")

@@ -135,6 +135,8 @@ class Party(UserAgent):
             return 403
         if message.status or (message.branch, "INVITE") in self._server_transactions:
             return 0
+        if message.method == "INVITE" and not message.tag("to") and not message.get("contact"):
+            return 400
         if message.get("max-forwards") == "0":
             return 483
         if message.tag("to") and (message.uri != self.contact_uri or message.get("route") != self._edge):

@@ -99,11 +99,11 @@ class Simulation:
 
     def run(self) -> list[str]:
         """Run the scenario and return its violations."""
-        self._register()
-        self._set_up_call()
-        if self.scenario.feature != "cancelled" and len(self._list_connected_legs()) < 2:
+        self.register()
+        self.set_up_call()
+        if self.scenario.feature != "cancelled" and len(self.list_connected_legs()) < 2:
             self.network.problems.append("the call is not connected")
-        for leg in self._list_connected_legs()[:: self._random.choice((1, -1))][:2]:
+        for leg in self.list_connected_legs()[:: self._random.choice((1, -1))][:2]:
             self._interrupt()
             self._send_mid_call_request(leg)
         self._interrupt()
@@ -111,64 +111,66 @@ class Simulation:
         if self.scenario.feature == "many calls":  # whatever the end of the first call has freed
             self._dial_beyond_limit()
         else:
-            self.network.problems += [f"{leg.agent.user} is still connected" for leg in self._list_connected_legs()]
-        for _ in range(4):  # by now any free call has lasted long enough to show
-            self._wait(20)
-            for leg in self._list_connected_legs():
+            self.network.problems += [f"{leg.agent.user} is still connected" for leg in self.list_connected_legs()]
+        for seconds in (20, 20, 20, 20, 200, 200):  # a free call lasts long enough to show; a failover may take minutes
+            self.wait(seconds)
+            for leg in self.list_connected_legs():
                 if leg.agent.role != "phone":
                     leg.agent.hang_up(leg)
-        self._wait(_CLEAN_UP_S)
+        self.wait(_CLEAN_UP_S)
         return [*self._audit()]
 
-    def _wait(self, seconds: float) -> None:
+    def wait(self, seconds: float) -> None:
         self.network.scheduler.run_until(self.network.scheduler.now + seconds)
 
-    def _list_connected_legs(self) -> list[Leg]:
+    def list_connected_legs(self) -> list[Leg]:
         """Return the legs that are up, those of the phones first."""
         return [leg for party in (self.alice, self.bob, *self.trunks) for leg in party.legs if leg.is_up]
 
-    def _register(self) -> None:
+    def register(self) -> None:
         for phone in (self.alice, self.bob) if self.scenario.feature in ("transferred in", "parked") else (self.alice,):
             phone.register(lambda *_: None)
-        self._wait(0.1)
+        self.wait(0.1)
 
     def _interrupt(self) -> None:
         if self.scenario.trouble == "silence":
-            self._wait(_HOUR_S)
-            self._register()
+            self.wait(_HOUR_S)
+            self.register()
         elif self.scenario.trouble == "lost connection":
-            self._wait(1.5 - self.network.scheduler.now % 1)  # pings are sent at whole seconds
+            self.wait(1.5 - self.network.scheduler.now % 1)  # pings are sent at whole seconds
             for party in self.network.parties.values():
                 self.network.disconnect(party)
-            self._register()
+            self.register()
 
     # -- the steps -----------------------------------------------------------------------------------------------------
 
-    def _set_up_call(self) -> None:
+    def set_up_call(self) -> None:
         caller, number, transfer_target = FEATURES[self.scenario.feature]
         south = self.trunks[1]
         leg = self.alice.dial(number, DOMAIN) if caller == "alice" else south.dial(number, south.site.server)
-        self._wait(1)
+        self.wait(1)
         if self.scenario.feature == "cancelled":
             leg.agent.cancel(leg)
         elif caller == "alice" and self.misbehaviour.strikes(self.alice, 0.15):
             self.alice.feign_call(leg)
-        self._wait(14)
+        self.wait(14)
         own_leg = next((leg for leg in self.alice.legs if leg.is_up), None)
         if transfer_target and own_leg is not None:
             self._interrupt()
             self.alice.send_request(
                 own_leg, "REFER", lambda *_: None, f"Refer-To: <sip:{transfer_target}@{DOMAIN}>\r\n"
             )
-            self._wait(12)
+            self.wait(12)
         if self.scenario.feature == "parked":
+            if leg.is_up:
+                self._send_mid_call_request(leg)
             self.bob.dial(transfer_target, DOMAIN)
-            self._wait(3)
+            self.wait(3)
 
     def _dial_beyond_limit(self) -> None:
         for _ in range(CALL_LIMIT + 1):
             self.alice.dial(LANDLINE, DOMAIN)
-            self._wait(1)
+            self.wait(1)
 
     def _on_incoming_call(self, party: Party, leg: Leg, _invite: ReceivedSipMessage) -> None:
         call_later = self.network.scheduler.call_later
@@ -191,12 +193,12 @@ class Simulation:
             leg.agent.reinvite(leg, statuses.append)
         else:
             leg.agent.send_request(leg, "INFO", lambda status, _: statuses.append(status))
-        self._wait(self._random.choice((1, 1, 20)))
+        self.wait(self._random.choice((1, 1, 20)))
         if statuses != [200]:
             self.network.problems.append(f"{leg.agent.user}'s request gets {statuses}")
 
     def _end_call(self) -> None:
-        legs, ending = self._list_connected_legs(), self.scenario.ending
+        legs, ending = self.list_connected_legs(), self.scenario.ending
         self.network.trace(f"* {ending}")
         if not legs:
             return
@@ -213,14 +215,14 @@ class Simulation:
         else:
             leg = legs[-1 if ending == "far BYE" else 0]
             leg.agent.hang_up(leg)
-        self._wait(1)
+        self.wait(1)
 
     def _lose_call(self, leg: Leg, is_offline: bool) -> None:
         assert isinstance(leg.agent, Party)
         leg.end("power failure")
         leg.agent.is_offline = is_offline
         self.network.disconnect(leg.agent)
-        self._wait(_DEAD_CALL_S)
+        self.wait(_DEAD_CALL_S)
 
     # -- the verdict ---------------------------------------------------------------------------------------------------
 

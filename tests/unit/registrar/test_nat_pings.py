@@ -13,7 +13,7 @@ from proxy.registrar.lookup import lookup
 from proxy.registrar.nat_pings import NatPing, NatPingScheduler, parse_ping_response
 from proxy.registrar.push import PushRules
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.sip.address import Address, address_with_transport
+from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.message import parse
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar
 
@@ -308,3 +308,12 @@ def test_phone_that_must_refresh_within_one_interval_is_not_pinged(registrar):
     registrar.use(min_expires=1)
     registrar.register(CONTACT, b"Expires: %d" % INTERVAL)
     assert Round(registrar).play(INTERVAL) == []
+
+
+def test_ping_shows_only_the_advertised_address(registrar):
+    registrar.register(CONTACT)
+    clock = Round(registrar)
+    clock.pings.advertised_addresses = (parse_address(b"192.0.2.9", 5060), parse_address(b"203.0.113.5", 5070))
+    ((datagram, _, _),) = clock.play(INTERVAL)
+    assert parse(datagram).sent_by() == b"203.0.113.5:5070"
+    assert LISTENER not in datagram

@@ -766,3 +766,28 @@ def test_request_is_returned_unsent_when_out_of_descriptors() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
         assert server.workers.unsent == [REQUEST % (1, 1)]
         assert [each["reason"] for _, each in server.log.warnings] == ["Too many open files"]
+
+
+@pytest.mark.parametrize("is_answer_sent", [False, True])
+@pytest.mark.parametrize("end", ["BYE received", "BYE sent", "maximum duration"])
+def test_silent_connection_is_kept_until_its_call_ends(is_answer_sent: bool, end: str) -> None:
+    with harness() as server, server.connect() as trunk:
+
+        def pass_message(template: bytes, method: bytes, is_sent: bool) -> None:
+            data = template.replace(b"OPTIONS", method) % (len(method), 1)
+            server.send(from_ring(server.workers.messages[0][0]), data) if is_sent else trunk.sendall(data)
+            server.run_iterations()
+
+        def is_open_after(seconds: int) -> bool:
+            for _ in range(10):
+                server.now += seconds / 10
+                server.run_iterations(1)
+            return bool(server.loop.connections)
+
+        pass_message(REQUEST, b"OPTIONS", False)
+        pass_message(REQUEST, b"INVITE", not is_answer_sent)
+        pass_message(RESPONSE, b"INVITE", is_answer_sent)
+        assert is_open_after(3_600)
+        if end.startswith("BYE"):
+            pass_message(REQUEST, b"BYE", end == "BYE sent")
+        assert not is_open_after(300 if end.startswith("BYE") else 50_000)

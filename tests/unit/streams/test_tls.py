@@ -469,3 +469,21 @@ def test_partial_record_does_not_extend_the_message_timeout(settings: TlsSetting
         (connection,) = server.loop.connections.values()
         server.loop.timers.fire_due(server.loop.now + 4.5)
         assert (server.loop.connections, connection.tls_layer) == ({}, None), "the TLS state is released too"
+
+
+def test_name_in_via_selects_the_client_certificate(directory: Path) -> None:
+    (path, key), *others = pairs = [certificate(directory, name) for name in ("trunk.test", "b.test", "*.c.test")]
+    authorities = directory / "tenants.pem"
+    authorities.write_text("".join(file.read_text() for file, _ in pairs))
+    more = tuple(CertificatePair(certificate=pair[0], key=pair[1]) for pair in others)
+    settings = TlsSettings(certificate=path, key=key, more=more, server_ca=path, client_ca=authorities)
+    with harness(transport=TLS, tls=settings) as trunk, harness(transport=TLS, tls=settings) as server:
+        address = address_with_transport(parse_address(b"127.0.0.1", trunk.port), TLS, 0, b"trunk.test")
+        for n, name in enumerate((b"b.test", b"192.0.2.9", b"x.c.test", b"B.test:5061")):
+            server.send(address, REQUEST.replace(b"TCP 192.0.2.9", b"TLS " + name) % (n, n))
+            for _ in range(10):
+                server.run_iterations(1)
+                trunk.run_iterations(1)
+        presented = [source.tls_server_name for source, _ in trunk.workers.messages]
+        assert presented == [b"b.test", b"trunk.test", b"*.c.test", b"b.test"]
+        assert len(trunk.loop.connections) == 3

@@ -108,6 +108,18 @@ def test_next_refresh_is_scheduled_by_response_status(tmp_path, status, seconds)
     assert carrier.last("INVITE").cseq == first + 1
 
 
+@pytest.mark.parametrize("is_bye_crossing", [False, True])
+def test_481_to_refresh_waits_for_crossing_bye(tmp_path, is_bye_crossing):
+    harness = SessionTimerTransfer(tmp_path, policies.transfer_renegotiate)
+    carrier = harness.carrier
+    assert harness.methods_after(45) == ["INVITE"]
+    harness.deliver(harness.world.deliver(carrier.reply(481, "INVITE"), carrier.at))
+    assert "BYE" not in harness.new_methods(carrier)
+    if is_bye_crossing:
+        harness.hang_up("carrier")
+    assert ("BYE" in harness.new_methods(carrier) + harness.methods_after(1)) != is_bye_crossing
+
+
 def test_no_refresh_while_transfer_offer_is_pending(tmp_path):
     harness = SessionTimerTransfer(tmp_path, policies.transfer_music)
     harness.respond("moh", 180)

@@ -1,0 +1,50 @@
+"""Calls over all transports and networks, with misbehaving parties: the CDRs must match the carriers' bill."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import combinations
+from pathlib import Path
+
+import pytest
+
+from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
+
+
+def choose_scenarios() -> Iterator[Scenario]:
+    """Yield the first 200 seeds, and each later one that adds a pair of values."""
+    covered: set[object] = set()
+    for scenario in map(Scenario.from_seed, range(2_000)):
+        pairs = set(combinations(enumerate(scenario[1:]), 2))
+        if scenario.seed < 200 or pairs - covered:
+            yield scenario
+        covered |= pairs
+
+
+SCENARIOS = [*choose_scenarios()]
+PARTS = 6
+
+
+@pytest.mark.parametrize("part", range(PARTS))
+def test_cdrs_agree_with_the_carriers(tmp_path: Path, part: int) -> None:
+    for scenario in SCENARIOS[part::PARTS]:
+        assert Simulation(scenario, tmp_path).run() == [], scenario
+
+
+def test_seeds_cover_every_pair_of_values() -> None:
+    for first, second in combinations(DIMENSIONS, 2):
+        pairs = {(getattr(scenario, first), getattr(scenario, second)) for scenario in SCENARIOS}
+        assert len(pairs) == len(DIMENSIONS[first]) * len(DIMENSIONS[second]), (first, second)
+
+
+@pytest.mark.parametrize(
+    ("method", "feature", "culprit"),
+    [
+        ("byes.ByeSender.send_pending_byes", "outgoing", "phone"),
+        ("late_answers.LateAnswers._hang_up", "cancelled", "carrier"),
+    ],
+)
+def test_ledger_detects_a_broken_server(tmp_path, monkeypatch, method: str, feature: str, culprit: str) -> None:
+    monkeypatch.setattr(f"proxy.features.uac.{method}", lambda *_: None)
+    scenarios = (scenario._replace(feature=feature, trouble=culprit, ending="near BYE") for scenario in SCENARIOS)
+    assert any("its CDRs say" in "".join(Simulation(scenario, tmp_path).run()) for scenario in scenarios)
