@@ -16,6 +16,7 @@ from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.auth.address_groups cimport AddressGroups
 from proxy.features.auth.authentication cimport Authentication, challenge_for_credentials
 from proxy.features.auth.sender cimport needs_authentication, record_billing_account
+from proxy.features.caller_id.screening cimport apply_screening
 from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile, remove_from_profile
 from proxy.core.relay_future cimport RelayFuture
 from proxy.core.request cimport ServerRequest
@@ -43,6 +44,7 @@ cdef class Request(ProxyRequest):
     cpdef bint leave_profile(self, object name, object value=*) except *
     @cython.locals(calls=CallTracker)
     cpdef bint fix_route(self) except *
+    cpdef bint screen_caller_id(self, object number=*, object allowed=*, object name=*) except -1
     cpdef int remove_header(self, object name) except -1
     cpdef replace_header(self, object name, object value)
     cpdef change_uri(self, object user=*, object host=*, object port=*)

@@ -44,7 +44,7 @@ from proxy.features.b2bua.parking import park, retrieve_parked_call, transfer_ca
 from proxy.features.b2bua.refer_handler import accept_refer
 from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.blf.subscribe import handle_blf_subscribe
-from proxy.features.caller_id.screening import screen_caller_id
+from proxy.features.caller_id.screening import apply_screening
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
 from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES, GatewayResult, find_routes, relay_to
@@ -444,7 +444,9 @@ class Request(ProxyRequest, Server):
         if isinstance(allowed, (str, bytes)):
             raise TypeError("allowed takes a list of prefixes, not one string")
         prefixes = tuple(map(as_bytes, allowed)) if allowed else ()
-        return screen_caller_id(self, as_bytes(number), prefixes, None if name is None else as_bytes(name))
+        return apply_screening(
+            self, as_bytes(number) if number else b"", prefixes, None if name is None else as_bytes(name)
+        )
 
     def remove_identity(self) -> int:
         """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.

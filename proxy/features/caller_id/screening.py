@@ -16,7 +16,7 @@ from proxy.sip.uri import parse_uri
 _MAX_DISPLAY_NAME_BYTES = 128
 
 
-def screen_caller_id(request: ProxyRequest, number: bytes, allowed: tuple[bytes, ...], name: bytes | None) -> bool:
+def apply_screening(request: ProxyRequest, number: bytes, allowed: tuple[bytes, ...], name: bytes | None) -> bool:
     """Present a verified caller ID; return False if there is none. `sipherd.Request` documents the arguments."""
     if request.in_dialog:
         raise ValueError("the caller ID can be screened only in an initial request")
@@ -27,12 +27,13 @@ def screen_caller_id(request: ProxyRequest, number: bytes, allowed: tuple[bytes,
         _screen_referred_by(request)
     if not number and not allowed and _is_asserted_already(request):
         return True
-    is_private = is_anonymous_uri(parse_uri(message.from_uri)) or asks_for_identity_privacy(
-        message, forwarding.pending_header_changes
-    )
     if allowed:
         number = find_allowed_number(message, allowed) or number
     uri = user_uri(number, _local_domain(request)) if number else _verified_uri(request)
+    sender = message.from_uri
+    is_private = asks_for_identity_privacy(message, forwarding.pending_header_changes) or (
+        sender != uri and is_anonymous_uri(parse_uri(sender))
+    )
     _remove_identities(request)
     if is_private and request._is_emergency():  # the emergency centre must be able to call back
         forwarding.header_changes().remove(b"Privacy")
