@@ -115,7 +115,7 @@ class StreamSettings(SettingsSection):
     """Maximum unsent data per connection. A peer that exceeds it by not reading is disconnected."""
 
     memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = 4_096
-    """Memory limit per process. A TLS connection takes about 17 kB."""
+    """Memory limit per process. docs/performance.md has the size of a TLS connection."""
 
     @property
     def websocket_origin_errors(self) -> list[str]:
