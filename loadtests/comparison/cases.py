@@ -101,6 +101,9 @@ VOIP_PROVIDER_BENCHMARKS: Final = {
     "http": BenchmarkCase(
         "Call with an HTTP request", "lookup", "http", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.9
     ),
+    "redis": BenchmarkCase(
+        "Call with a Redis GET", "lookup", "redis", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 1.0
+    ),
     "table": BenchmarkCase(
         "Call with a counter", "lookup", "table", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.7
     ),

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from loadtests.comparison.cases import E164_PREFIX, NATIONAL_PREFIX, BenchmarkCase
 from loadtests.databases.mariadb import MariaDb
+from loadtests.databases.redis_server import RedisServer
 from loadtests.databases.subscribers import PASSWORD, run_subscriber_database
 from loadtests.machine import processes
 from loadtests.machine.certificates import generate_certificate
@@ -60,12 +61,15 @@ class BenchmarkHelperServices:
         self.load_generator_port = find_free_port(2)
         self.gateway_address = f"127.0.0.2:{self.load_generator_port + 1}"
         self.media_relay_address = self.database = self.web_service = self.auth_settings = ""
+        self.redis_port = 0
         if case.server_setup_variant in ("media", "nat"):
             self.media_relay_address = cleanup.enter_context(Rtpengine(directory)).address
         elif case.server_setup_variant == "sql":
             self._start_database(case.phone_count, directory, cleanup)
         elif case.server_setup_variant == "http":
             self._start_web_service(cleanup)
+        elif case.server_setup_variant == "redis":
+            self._start_redis(case.phone_count, directory, cleanup)
         elif case.server_setup_variant == "auth":
             users = cleanup.enter_context(run_subscriber_database(case.phone_count))
             self.auth_settings = users.auth_settings_toml()
@@ -84,6 +88,15 @@ class BenchmarkHelperServices:
             "routing",
         )
         self.database = f"mysql://load:{PASSWORD}@127.0.0.1:{server.port}/routing"
+
+    def _start_redis(self, number_count: int, directory: Path, cleanup: ExitStack) -> None:
+        server = RedisServer(directory / "redis")
+        cleanup.callback(server.stop)
+        server.start()
+        with server.open_admin_client() as client:
+            client.mset({f"{NATIONAL_PREFIX}{number}": self.gateway_address for number in range(number_count)})
+            client.config_set("requirepass", "")
+        self.redis_port = server.port
 
     def _start_web_service(self, cleanup: ExitStack) -> None:
         port = find_free_port()
@@ -229,6 +242,7 @@ class SipherdDeployment(Deployment):
             return sections + {
                 "sql": f'[storage]\nurls = ["{services.database}"]\n',
                 "http": "[lookups]\nenabled = true\n",
+                "redis": "",
                 "table": f"[tables.calls]\ncapacity = {2 * case.phone_count}\n",
             }[case.server_setup_variant]  # fmt: skip
         sections += f'[storage]\nurls = ["sqlite:///{directory}/sipherd.db"]\n'
@@ -246,7 +260,9 @@ class SipherdDeployment(Deployment):
 
     def _write_policy_and_database(self, directory: Path) -> None:
         case, services = self.benchmark_case, self.helper_services
-        if case.server_setup == "lookup":
+        if case.server_setup_variant == "redis":
+            policy = settings.build_redis_policy(services.redis_port)
+        elif case.server_setup == "lookup":
             policy = settings.build_gateway_lookup_policy(
                 case.server_setup_variant, services.web_service, services.gateway_address
             )
@@ -318,6 +334,7 @@ class KamailioDeployment(Deployment):
                 "GATEWAY": self.helper_services.gateway_address,
                 "RELAY": self.helper_services.media_relay_address,
                 "DATABASE": self.helper_services.database,
+                "REDIS_PORT": str(self.helper_services.redis_port),
                 "WEB_SERVICE": self.helper_services.web_service,
             }
             if case.server_setup == "debian":

@@ -40,6 +40,11 @@ def build_gateway_lookup_policy(lookup_backend: str, http_host_port: str, gatewa
     return replace_once((SETUPS_DIR / "lookup.py").read_text(), r"^LOOKUP_BACKEND, .*", values)
 
 
+def build_redis_policy(port: int) -> str:
+    """Return the policy whose task finds each call's gateway in the Redis server at this local port."""
+    return replace_once((SETUPS_DIR / "redis_lookup.py").read_text(), "port=6379", f"port={port}")
+
+
 def replace_once(text: str, pattern: str, replacement: str) -> str:
     """Replace the one match of a regular expression; raise ValueError if there are none or more."""
     changed, count = re.subn(pattern, replacement, text, flags=re.M)
