@@ -16,6 +16,7 @@ PROGRAMS = {
     "useradd": 'echo "useradd $*" >>"$LOG"',
     "install": 'for folder; do :; done; mkdir -p "$folder"',  # -d ... DIRECTORY
     "python3": 'mkdir -p "$3/bin" && printf "#!/bin/sh\\n" >"$3/bin/pip" && chmod +x "$3/bin/pip"',
+    "runuser": 'shift 3; cat "$1"',  # prints what the test has stored as the output of `sipherd check`
     "systemctl": 'echo "systemctl $*" >>"$LOG"',
 }
 
@@ -75,6 +76,16 @@ def test_upgrade_keeps_previous_version(machine):
     assert os.readlink(machine.directory / "opt/sipherd") == "sipherd-3"
     assert settings.read_text() == "# ours\n"
     assert machine.log.read_text().count("--signal=USR2 sipherd") == 3
+
+
+def test_upgrade_that_would_lose_a_library_is_refused(machine):
+    for version, output in (("2", "No module named 'phonenumbers'"), ("1", "no errors")):
+        machine.install(version)
+        (program := machine.directory / "opt/sipherd/bin/sipherd").write_text(output)
+        program.chmod(0o755)
+    refused = machine.run("postinst", "configure", "2")
+    assert (refused.returncode, os.readlink(machine.directory / "opt/sipherd")) == (1, "sipherd-1")
+    assert "phonenumbers" in refused.stderr
 
 
 def test_upgrade_keeps_version_from_which_a_process_runs(machine):
