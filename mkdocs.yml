@@ -55,6 +55,7 @@ nav:
       - Scope and limitations: scope.md
   - Routing:
       - Write a routing policy: policy.md
+      - Redis, REST, ENUM and LDAP (tasks): tasks.md
       - Gateways and load balancing: gateways.md
       - SIP trunking: trunking.md
       - Least-cost routing (LCR): lcr.md

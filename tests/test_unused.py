@@ -23,6 +23,8 @@ USED_ELSEWHERE = {
         "_finalizer", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey", "curve_secretkey",
         "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
+        "__call__", "create_module", "exec_module", "has_location", "persistent_id", "persistent_load",
+        "reducer_override", "submodule_search_locations",
     },
     "references that only keep an object alive": {
         "_reference_keeping_policy_loaded",
@@ -80,6 +82,7 @@ def unused() -> set[str]:
     reader = Vulture(ignore_decorators=ENTRIES)
     reader.scavenge([str(ROOT / package) for package in ("converter", "proxy", "workers")])
     others = [*ROOT.glob("proxy/**/*.pyx"), *ROOT.glob("workers/**/*.pyx"), ROOT / "docs/policy.md"]
+    others += [ROOT / "docs/reference/policy-api.md", ROOT / "docs/policy-first-api.md"]
     words = set(re.findall(r"\w+", " ".join(path.read_text() for path in others)))
     found = {each.name for each in reader.get_unused_code()} - words - emitted_helpers()
     return {name for name in found if not USED_BY_INDEX.fullmatch(name)}

@@ -117,8 +117,7 @@ class WorkerEventLoop:
         self.oldest_backlog_wait_ns = 0  # that delay, for queues that were not emptied
         self.last_received_at = 0.0  # time of the last received message
         self.last_timers_run_at = 0.0  # time when timers were last run
-        # maximum duration of the next sleep; reset after each sleep
-        self.max_next_sleep_s = _HEARTBEAT_INTERVAL_S
+        self.max_next_sleep_s = _HEARTBEAT_INTERVAL_S  # reset after each sleep
         self.stream_sender: StreamSender | None = None  # None if only UDP is configured
         # NAT keepalive responses not yet processed by the pinger
         self.pending_keepalive_response_count = 0

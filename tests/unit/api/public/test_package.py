@@ -14,13 +14,28 @@ from tests.support.decorated_policies import REFERENCE_POLICY, write_policy
 from workers.settings import webhook
 
 ROOT = Path(__file__).parents[4]
-MANUAL = (ROOT / "docs/policy.md").read_text()
-DOCUMENTED = set(re.findall(r"\w+", " ".join(re.findall(r"`([^`\n]+)`", MANUAL))))
+MANUAL = (ROOT / "docs/reference/policy-api.md").read_text()
+DOCUMENTED = set(re.findall(r"\w+", MANUAL))
 OWN = [
     getattr(sipherd, name)
     for name in sipherd.__all__
     if getattr(sipherd, name).__module__.startswith("proxy.api.public")
 ]
+# `--strict` reports an `ignore` that is not needed.
+TYPED_TASKS = """
+from typing import assert_type
+import sipherd
+
+async def on_loop(number: str) -> int: return 1
+def in_thread(number: str) -> int: return 1
+
+async def handler() -> None:
+""" + "".join(
+    f"    assert_type(await sipherd.task{options}({name})('1'), int)\n"
+    f"    sipherd.task{options}({name})(1)  # type: ignore[arg-type]\n"
+    for options in ("", "(timeout=1)")
+    for name in ("on_loop", "in_thread")
+)
 
 
 def public_members(kind):
@@ -52,6 +67,8 @@ def test_events_are_those_of_the_webhook():
 def test_mypy_strict_accepts_policies_and_finds_a_bytes_comparison(tmp_path):
     policy = write_policy(tmp_path, REFERENCE_POLICY + '    assert request.uri.user != b"110"\n')
     shipped = [ROOT / "conf/routing.py", *sorted(ROOT.glob("conf/examples/*.py"))]
+    (tmp_path / "tasks.py").write_text(TYPED_TASKS)
+    shipped.append(tmp_path / "tasks.py")
     command = [sys.executable, "-m", "mypy", "--strict", policy.rename(tmp_path / "p.py"), *shipped]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     (error,) = [line for line in done.stdout.splitlines() if ": error:" in line]
