@@ -18,6 +18,7 @@ async def call(request: sipherd.Request) -> None:
     """Route a user's call. The calls of transfers and click-to-dial come here too."""
     if not await request.authorize():
         return
+    request.screen_caller_id()
     request.anchor_media()  # every call, because any call may later be transferred to a browser
     number = request.uri.user
     if number in PARKING_SLOTS:
