@@ -42,7 +42,7 @@ FAULTS = {
     "none": lambda: None,
     "raise": lambda: 1 / 0,
     "exit": sys.exit,
-    "crash": lambda: (resource.setrlimit(resource.RLIMIT_CORE, (0, 0)), ctypes.string_at(0)),
+    "crash": lambda: ctypes.string_at(0),
     "block": lambda: time.sleep(600),
     "leak": lambda: leaked.append(b"x" * 30_000_000),
     "exhaust": lambda: bytes(1 << 32),

@@ -15,7 +15,6 @@ from proxy.errors import ConfigError, ExitStatus, SipherdError
 from workers.cli.process_roles import build_child_process_specs
 from workers.runtime.child import ChildProcessSpec, set_process_title
 from workers.settings.file import load_config
-from workers.settings.policy_code import PolicyCode
 from workers.settings.policy_importer import find_unusable_libraries
 from workers.settings.policy_script import run_script
 from workers.settings.sections import Config
@@ -134,7 +133,7 @@ def _dry_run_upgrade(config: Config, specs: list[ChildProcessSpec], state: Upgra
     adopt_inherited_children(state, specs)
     script = run_script(resources.policy_bytecode, config.routing.script)
     reject_missing_awaits(resources.policy_bytecode, script, config.routing.script)
-    if errors := [*find_unusable_libraries(PolicyCode.decode(resources.policy_bytecode), config.routing.script)]:
+    if errors := [*find_unusable_libraries(script.find_libraries(only_required=True), config.routing.script)]:
         raise ConfigError(errors)
     script.run_self_test()
     report_dry_run_success()

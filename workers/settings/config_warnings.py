@@ -51,7 +51,7 @@ def find_policy_warnings(config: Config, script: RoutingScript) -> Iterator[str]
 def _import_warnings(config: Config, script: RoutingScript) -> Iterator[str]:
     if script.code is None:
         return
-    for message in find_unusable_libraries(script.code, config.routing.script):
+    for message in find_unusable_libraries(script.find_libraries(only_required=True), config.routing.script):
         yield message[0].lower() + message[1:].removesuffix(".")
     packages = {str(names["__name__"]).partition(".")[0] for names in script.local_modules.values()}
     for name in sorted(packages - script.code.modules.keys()):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ast
 import marshal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import CodeType
 from typing import Final, NamedTuple
@@ -17,7 +17,7 @@ from proxy.errors import ConfigError
 from workers.settings.script_modules import SIPHERD_PACKAGES, walk_code_objects
 from workers.settings.text_files import decode_text_file
 
-_DYNAMIC_IMPORT_FUNCTIONS: Final = frozenset({"import_module", "__import__"})
+_SCRIPT: Final = ""  # the routing script's key in `PolicyCode.imports`
 _MAX_PACKAGE_DEPTH: Final = 8  # ends a loop of symbolic links
 
 # A module's file, and its code. An error text in place of the code is raised only if the module is imported.
@@ -30,8 +30,25 @@ class PolicyCode(NamedTuple):
     script: CodeType
     modules: dict[str, ModuleCode]
     """The local modules, by dotted name."""
-    libraries: dict[str, bool]
-    """All other imported modules. False marks one that is imported only under `try`, `with` or `if`."""
+    imports: dict[str, list[tuple[str, bool]]]
+    """What the script and each local module import. False marks an import under `try`, `with` or `if`."""
+
+    def find_dependencies(self, loaded: Iterable[str], only_required: bool = False) -> list[str]:
+        """Return the `loaded` local modules, and all that they or the script import, even inside a function.
+
+        Other files of a local package, such as its tests, do not count.
+        """
+        names = [_SCRIPT, *loaded]
+        for importer in names:
+            for name, is_required in self.imports.get(importer, ()):
+                if name not in names and (is_required or not only_required):
+                    names.append(name)
+        return names[1:]
+
+    def find_libraries(self, loaded: Iterable[str], only_required: bool = False) -> list[str]:
+        """Return the dependencies that are not local modules."""
+        names = self.find_dependencies(loaded, only_required)
+        return [name for name in names if name.partition(".")[0] not in self.modules]
 
     def encode(self) -> bytes:
         """Serialize the policy for other processes of this program version."""
@@ -55,7 +72,7 @@ def compile_policy(path: Path) -> PolicyCode:
     except (SyntaxError, ValueError) as error:
         line = getattr(error, "lineno", None) or 1
         raise ConfigError([f"{path}:{line}: the routing script is not valid Python: {error}."]) from None
-    _add_imports(policy, path, source, policy.script)
+    _add_imports(policy, path, _SCRIPT, source, policy.script)
     return policy
 
 
@@ -66,12 +83,12 @@ def read_script_source(path: Path) -> str | bytes:
     return decode_text_file(source) if b"\0" in source else source
 
 
-def _add_imports(policy: PolicyCode, script: Path, source: str | bytes, code: CodeType) -> None:
-    """Add the local modules and the libraries that one file imports."""
-    for name, is_required in _find_imports(ast.parse(source), True):
-        if not _add_local_module(policy, script, name.partition(".")[0]):
-            policy.libraries[name] = is_required or policy.libraries.get(name, False)
-    if any(_DYNAMIC_IMPORT_FUNCTIONS.intersection(each.co_names) for each in walk_code_objects(code)):
+def _add_imports(policy: PolicyCode, script: Path, importer: str, source: str | bytes, code: CodeType) -> None:
+    """Record the imports of one file, and add the local modules among them."""
+    imports = policy.imports[importer] = [*_find_imports(ast.parse(source), True)]
+    for name, _ in imports:
+        _add_local_module(policy, script, name.partition(".")[0])
+    if any("import_module" in each.co_names for each in walk_code_objects(code)):  # it may import any of them
         for name in _module_names(script.parent):
             _add_local_module(policy, script, name)
 
@@ -87,12 +104,10 @@ def _find_imports(node: ast.AST, is_required: bool) -> Iterator[tuple[str, bool]
             yield from _find_imports(child, is_required and not isinstance(child, ast.Try | ast.If | ast.With))
 
 
-def _add_local_module(policy: PolicyCode, script: Path, top_name: str) -> bool:
-    """Add the module, or the whole package, of this name next to the script. Return False if there is none."""
-    if top_name in policy.modules:
-        return True
-    if top_name in sys.stdlib_module_names or top_name in SIPHERD_PACKAGES:
-        return False
+def _add_local_module(policy: PolicyCode, script: Path, top_name: str) -> None:
+    """Add the module, or the whole package, of this name next to the script, if there is one."""
+    if top_name in policy.modules or top_name in sys.stdlib_module_names or top_name in SIPHERD_PACKAGES:
+        return
     files = {name: file for name, file in _module_files(script.parent / top_name, top_name) if file != script}
     policy.modules.update((name, (str(file), "")) for name, file in files.items())  # ends circular imports
     for name, file in files.items():
@@ -105,8 +120,7 @@ def _add_local_module(policy: PolicyCode, script: Path, top_name: str) -> bool:
             policy.modules[name] = str(file), f"{file} is not valid Python: {error}"
         else:
             policy.modules[name] = str(file), code
-            _add_imports(policy, script, source, code)
-    return bool(files)
+            _add_imports(policy, script, name, source, code)
 
 
 def _module_files(stem: Path, name: str) -> list[tuple[str, Path]]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import importlib
 import site
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
-from workers.settings.policy_code import ModuleCode, PolicyCode
+from workers.settings.policy_code import ModuleCode
 from workers.settings.script_modules import LIBRARY_DIRECTORY_NAME
 
 
@@ -95,9 +95,9 @@ def import_error_advice(error: BaseException, script: Path) -> str:
     return ""
 
 
-def find_unusable_libraries(code: PolicyCode, script: Path) -> Iterator[str]:
-    """Import the libraries that a policy needs, even inside functions, and yield a message for each that fails."""
-    for name in (name for name, is_required in code.libraries.items() if is_required):
+def find_unusable_libraries(names: Iterable[str], script: Path) -> Iterator[str]:
+    """Import the libraries that a policy needs, and yield a message for each that fails."""
+    for name in names:
         try:
             importlib.import_module(name)
         except Exception as error:  # noqa: BLE001 - a library may raise anything

@@ -54,6 +54,10 @@ class RoutingScript:
     importer: PolicyImporter = field(default_factory=lambda: PolicyImporter({}), repr=False)
     tasks: Mapping[str, Task[..., Any]] = field(default_factory=dict, repr=False)
 
+    def find_libraries(self, only_required: bool = False) -> list[str]:
+        """Return the non-local modules that the policy imports, even inside a function."""
+        return [] if self.code is None else self.code.find_libraries(self.importer.modules, only_required)
+
     def create_task_codec(self) -> PlainDataCodec:
         """Return the serializer for the arguments and results of this script's tasks."""
         from proxy.features.tasks.plain_data import PlainDataCodec  # not for the supervisor
@@ -187,7 +191,10 @@ def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | 
     finally:
         sys.modules.pop(module.__name__, None)
     local_modules = find_local_modules(namespace, importer.modules.values()).values()
-    codes = [policy.script, *(code for _, code in policy.modules.values() if not isinstance(code, str))]
+    dependencies = [
+        policy.modules[name] for name in policy.find_dependencies(importer.modules) if name in policy.modules
+    ]
+    codes = [policy.script, *(code for _, code in dependencies if not isinstance(code, str))]
     used_names = collect_identifiers_used_by_script(codes, local_modules)
     modules = (namespace, *local_modules)
     registrations = [handler for names in modules for handler in _registered_handlers(names)]

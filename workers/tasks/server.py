@@ -15,6 +15,7 @@ import sys
 import threading
 from contextlib import suppress
 from functools import partial
+from types import ModuleType
 from typing import Final
 
 from proxy.errors import ConfigError
@@ -50,6 +51,9 @@ def run_task_process(
     except ConfigError as error:
         log.error("cannot start", reason=error)
         return ExitCode.CONFIG_ERROR
+    module = ModuleType(str(script.namespace["__name__"]))
+    vars(module).update(script.namespace)
+    sys.modules[module.__name__] = module  # where libraries such as pickle look for the policy's classes
     for task in script.tasks.values():
         bind_task(task, partial(start_nested_call, task.function))
     server = TaskServer(loop, spec, script, queue, log, context.statistics.claim_row(spec.name))
@@ -60,6 +64,7 @@ def run_task_process(
 
 
 def _prepare_process(spec: TaskSpec) -> None:
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a library that crashes at every call would fill the disk
     faulthandler.enable()
     faulthandler.register(DUMP_STACK_SIGNAL, all_threads=False)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):

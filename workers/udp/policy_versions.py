@@ -41,11 +41,11 @@ class LoadedPolicy:
         self.revision = revision
         self.links: dict[str, TaskLink] = {}
         self._clients: list[TaskClient] = []
-        if not script.tasks or script.code is None:
+        if not script.tasks:
             return
         settings, bytecode, codec = context.config.tasks, context.policy_bytecode, script.create_task_codec()
         key = f"{revision} {zlib.crc32(bytecode)} {context.index % settings.processes}"
-        libraries = [name for name in script.code.libraries if name in sys.modules]
+        libraries = [name for name in script.find_libraries() if name in sys.modules]
         for name, task in script.tasks.items():
             spec = TaskSpec(name, task.timeout, key, context.config.routing.script, bytecode, libraries, settings)
             connect = partial(request_connection, context.task_request_fd, spec)

@@ -82,7 +82,7 @@ class TaskClient:
 
     def start(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskCall:
         """Start a call. Raise TypeError if an argument is not plain data."""
-        data = self.codec.encode((args, kwargs))
+        data = self.codec.encode_arguments(args, kwargs)
         worker = self.worker
         runner = worker.running_policy
         if runner is not None:  # None in an `on_reply` handler

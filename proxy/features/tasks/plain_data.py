@@ -14,6 +14,8 @@ from enum import Enum
 from functools import reduce
 from typing import Any, Final
 
+# marshal is several times faster, but would silently turn any buffer, such as a NumPy number, into bytes.
+_MARSHALLED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
 _PLAIN_BASES: Final = (Enum, tuple, list, dict, set, frozenset, str, bytes, int, float)
 _VALUE_MODULES: Final = frozenset({"datetime", "decimal", "fractions", "ipaddress", "uuid", "zoneinfo"})
 # Pickle asks about the classes and functions with which values are rebuilt, too.
@@ -40,12 +42,16 @@ class PlainDataCodec:
     def __init__(self, namespaces: Iterable[Mapping[str, Any]]) -> None:
         self._namespaces = {namespace["__name__"]: namespace for namespace in namespaces}
 
-    def encode(self, value: object) -> bytes:
+    def encode_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Serialize the pair of positional and keyword arguments. Raise TypeError if one is not plain data."""
+        is_simple = _MARSHALLED_TYPES.issuperset(map(type, (*args, *kwargs.values())))
+        return marshal.dumps((args, kwargs)) if is_simple else self.encode((args, kwargs))
+
+    def encode(self, value: Any) -> bytes:
         """Serialize a value. Raise TypeError if it is not plain data."""
-        try:
-            return marshal.dumps(value)  # type: ignore[arg-type]  # several times faster, for built-in types
-        except ValueError:
-            output = io.BytesIO()
+        if type(value) in _MARSHALLED_TYPES:
+            return marshal.dumps(value)
+        output = io.BytesIO()
         try:
             _Pickler(output, self._namespaces).dump(value)
         except (pickle.PicklingError, AttributeError) as error:

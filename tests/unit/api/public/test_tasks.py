@@ -59,7 +59,7 @@ BODY
         request.reply(503, error.reason)
 """
 PLAIN_VALUES = """[None, True, 1 << 70, 0.5, "\\udcff", b"\\x80", (1, [2, {3: {4}}]),
-    Route(Route.Kind.MOBILE), Pair([Route(1)]),
+    bytearray(1), Route(Route.Kind.MOBILE), Pair([Route(1)]),
     decimal.Decimal("0.01"), request.now("Europe/Berlin"), datetime.timedelta(1), uuid.uuid4(),
     ipaddress.ip_network("192.0.2.0/24"), collections.defaultdict(list), sipherd.Event("registered", 1, 1, {})]"""
 

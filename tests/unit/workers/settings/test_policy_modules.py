@@ -89,6 +89,8 @@ def test_failed_import_names_its_cause(tmp_path: Path, text: str, files: dict[st
     ("text", "directory", "warning"),
     [
         ("import carrier_sdk", "site-packages", ""),
+        ("import plan", "elsewhere", ""),
+        ("def f():\n    import plan.sdk", "elsewhere", "the policy imports carrier_sdk, which fails"),
         ("def f():\n    import carrier_sdk", "site-packages", ""),
         ("def f():\n    import carrier_sdk", "elsewhere", "the policy imports carrier_sdk, which fails"),
         ("try:\n    import carrier_sdk\nexcept ImportError:\n    pass", "elsewhere", ""),
@@ -96,7 +98,7 @@ def test_failed_import_names_its_cause(tmp_path: Path, text: str, files: dict[st
     ],
 )
 def test_library_warnings(tmp_path: Path, text: str, directory: str, warning: str) -> None:
-    path = write_policy(tmp_path, text, {f"{directory}/carrier_sdk.py": ""})
+    path = write_policy(tmp_path, text, {f"{directory}/carrier_sdk.py": "", "plan/sdk.py": "import carrier_sdk"})
     config = Config(routing=RoutingSettings.model_construct(script=path))
     found = [line for line in find_policy_warnings(config, load_policy(path)) if "carrier_sdk" in line]
     assert [line[: len(warning)] for line in found] == ([warning] if warning else [])
