@@ -150,7 +150,7 @@ class RoutingScript:
 
         Return False, and free nothing, while a request is still running the script's handler. The
         script must be freed explicitly because its functions and namespace form a reference cycle,
-        and workers run without the cycle collector.
+        which a busy worker would collect only late.
         """
         if sys.getrefcount(self.on_request) > _REFCOUNT_OF_UNUSED_HANDLER:
             return False
