@@ -186,7 +186,12 @@ def check_config_and_policy(config: Path) -> None:
     if messages := [*settings.streams.websocket_origin_errors, *warnings]:
         raise ConfigError(messages)
     print(f"{config}: no errors.")
-    from workers.settings.config_warnings import describe_policy, find_config_warnings, find_policy_warnings
+    from workers.settings.config_warnings import (
+        describe_policy,
+        find_config_warnings,
+        find_policy_warnings,
+        without_ignored,
+    )
     from workers.settings.file_access import unreadable_file_warnings
     from workers.settings.stir_warnings import find_signing_certificate_warnings
     from workers.supervisor.sockets import is_local_address
@@ -194,7 +199,7 @@ def check_config_and_policy(config: Path) -> None:
     print(f"{config}: the policy is {describe_policy(settings)}.")
     all_warnings = [*find_config_warnings(settings, time.time()), *find_policy_warnings(settings, script)]
     all_warnings += find_signing_certificate_warnings(settings.stir, time.time())
-    for warning in (*all_warnings, *unreadable_file_warnings(settings)):
+    for warning in without_ignored(settings, all_warnings + unreadable_file_warnings(settings)):
         print(f"{config}: {warning}.")
     for host in settings.listen.hosts:
         if not is_local_address(host):
