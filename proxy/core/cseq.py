@@ -42,7 +42,8 @@ def read_cseq_offset(route: bytes) -> int:
 
 def outgoing_cseq(forwarding_state: ForwardingState) -> int:
     """Return the CSeq number with which a request is forwarded, after this server has changed it."""
-    return int(forwarding_state.header_changes().new_header_value(CSEQ).split()[0])
+    value = forwarding_state.header_changes().new_header_value(CSEQ)  # a failed call forwarding undoes the change
+    return int(value.split()[0]) if value else forwarding_state.message.cseq
 
 
 def copy_response_with_cseq(response: Message, cseq: int) -> Message:

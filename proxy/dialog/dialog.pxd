@@ -85,7 +85,7 @@ cdef class Dialog:
                    value=bytes, changed=bytearray)
     cdef bint _commit(self, bytearray mutable_record) except *
     @cython.locals(cas_token="unsigned long long", payload=bytes, leg=Py_ssize_t, tag=bytes)
-    cdef bint _reload(self) except -1
+    cpdef bint reload(self) except -1
     @cython.locals(leg=Py_ssize_t)
     cdef bint _may_have_missed_2xx(self) except -1
     @cython.locals(rejected_by=bytes, ringing_ms="long long")

@@ -229,7 +229,7 @@ class Dialog:
             has_missed_2xx = is_for_2xx and not get_u64(payload, leg + LEG_ANSWERED_MS_OFFSET)
             if has_missed_2xx and self._may_have_missed_2xx():
                 self.store.on_unmatched_ack_or_bye(self, EVENT_ACK, 0, 0)
-                self._reload()
+                self.reload()
                 return
             if has_missed_2xx and payload[leg + LEG_STATE_OFFSET] == STATE_EARLY:
                 payload = mark_leg_answered_without_2xx(payload, self.store, leg, self.store.wall_ms, False)
@@ -252,7 +252,7 @@ class Dialog:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             if self._may_have_missed_2xx() and is_bye_successful(status):
                 has_ended = bool(self.store.on_unmatched_ack_or_bye(self, EVENT_BYE, cseq, status))
-                self._reload()
+                self.reload()
                 return has_ended
             was_live = self.encoded_record[STATE_OFFSET] != STATE_DELETED
             draft = apply_bye_response_to_dialog(
@@ -538,9 +538,9 @@ class Dialog:
         if cas_token:
             self.commit_failed = True
             return True
-        return not self._reload()
+        return not self.reload()
 
-    def _reload(self) -> bool:
+    def reload(self) -> bool:
         """Read the dialog record from shared memory again. Return False, and keep the old copy, if
         the call or its callee leg no longer exists.
         """

@@ -271,16 +271,15 @@ class BridgeManager(BridgedCalls):
         """Rewrite a request so that it is forwarded in the other leg's dialog."""
         record = partner.record()
         leg = record.find_callee(current_callee_tag(partner)) or Leg()
-        partner.on_in_dialog_request(forwarding_state.message)
+        if forwarding_state.message.method not in ("ACK", "CANCEL"):  # nothing has checked their CSeq
+            partner.on_in_dialog_request(forwarding_state.message)
         sender, receiver = build_from_and_to_headers(record, leg, not partner.from_caller)
         forwarding_state.rewrite_from_to_or_call_id(FROM, sender)
         forwarding_state.rewrite_from_to_or_call_id(TO, receiver)
         if record.call_id != forwarding_state.message.call_id:
             forwarding_state.rewrite_from_to_or_call_id(CALL_ID, record.call_id)
-        target, forwarding_state.remaining_routes = remote_target_and_route_set(partner)
-        forwarding_state.request_uri = target or forwarding_state.request_uri
-        forwarding_state.drops_last_route_value = True  # the existing Route headers are replaced
-        forwarding_state.loop_hash = -1
+        target, routes = remote_target_and_route_set(partner)
+        forwarding_state.replace_route(target or forwarding_state.request_uri, routes)
         forwarding_state.flow_tokens = b""
         party = record.caller if not partner.from_caller else leg
         forwarding_state.outgoing_listener = self.worker.server_identity.listener_by_socket.get(party.socket, -1)

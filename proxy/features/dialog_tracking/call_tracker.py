@@ -644,6 +644,8 @@ class CallTracker(DialogObserver):
         if not has_gateway_party(record, leg):
             self._apply_bye_status(dialog, cseq, status)
             return
+        if not get_u64(record, leg + LEG_ANSWERED_MS_OFFSET):
+            dialog.reload()  # the 2xx may have crossed the BYE
         is_unconfirmed = is_gateway_party(record, leg, not dialog.from_caller) and not (has_arrived and status < 300)
         needs_own_bye = is_sender_unverified or is_unconfirmed
         if needs_own_bye:

@@ -113,6 +113,13 @@ def _is_sender_in_spiral(forwarding: ForwardingState, dialog: Dialog) -> bool:
     return bool(contact) and not dialog.from_caller and parse_uri(contact).host == forwarding.source.host
 
 
+def poses_as_gateway(forwarding: ForwardingState, dialog: Dialog | None) -> bool:
+    """Return True if the tags of a request name a gateway as its sender, but it comes from elsewhere."""
+    if dialog is not None and dialog.callee_leg_offset >= 0:
+        identify_sender(forwarding, dialog)
+    return forwarding.is_sender_unverified
+
+
 def exhausts_cseq(dialog: Dialog, cseq: int) -> bool:
     """Return True if a request to a gateway would leave too few CSeq numbers for this server's pings and BYEs."""
     record, leg, to_caller = dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller

@@ -45,6 +45,7 @@ from proxy.features.topology_hiding.replaces import (
     translate_dialog_reference_headers,
     translate_replaces,
 )
+from proxy.limits.bounds import MAX_CSEQ_TO_GATEWAY
 from proxy.sip.header_ids import REPLACES, ROUTE
 from proxy.sip.headers import split_commas
 from proxy.sip.message import Message, parse
@@ -193,7 +194,8 @@ def _hiding_state_from_dialog(
         return None
     hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
     is_caller = party == DIRECTION_TO_CALLER
-    if is_caller and request.to_tag and hiding_state is not None and hiding_state.needs_callee_cseq_offset():
+    is_cseq_usable = len(request.to_tag) > 0 and request.cseq <= MAX_CSEQ_TO_GATEWAY
+    if is_caller and is_cseq_usable and hiding_state is not None and hiding_state.needs_callee_cseq_offset():
         dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
         dialog.update_optional_fields(
             partial(build_fields_for_cseq_renumbering, leg_offset=dialog.callee_leg_offset, first_cseq=request.cseq)

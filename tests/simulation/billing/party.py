@@ -89,7 +89,10 @@ class Party(UserAgent):
 
     def _on_in_dialog_request(self, transaction: Transaction) -> None:
         leg = self._legs.get((transaction.request.get("call-id"), transaction.request.tag("to")))
-        if leg is not None and not leg.invite_final_status:
+        is_early = leg is not None and not (
+            leg.invite_final_status and leg.to_header.endswith(transaction.request.tag("from"))
+        )
+        if is_early:
             self._respond(transaction, 481)  # like the many servers that keep no early dialogs
         else:
             super()._on_in_dialog_request(transaction)

@@ -21,7 +21,8 @@ def choose_scenarios() -> Iterator[Scenario]:
         covered |= pairs
 
 
-SCENARIOS = [*choose_scenarios()]
+REGRESSION_SEEDS = (382, 1097, 1477, 1846, 2562, 2985)
+SCENARIOS = [*choose_scenarios(), *map(Scenario.from_seed, REGRESSION_SEEDS)]
 PARTS = 6
 
 
