@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from converter.compare.isolated_network import SimulatedPeerSockets, run_isolated, running_server
+from converter.compare.media_relay import RELAY_ADDRESS, running_media_relay
 from converter.compare.message_diff import describe_message, find_differences
 from converter.compare.scenarios import (
     SIP_PORT,
@@ -34,6 +35,7 @@ from converter.script.reading import SourceLine, read_script_text
 from converter.script.tokens import TokenizedSource
 from converter.settings.builder import format_toml
 from proxy.errors import SipherdError
+from workers.settings.media import RELAY_SET_SEPARATOR
 
 SERVER_COMMAND_ARGUMENTS: Final = {
     "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",
@@ -185,6 +187,8 @@ def adapt_original_script_for_test(
     for line in [*(SourceLine(server_binary, 0, text) for text in out), *preprocessor.lines]:
         text = _DATABASE_URL_PATTERN.sub(f"text://{tables}", line.text)
         text = re.sub(r"db_(?:mysql|postgres|sqlite|unixodbc)(?=\.so)", "db_text", text)
+        if "rtpengine_sock" in text:
+            text = re.sub(r'\b(?:udp6?|unix):[^";]+', f"udp:{RELAY_ADDRESS}", text)
         for name, copy in copies.items():
             text = text.replace(f'"{name}"', f'"{copy}"')
         lines.append(line._replace(text="" if line.number and _SETTINGS_OMITTED_FOR_TEST_PATTERN.match(text) else text))
@@ -237,12 +241,15 @@ def _run_on_original_server(
 
 def _run_on_sipherd(files: dict[str, str], directory: Path, plan: ComparisonTestSetup) -> list[list[ScenarioStep]]:
     """Play the comparison scenarios against sipherd with the converted policy. The configuration is
-    changed to use the listen address of `plan`, the test users and no media relay.
+    changed to use the listen address of `plan`, the test users and the simulated media relay.
     """
     settings = tomllib.loads(files["sipherd.toml"])
-    for section in ("media", "tls", "trace", "push", "log"):
+    for section in ("tls", "trace", "push", "log"):
         settings.pop(section, None)
     settings["listen"] = {kind: [f"{plan.server_address[0]}:{plan.server_address[1]}"] for kind in ("udp", "tcp")}
+    if "media" in settings:
+        sets = {"".join(item.rpartition(RELAY_SET_SEPARATOR)[:2]) for item in settings["media"].get("rtpengine", ())}
+        settings["media"] = {"rtpengine": [name + RELAY_ADDRESS for name in sorted(sets) or [""]]}
     settings["workers"] = {"udp": 1}
     settings.setdefault("node", {})["runtime_dir"] = str(directory / "var")
     settings.setdefault("storage", {})["urls"] = [f"sqlite:///{directory / 'sipherd.db'}"]
@@ -261,7 +268,7 @@ def _run_scenarios_on_server(command: list[str], log: Path, plan: ComparisonTest
     """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
     # The probes have their own source, because flood protection may ban it.
     probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "probe")
-    with closing(SimulatedPeerSockets(plan.server_address, plan.peers)) as network:
+    with closing(SimulatedPeerSockets(plan.server_address, plan.peers)) as network, running_media_relay():
         prober, player = (ScenarioPlayer(network, plan.domain, item) for item in ("probe", "scenario"))
         try:
             with running_server(command, log, lambda: bool(prober.play(probe)[0][1])):

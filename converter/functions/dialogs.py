@@ -68,6 +68,9 @@ _SCRIPT_RECORD_ROUTES_CALLS: Final = "the script record-routes calls or hides th
 _BRANCH_RECORD_ROUTES_KEY: Final = "a branch route calls record_route()"
 _HAS_DIALOG_EXPRESSION: Final = PythonExpression("request.dialog is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 _STATE_ACCOUNTING_ENABLED: Final = "the script accounts for the request"
+_ACC_FLAG_VARIABLE: Final = "is_accounted"
+_SCRIPT_SELECTS_CALLS_FOR_ACC: Final = "the script selects calls for the table acc before it relays them"
+_SCRIPT_SELECTS_FOR_ACC_LATE: Final = "a branch or reply route selects calls for the table acc"
 _SCRIPT_STARTS_CDRS: Final = "do_accounting() has the flag cdr for an initial INVITE"
 _STATE_DIALOG_WITHOUT_BYE: Final = "create_dialog() has run, but not with the flag B"
 _SCRIPT_RELAYS_WITHOUT_BYE: Final = "a call may be relayed without BYEs at its timeout"
@@ -236,6 +239,8 @@ def _convert_script_flag_function(scope: TranslationScope, call: FunctionCall) -
         _create_dialog(scope, "")
     if call.name == "setflag" and value in map(scope.modparam, ("acc.log_flag", "acc.db_flag")):
         _mark_request_as_accounted(scope, call)
+    if kind == "flag" and value == scope.modparam("acc.db_flag"):
+        _set_acc_flag(scope, call.name == "setflag")
     if kind == "bflag" and scope.routing_phase == ROUTING_PHASE_BRANCH:
         if scope.may_data_flow_fact_hold(DataFlowFact.MULTIPLE_BRANCHES):
             record_script_property(scope, f"per branch {name}")
@@ -451,11 +456,26 @@ def _convert_accounting(scope: TranslationScope, call: FunctionCall) -> PythonEx
         record_script_property(scope, _SCRIPT_STARTS_CDRS)
     if "db" in argument_text(scope, call):
         scope.constants["[dialog] cdr_tables"] = "true"
+        _set_acc_flag(scope, True)
     scope.report.record_verdict(
         scope.statement_first_line, scope.statement_first_line, VERDICT_CONVERTED, "[dialog]: every call gets a CDR"
     )
     _mark_request_as_accounted(scope, call)
     return TRUE_LITERAL
+
+
+def _set_acc_flag(scope: TranslationScope, is_set: bool) -> None:
+    """Emit the assignment that decides whether a call gets a row in the table `acc`."""
+    if not scope.flow_state.is_reachable_by_initial_invite:
+        return
+    if scope.routing_phase in (ROUTING_PHASE_BRANCH, ROUTING_PHASE_REPLY):
+        record_script_property(scope, _SCRIPT_SELECTS_FOR_ACC_LATE)
+        scope.add_report_note(
+            "the accounting flag changes after the relay, so every call gets a row in acc", SEVERITY_RECORD_KEEPING
+        )
+    else:
+        record_script_property(scope, _SCRIPT_SELECTS_CALLS_FOR_ACC)
+        scope.write_variable(_ACC_FLAG_VARIABLE, TRUE_LITERAL if is_set else FALSE_LITERAL)
 
 
 def _mark_request_as_accounted(scope: TranslationScope, call: FunctionCall) -> None:
@@ -509,12 +529,21 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     with_cdr |= state.request_types_where_fact_may_hold(_STATE_ACCOUNTING_ENABLED)
     with_cdr |= state.request_types_where_fact_may_hold(DataFlowFact.DIALOG_TRACKED)
     is_needed = state.restricted_to_request_types(with_cdr).is_reachable_by_initial_invite
-    if not is_needed or SCRIPT_PROPERTY_EXTRA_CDR_FIELDS not in scope.constants:
+    if not is_needed:
         return
     lines: CodeNodes = []
-    for name, variable in dict(re.findall(r"(\w+)=(\S+)", scope.constants[SCRIPT_PROPERTY_EXTRA_CDR_FIELDS])).items():
+    for name, variable in dict(
+        re.findall(r"(\w+)=(\S+)", scope.constants.get(SCRIPT_PROPERTY_EXTRA_CDR_FIELDS, ""))
+    ).items():
         value = translate_variable(scope, variable)
         lines.append(SimpleStatementNode(f'set_dialog_variable(request, "{name}", {value.text})'))
+    if scope.is_variable_assigned(_SCRIPT_SELECTS_CALLS_FOR_ACC) and not scope.is_variable_assigned(
+        _SCRIPT_SELECTS_FOR_ACC_LATE
+    ):
+        flag = scope.generate_variable_read_code(_ACC_FLAG_VARIABLE)
+        lines.append(SimpleStatementNode(f"select_for_acc(request, {flag.text})"))
+    if not lines:
+        return
     is_call = build_initial_invite_condition(scope)
     if scope.short_circuit_operand_depth:
         raise CannotInlineOperandError

@@ -217,6 +217,11 @@ def set_dialog_variable(
     store_dialog_variable(request, name, text)
 
 
+def select_for_acc(request: sipherd.Request, is_accounted: object) -> None:
+    """Keep a call out of the table `acc` unless the script has turned accounting on for it."""
+    set_dialog_variable(request, "skip_acc", None if is_accounted else 1, not is_accounted)
+
+
 def store_dialog_variable(request: sipherd.Request, name: str, text: str | None) -> None:
     """Store a variable in the dialog, if there is one. Log an error if the value does not fit."""
     dialog = request.dialog

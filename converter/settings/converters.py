@@ -313,7 +313,7 @@ def _convert_cdr_fields(builder: SettingsBuilder, name: str, value: str) -> None
             builder.constants_for_route_translation[SCRIPT_PROPERTY_EXTRA_CDR_FIELDS] = f"{fields} {column}={source}"
         elif not re.fullmatch(rf"\$dlg_va[rl]\({re.escape(column)}\)", source):
             column = ""
-        if column.isidentifier() and len(builder.get_list_setting("dialog", "cdr_variables")) < 32:
+        if column.isidentifier() and len(builder.get_list_setting("dialog", "cdr_variables")) < 31:
             builder.append_to_list_setting("dialog", "cdr_variables", column, name)
         else:
             text = f"{field} is not written: see docs/billing.md"

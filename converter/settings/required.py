@@ -63,10 +63,12 @@ def add_required_settings(builder: SettingsBuilder, policy: str, notes: Mapping[
     for section, pattern in uses.items():
         if re.search(pattern, policy):
             builder.set_setting(f"[{section}] enabled", True)
-    for name in dict.fromkeys(re.findall(r'\.count\("([^"]+)"', policy)):
+    for name in dict.fromkeys(re.findall(r'\brequest\.count\("([^"]+)"', policy)):
         builder.append_to_list_setting("metrics", "counters", name)
     if builder.get_setting("dialog", "cdr_tables"):
         builder.set_setting("[dialog] cdr_file", "calls.jsonl", "the tables are filled from it")
+    if "select_for_acc(" in policy:
+        builder.append_to_list_setting("dialog", "cdr_variables", "skip_acc")
     if builder.get_setting("dialog", "cdr_file"):
         builder.set_setting("[dialog] enabled", True)
     _track_only_created_dialogs(builder, policy)

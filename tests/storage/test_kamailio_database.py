@@ -242,6 +242,17 @@ def test_write_through_mode_leaves_location_alone(kamailio_url, make_node, make_
     (problem,) = describe_invalid_rows(kamailio_url, Config(storage={"mode": mode}))
     assert problem.startswith("sipherd does not write Kamailio's table location")
 
+    # A removed contact stays removed, but what Kamailio has stored during a rollback is imported.
+    node.ctl("ul_rm", table_name="location", aor="bob@example.com")
+    node.stop()
+    execute(
+        kamailio_url, "UPDATE location SET expires = expires + 1, last_modified = julianday('now') WHERE ruid = '2'"
+    )
+    node.configure(f'urls = ["{kamailio_url}"]')
+    node.start()
+    wait_for(lambda: node.is_registered("expired@example.com"))
+    assert not node.is_registered("bob@example.com")
+
 
 @only_on("sqlite")
 def test_sha_256_hash_in_ha1_is_offered_and_accepted(kamailio_url, make_node):

@@ -68,6 +68,8 @@ class CdrInserter:
         rows = []
         for cdr in cdrs:
             name = "missed_calls" if cdr["answer"] is None else "acc"
+            if name == "acc" and cdr["variables"].get("skip_acc"):
+                continue
             rows.append(CdrRow(cdr, name, _cdr_to_row(cdr, tables[name], format_time, ascii_only)))
         rows = select_new_rows(connection, tables, rows, check)
         for name, table in tables.items():

@@ -39,6 +39,7 @@ from proxy.registrar.rows import (
     split_aor,
 )
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
+from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage import schema, statements
 from proxy.storage.rejected_writes import hash_aor_and_version
@@ -68,6 +69,8 @@ LoadedBinding = tuple[int, int, Binding]  # row id, version and binding
 _MAX_TOMBSTONE_COMMIT_DELAY_S: Final = 30
 _TOMBSTONE_PURGE_INTERVAL_S: Final = 60
 TOMBSTONE_TABLE_RETRY_S: Final = 60.0
+# in the header of the location table: the latest `last_modified` among the imported rows
+_KAMAILIO_IMPORTED_UNTIL_OFFSET: Final = FILE_SPECIFIC_HEADER_OFFSET + 1_536
 _SELECT_KAMAILIO_LOCATION_BATCH: Final = text(
     f"SELECT * FROM location WHERE id > :after ORDER BY id LIMIT {statements.ROWS_PER_PAGE}"
 )
@@ -419,14 +422,19 @@ class LocationSqlMirror(SqlMirror):
     def import_kamailio_contacts(self) -> int:
         """Load the contacts in Kamailio's `location` table. Return the number of changed records.
 
-        A contact that has re-registered here since is newer and is kept.
+        A contact that has re-registered here since is newer and is kept. A row is imported only once into the
+        same table file, because its contact may have been removed here since.
         """
         reader = LocationRowReader(default_sip_domain(self.process_context), int)
         changed, last_id = 0, -1
+        imported_until = newest = self.table.arena.u64(_KAMAILIO_IMPORTED_UNTIL_OFFSET)
         while rows := self.database.fetch_rows(_SELECT_KAMAILIO_LOCATION_BATCH, after=last_id):
             now, last_id = int(time.time()), rows[-1].id
             for row in rows:
                 key, binding = reader.read_binding(convert_kamailio_location_row(row._mapping))
+                if imported_until and binding.modified_at <= imported_until:
+                    continue
+                newest = max(newest, min(binding.modified_at, now), 1)
                 binding.replication_version, binding.origin_node = (
                     unix_time_to_record_version(min(binding.modified_at, now)),
                     self.node_id,
@@ -438,6 +446,8 @@ class LocationSqlMirror(SqlMirror):
                 except (CorruptRecord, ShmError) as error:
                     self.report_bad_record("row not loaded", key, error)
             self.process_context.heartbeat_without_reload()
+        if not self.count_of_rows_not_fitting_in_memory:
+            self.table.arena.put_u64(_KAMAILIO_IMPORTED_UNTIL_OFFSET, newest)
         self.on_all_rows_read()
         self.process_context.log.info("Kamailio's contacts imported", database=self.database_name, records=changed)
         return changed

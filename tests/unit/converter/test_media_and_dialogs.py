@@ -10,9 +10,13 @@ from converter.compare.scenarios import SDP_TEMPLATE
 from converter.runtime.messages import rtpengine_options
 from proxy.dialog.call_detail import build_cdr
 from proxy.features.media.anchoring import load_media_session
+from proxy.shm.batch_scan import iter_batches
 from tests.support.convert.conversion import convert_text
 from tests.support.convert.converted_policy import converted_kit
 from tests.support.convert.oracle.converted import list_decisions
+from workers.storage.cdr_index import DuplicateCheck
+from workers.storage.cdr_rows import CdrInserter
+from workers.storage.setup import create_tables, open_database
 
 RELAY = 'modparam("rtpengine", "rtpengine_sock", "udp:192.0.2.200:2223")\n'
 BROWSERS = 'loadmodule "proto_ws.so"\n'
@@ -244,3 +248,26 @@ def test_flags_for_releasing_the_relay_are_not_reported(tmp_path):
         record_route(); rtpengine_manage(); t_relay();
     }}"""
     assert "rtpengine flags" not in "\n".join(list_decisions(convert_text(tmp_path, text)))
+
+
+@pytest.mark.parametrize(
+    ("head", "select"),
+    [('#!KAMAILIO\nmodparam("acc", "db_flag", 1)\n', "setflag(1);"), ("", 'do_accounting("db");')],
+)
+def test_only_selected_calls_go_to_the_table_acc(tmp_path, head, select):
+    main = f'record_route(); if ($rU =~ "^00") {{ {select} }} route(OUT);'
+    kit = converted_kit(tmp_path, f"{head}route {{ {main} }}\nroute[OUT] {{ t_relay(); }}\n")
+    for number in ("0049", "100"):
+        kit.answer(kit.request("INVITE", f"sip:{number}@192.0.2.9")[-1], 200)
+    tracker = kit.world.worker.dialog_tracker
+    keys = [key for rows in iter_batches(tracker.store.table.scan, 10) for key, _ in rows]
+    cdrs = [build_cdr(tracker.get_dialog(key).record(), [b"skip_acc"]) for key in keys]
+    create_tables(url := f"sqlite:///{tmp_path}/acc.db")
+    with open_database(url) as engine, engine.begin() as connection:
+        counts = {"0049" in cdr["callee"]: CdrInserter().insert(connection, [cdr], DuplicateCheck.NONE) for cdr in cdrs}
+    assert counts == {True: 1, False: 0}
+
+
+def test_count_transformation_is_not_a_metric(tmp_path):
+    kit = converted_kit(tmp_path, '#!KAMAILIO\nrequest_route { sl_send_reply("200", "$(rd{s.count,.})"); }')
+    assert kit.request("MESSAGE", "sip:1@a.b.example")[-1].line == "200 2"
