@@ -29,7 +29,7 @@ _IDLE_CPU_MEASUREMENT_S: Final = 10.0
 _SELECT_USERS_SQL: Final = "SELECT username, ha1 FROM subscriber ORDER BY username"
 
 
-def _run_sqlite_statement(file: Path, statement: str, *rows: tuple[str, ...]) -> list[tuple[str, ...]]:
+def run_sqlite_statement(file: Path, statement: str, *rows: tuple[str, ...]) -> list[tuple[str, ...]]:
     """Run an SQL statement on an SQLite file and return the resulting rows. If parameter rows are
     given, run it once for each.
     """
@@ -60,10 +60,10 @@ def _measure_subscriber_replication(args: argparse.Namespace, directory: Path) -
         memory_before = processes.private_memory_bytes(pids[1])
         users = [(f"user{number}", DOMAIN, f"{number:064}") for number in range(args.users)]
         started_at = time.monotonic()
-        _run_sqlite_statement(path, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users)
+        run_sqlite_statement(path, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users)
 
         def has_all() -> bool:
-            return _run_sqlite_statement(second_path, "SELECT count(*) FROM subscriber") == [(args.users,)]
+            return run_sqlite_statement(second_path, "SELECT count(*) FROM subscriber") == [(args.users,)]
 
         wait_until(has_all, WAIT_TIMEOUT_S, 0.2)
         copy_s = time.monotonic() - started_at
@@ -71,9 +71,9 @@ def _measure_subscriber_replication(args: argparse.Namespace, directory: Path) -
         latencies = []
         for number in range(args.changes):
             started_at = time.monotonic()
-            _run_sqlite_statement(path, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'")
+            run_sqlite_statement(path, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'")
             query = f"SELECT ha1 FROM subscriber WHERE username = 'user{number}'"
-            wait_until(lambda query=query: _run_sqlite_statement(second_path, query) == [("new",)], WAIT_TIMEOUT_S)
+            wait_until(lambda query=query: run_sqlite_statement(second_path, query) == [("new",)], WAIT_TIMEOUT_S)
             latencies.append(time.monotonic() - started_at)
         time.sleep(_IDLE_CPU_MEASUREMENT_S)
         cpu_before = processes.tree_cpu_seconds(pids[0])
@@ -87,7 +87,7 @@ def _measure_subscriber_replication(args: argparse.Namespace, directory: Path) -
             "idle_cpu": round((processes.tree_cpu_seconds(pids[0]) - cpu_before) / _IDLE_CPU_MEASUREMENT_S, 4),
             "memory_mb": round((processes.private_memory_bytes(pids[1]) - memory_before) / 1e6, 1),
         }
-        return report, _run_sqlite_statement(path, _SELECT_USERS_SQL) == _run_sqlite_statement(
+        return report, run_sqlite_statement(path, _SELECT_USERS_SQL) == run_sqlite_statement(
             second_path, _SELECT_USERS_SQL
         )
 

@@ -22,6 +22,7 @@ NODE_ID_BITS_IN_VERSION: Final = 16  # low bits of a version; the higher bits ar
 MAX_NODE_ID: Final = 2**NODE_ID_BITS_IN_VERSION - 1
 # this many records may always be deleted at once, whatever the table size
 _MASS_DELETE_THRESHOLD: Final = 20
+_REMEMBERED_CHANGES_PER_BUCKET: Final = 32
 
 # Columns that identify a record, for tables that have no unique constraint.
 RECORD_KEY_COLUMNS: Final[dict[str, tuple[str, ...]]] = {
@@ -119,11 +120,16 @@ class ProvisioningChecksumIndex:
             table: {} for table in record_states_by_table
         }
         self.bucket_checksums = array("Q", bytes(8 * SYNC_BUCKET_COUNT))
+        # each bucket's latest changes, as pairs of the previous checksum and the record ID
+        self._changes_by_bucket = [array("Q") for _ in range(SYNC_BUCKET_COUNT)]
 
     def set_record_version_and_checksums(
         self, table: str, record_id: int, state: ProvisionedRecordVersionAndChecksums
     ) -> None:
         """Store a provisioned record's version and checksums, and update the checksum of its bucket."""
+        bucket = record_bucket_index(record_id)
+        self._changes_by_bucket[bucket].extend((self.bucket_checksums[bucket], record_id))
+        del self._changes_by_bucket[bucket][: -2 * _REMEMBERED_CHANGES_PER_BUCKET]
         previous = self.record_states_by_table[table].get(record_id)
         if previous is not None:
             self._xor_into_bucket_checksum(record_id, previous.origin_node_checksum)
@@ -163,6 +169,17 @@ class ProvisioningChecksumIndex:
             for bucket in range(first_bucket, SYNC_BUCKET_COUNT)
             if self.bucket_checksums[bucket] != peer_checksums[bucket]
         )
+
+    def records_changed_since(self, bucket: int, checksum: int) -> list[int]:
+        """Return the IDs of the records that have changed since a bucket had `checksum`; [] if that is not known.
+
+        A peer with that checksum differs in no other record of the bucket.
+        """
+        changes = self._changes_by_bucket[bucket]
+        for position in range(len(changes) - 2, -1, -2):
+            if changes[position] == checksum:
+                return list(changes[position + 1 :: 2])
+        return []
 
     def changed_record_ids(self, table: str, record_ids: Iterable[int], checksums: Mapping[int, int]) -> list[int]:
         """Return the IDs of the provisioned records whose rows have changed in the local database.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -70,7 +69,7 @@ def import_csv(config: Config, file: str, parse: Callable[[bytes], CsvImport]) -
 @contextmanager
 def _changing(config: Config) -> Iterator[ChangedRecords]:
     """Collect committed changes and pass them to the server if it runs, even if a later database is unreachable."""
-    changes, send = ChangedRecords(), partial(client.send_command, config.node.runtime_dir)
+    changes = ChangedRecords()
     try:
         yield changes
     finally:
@@ -79,8 +78,10 @@ def _changing(config: Config) -> Iterator[ChangedRecords]:
         if len(drops) > _MAX_USERS_BEFORE_FULL_CACHE_FLUSH:
             drops = [{}]
         drops += [{"user": name, "realm": domain, "removed": "1"} for name, domain in changes.removed_users]
-        with suppress(client.ServerNotRunning):
-            for params in drops:
-                send("auth_drop", params)
-            for aor in aors_of(changes.released_addresses, config):
-                send("ul_rm", {"table_name": "location", "aor": aor})
+        commands = [("auth_drop", params) for params in drops]
+        commands += [
+            ("ul_rm", {"table_name": "location", "aor": aor}) for aor in aors_of(changes.released_addresses, config)
+        ]
+        for method, params in commands:
+            with suppress(client.ServerNotRunning):
+                client.send_command(config.node.runtime_dir, method, params)

@@ -6,16 +6,17 @@ from __future__ import annotations
 
 from array import array
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, TableClause, and_, bindparam, column, insert, inspect, select, update
+from sqlalchemy import Connection, Integer, TableClause, and_, bindparam, column, func, insert, inspect, select, update
 from sqlalchemy import delete as delete_from
 from sqlalchemy import table as table_clause
 
 from proxy.errors import SipherdError
-from proxy.storage.provisioned import RECORD_KEY_COLUMNS, combine_checksums, record_id_for_key, row_checksum
+from proxy.storage.provisioned import MAX_BIGINT, RECORD_KEY_COLUMNS, combine_checksums, record_id_for_key, row_checksum
 from proxy.storage.schema import BINDING_URI_COLUMN_NAME
 
 ROWS_PER_PAGE: Final = 1_000  # rows read per query
@@ -23,6 +24,7 @@ ROWS_PER_PAGE: Final = 1_000  # rows read per query
 _CURRENT_VALUE_BIND_PARAM_PREFIX: Final = "row "
 
 ColumnValues = tuple[Any, ...]
+PageToScan = tuple[int, int, Callable[[], Sequence[Sequence[Any]]]]  # number, content hash, a function for its rows
 
 
 class ProvisionedRow(NamedTuple):
@@ -53,13 +55,14 @@ class TableScanResult(NamedTuple):
     checksum_by_record_id: dict[int, int]  # checksums of the records that exist
     keys_by_record_id: dict[int, list[str]]  # keys of the records whose rows were re-read
 
-    def add_page(self, page: ScannedRowRange) -> None:
-        """Add the record ids and checksums of one scanned range of rows to this result."""
-        self.record_ids.update(page.record_ids)
+    def add_checksums(self, page: ScannedRowRange) -> None:
+        """Add the checksums of those rows of a page that belong to the records in `record_ids`."""
+        if self.record_ids.isdisjoint(page.record_ids):
+            return
         for record_id, checksum in zip(page.record_ids, page.record_checksums, strict=True):
-            self.checksum_by_record_id[record_id] = combine_checksums(
-                self.checksum_by_record_id.get(record_id, 0), checksum
-            )
+            if record_id in self.record_ids:
+                total = self.checksum_by_record_id.get(record_id, 0)
+                self.checksum_by_record_id[record_id] = combine_checksums(total, checksum)
 
 
 class ReplicatedSqlTable:
@@ -83,8 +86,9 @@ class ReplicatedSqlTable:
             raise SipherdError(f"table {name} has no unique key that identifies a row across databases")
         self.name = name
         self.key_columns = list(key)
-        self.has_one_row_per_record = name not in RECORD_KEY_COLUMNS
         self.primary_key = identity
+        key_types = [item["type"] for item in inspector.get_columns(name) if item["name"] in identity]
+        self._has_integer_key = len(key_types) == 1 and isinstance(key_types[0], Integer)
         # An auto-increment id differs between databases, so it is not replicated.
         self.columns = [item for item in columns if item in key or item not in identity]
         self._key_column_indexes = [self.columns.index(item) for item in self.key_columns]
@@ -133,23 +137,44 @@ class ReplicatedSqlTable:
         pages: dict[int, ScannedRowRange],
         result: TableScanResult,
     ) -> None:
-        seen_ids = set(result.record_ids)
+        for page_number, content_hash, read_rows in self._iter_pages(connection):
+            page = previous_pages.get(page_number)
+            if page is None or page.content_hash != content_hash:
+                page = self._checksum_row_range(content_hash, read_rows(), result.keys_by_record_id)
+                result.record_ids.update(page.record_ids)
+            pages[page_number] = page
+        for page_number, page in previous_pages.items():
+            if pages.get(page_number) is not page:
+                result.record_ids.update(page.record_ids)
+        for page in pages.values():  # without a unique key, a changed record may have rows in unchanged pages
+            result.add_checksums(page)
+
+    def _iter_pages(self, connection: Connection) -> Iterator[PageToScan]:
+        if connection.dialect.name == "sqlite" and self._has_integer_key:
+            yield from self._iter_sqlite_pages(connection)
+            return
         for page_number, page_rows in groupby(self._iter_raw_rows(connection), self._page_number_of_row):
             rows = list(page_rows)
             # Hash the repr, because -1 and -2 have the same hash and PostgreSQL arrays and JSON
             # have none.
-            page, content_hash = previous_pages.get(page_number), hash(repr([*map(tuple, rows)]))
-            if page is not None and page.content_hash == content_hash:
-                pages[page_number] = page
-                # Without a unique key, a record may also have rows in other pages.
-                if self.has_one_row_per_record and (not seen_ids or seen_ids.isdisjoint(page.record_ids)):
-                    continue
-            else:
-                page = pages[page_number] = self._checksum_row_range(content_hash, rows, result.keys_by_record_id)
-            result.add_page(page)
-        for page_number, page in previous_pages.items():
-            if pages.get(page_number) is not page:
-                result.record_ids.update(page.record_ids)
+            yield page_number, hash(repr([*map(tuple, rows)])), rows.copy
+
+    def _iter_sqlite_pages(self, connection: Connection) -> Iterator[PageToScan]:
+        """Yield the pages as SQLite serializes them. This must be cheap, because any write causes a scan."""
+        key = self._table.c[self.primary_key[0]]
+        in_page = key.between(bindparam("first"), bindparam("last"))
+        contents = select(*(func.group_concat(func.quote(item)) for item in self._table.c)).where(in_page)
+        next_key = select(func.min(key)).where(key > bindparam("last"))
+
+        def read_rows(bounds: dict[str, int]) -> Sequence[Sequence[Any]]:
+            return connection.execute(self._all_rows_query.where(in_page), bounds).all()
+
+        first = connection.scalar(select(func.min(key)))
+        while isinstance(first, int):
+            page_number = first // ROWS_PER_PAGE
+            bounds = {"first": first, "last": min((page_number + 1) * ROWS_PER_PAGE - 1, MAX_BIGINT)}
+            yield page_number, hash(tuple(connection.execute(contents, bounds).one())), partial(read_rows, bounds)
+            first = connection.scalar(next_key, bounds)
 
     def _checksum_row_range(
         self, content_hash: int, rows: Sequence[Sequence[Any]], keys: dict[int, list[str]]

@@ -12,6 +12,7 @@ import threading
 import time
 from array import array
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
 from typing import Any, Final
@@ -37,7 +38,7 @@ from workers.system.clocks import wall_ms
 from workers.system.wakeups import signal_eventfd
 
 _MIN_TABLE_SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
-# the interval is at least this multiple of the last scan's duration
+# the interval is at least this multiple of the shorter of the last two scans, because one may have found an import
 _SCAN_INTERVAL_TO_DURATION_RATIO: Final = 4
 _DATA_HASH_BROADCAST_INTERVAL_S: Final = 2.0
 _PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
@@ -46,6 +47,18 @@ _BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0
 _RETRY_DELAY_AFTER_ERROR_S: Final = 5.0
 MAX_QUEUED_PEER_MESSAGES: Final = 64  # further messages are dropped and requested again later
 BROADCAST_NODE_ID: Final = 0
+_BULK_CHANGE_RECORDS: Final = 200
+# While a peer copies a bulk change from this node, asking it for the same buckets would only slow both down.
+_SYNC_DELAY_DURING_BULK_COPY_S: Final = 1.0
+
+
+@dataclass
+class _SyncPass:
+    """One pass through the buckets in which a peer differs."""
+
+    peer_hash: int  # at its start; what the peer changes later may be in a bucket that the pass has left behind
+    bucket: int = 0  # the one last requested
+    requested_at: float = 0.0
 
 
 class ProvisioningReplicator:
@@ -125,7 +138,8 @@ class ProvisioningSyncThread:
         self._row_replication_state = self._replication_state_factory(next(self._database_url_cycle))
         self._table_names_hash = table_names_hash(tables)
         self._next_table_scan_at = self._next_data_hash_broadcast_at = 0.0
-        self._sync_requested_at_by_peer: dict[int, float] = {}
+        self._sync_pass_by_peer: dict[int, _SyncPass] = {}
+        self._last_scan_duration_s = self._next_sync_pass_at = 0.0
         # By node: both root hashes when the peer had nothing new, and the time until which it is
         # not queried.
         self._sync_backoff_by_peer: dict[int, tuple[int, int, float]] = {}
@@ -194,6 +208,7 @@ class ProvisioningSyncThread:
         """Suspend the replication thread for `seconds`. Messages that peers send meanwhile are
         discarded, because the peers will resend them.
         """
+        self._sync_pass_by_peer.clear()  # the failure may have lost a part of a pass
         deadline = time.monotonic() + seconds
         while (remaining_s := deadline - time.monotonic()) > 0:
             with suppress(queue.Empty):
@@ -205,12 +220,15 @@ class ProvisioningSyncThread:
             readable = set(self._row_replication_state.provisioned_tables_by_name)
             if changes := self._row_replication_state.scan_for_changes(wall_ms()):
                 self._report_changes("local row changes detected", changes)
+                if sum(map(len, changes.values())) >= _BULK_CHANGE_RECORDS:
+                    self._next_sync_pass_at = time.monotonic() + _SYNC_DELAY_DURING_BULK_COPY_S
                 self._next_data_hash_broadcast_at = 0.0
             # `sipherd db create` has added a table
             if self._row_replication_state.provisioned_tables_by_name.keys() - readable:
                 self._sync_backoff_by_peer.clear()
                 self._has_caught_up_with_peer = False
-            scan_duration_s = time.monotonic() - now
+            previous_duration_s, self._last_scan_duration_s = self._last_scan_duration_s, time.monotonic() - now
+            scan_duration_s = min(previous_duration_s or self._last_scan_duration_s, self._last_scan_duration_s)
             self._next_table_scan_at = now + max(
                 _MIN_TABLE_SCAN_INTERVAL_S, _SCAN_INTERVAL_TO_DURATION_RATIO * scan_duration_s
             )
@@ -244,14 +262,12 @@ class ProvisioningSyncThread:
             self._data_hash_by_peer[node] = content
             self._sync_if_different(node)
         elif kind == ROW_SYNC_REQUEST and isinstance(content, tuple):
-            self._post_to_main_loop(
-                (
-                    node,
-                    encode_database_sync_response(
-                        self._table_names_hash, self._row_replication_state.build_sync_response(*content)
-                    ),
+            response = self._row_replication_state.build_sync_response(*content)
+            self._post_to_main_loop((node, encode_database_sync_response(self._table_names_hash, response)))
+            if self._next_sync_pass_at:
+                self._next_sync_pass_at = (
+                    time.monotonic() + _SYNC_DELAY_DURING_BULK_COPY_S if response.next_bucket_index else 0.0
                 )
-            )
         elif isinstance(content, DatabaseSyncResponse):
             self._on_sync_response(node, content)
 
@@ -265,37 +281,45 @@ class ProvisioningSyncThread:
         if root_hashes[0] == root_hashes[1]:
             self._row_replication_state.clear_record_errors()
             self._has_caught_up_with_peer, self._last_error = True, ""
-        if (
-            root_hashes[0] == root_hashes[1]
-            or now < self._sync_requested_at_by_peer.get(node, 0.0) + _PEER_SYNC_RESPONSE_TIMEOUT_S
+            self._sync_pass_by_peer.pop(node, None)
+            self._next_sync_pass_at = 0.0
+        elif (current := self._sync_pass_by_peer.get(node)) is not None:
+            if now >= current.requested_at + _PEER_SYNC_RESPONSE_TIMEOUT_S:
+                self._send_sync_request(node, current.bucket)
+        elif now >= self._next_sync_pass_at and (
+            self._sync_backoff_by_peer.get(node, ())[:2] != root_hashes or now >= self._sync_backoff_by_peer[node][2]
         ):
-            return
-        if self._sync_backoff_by_peer.get(node, ())[:2] != root_hashes or now >= self._sync_backoff_by_peer[node][2]:
+            self._sync_pass_by_peer[node] = _SyncPass(root_hashes[0])
             self._send_sync_request(node, 0)
 
     def _send_sync_request(self, node: int, first_bucket: int) -> None:
-        self._sync_requested_at_by_peer[node] = time.monotonic()
+        current = self._sync_pass_by_peer[node]
+        current.bucket, current.requested_at = first_bucket, time.monotonic()
         checksums: array[int] = self._row_replication_state.record_index.bucket_checksums
         self._post_to_main_loop((node, encode_sync_request(self._table_names_hash, first_bucket, checksums)))
 
     def _on_sync_response(self, node: int, response: DatabaseSyncResponse) -> None:
-        self._sync_requested_at_by_peer.pop(node, None)
-        if response.next_bucket_index:  # the peer prepares the next batch meanwhile
+        current = self._sync_pass_by_peer.get(node)
+        # The peer prepares the next batch meanwhile. A repeated response must not start a second series of requests.
+        if current is not None and response.next_bucket_index > current.bucket:
             self._send_sync_request(node, response.next_bucket_index)
         if changes := self._row_replication_state.apply_sync_response(response):
             self._report_changes("rows received from node", changes, node=node)
-        if response.next_bucket_index:
+        if current is None or response.next_bucket_index:
             return
+        del self._sync_pass_by_peer[node]
         self._has_caught_up_with_peer, self._last_error = True, ""
         # Any remaining difference is for the peer to fetch, or was rejected here.
         backoff_until = time.monotonic() + _BACKOFF_AFTER_EMPTY_SYNC_S
         self._sync_backoff_by_peer[node] = (
-            self._data_hash_by_peer.get(node, 0),
+            current.peer_hash,
             self._row_replication_state.record_index.overall_checksum,
             backoff_until,
         )
         if changes:
             self._next_data_hash_broadcast_at = 0.0
+        if self._data_hash_by_peer[node] != current.peer_hash:
+            self._sync_if_different(node)
 
     def _report_changes(self, event: str, changes: ChangedKeysByTable, **fields: Any) -> None:
         counts = {table: len(keys) for table, keys in changes.items()}

@@ -7,13 +7,13 @@ of other cluster nodes.
 from __future__ import annotations
 
 import time
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 import orjson
-from sqlalchemy import Connection, bindparam, delete, inspect, or_, select, text
+from sqlalchemy import ColumnElement, Connection, bindparam, delete, inspect, or_, select, text
 
 from proxy.errors import SipherdError
 from proxy.storage import schema
@@ -53,10 +53,13 @@ _TOMBSTONE_LIFETIME_MS: Final = 90 * 86_400_000
 _MASS_DELETE_REPLICATION_DELAY_MS: Final = 60_000
 RECORDS_PER_QUERY: Final = 128
 _MAX_RECORD_BYTES: Final = 131_072  # per record, because its message must pass between processes
+# Changes to existing records, such as a new password, overtake a bulk transfer if they are few and small.
+_MAX_URGENT_RECORDS: Final = 32
+_MAX_URGENT_RECORD_BYTES: Final = 1_024
 _STATE_OF_UNKNOWN_RECORD: Final = ProvisionedRecordVersionAndChecksums(0, 0, 0)
 
 _TABLE_UPDATE_TIMES_QUERY: Final = text(
-    "SELECT table_name, update_time, update_time > NOW() - INTERVAL 2 SECOND AS is_new"
+    "SELECT table_name, create_time, update_time, update_time > NOW() - INTERVAL 2 SECOND AS is_new"
     " FROM information_schema.tables"
     " WHERE table_schema = DATABASE() AND table_name IN :tables ORDER BY table_name"
 ).bindparams(bindparam("tables", expanding=True))
@@ -90,8 +93,10 @@ class ProvisioningSyncState:
         self._record_ids_to_recheck: dict[str, set[int]] = {}
         # database-specific value that changes on every write
         self._last_database_change_token: Any = None
+        self._change_token_by_table: dict[str, Any] = {}  # from before its last scan, if that found nothing
         # changes not yet reported; kept across failures
         self._changed_keys_not_yet_returned: ChangedKeysByTable = {}
+        self._urgent_record_ids: deque[int] = deque(maxlen=_MAX_URGENT_RECORDS)
 
     # -- Replication state -------------------------------------------------------------------------
 
@@ -193,6 +198,10 @@ class ProvisioningSyncState:
         return has_changed
 
     def _scan_table(self, name: str, now_ms: int) -> None:
+        token = self.read_only_database.run_in_transaction(lambda item: _read_database_change_token(item, [name]))
+        if self._change_token_by_table.get(name) == token and name not in self._record_ids_to_recheck:
+            return
+        self._change_token_by_table.pop(name, None)
         previous_pages = self._scanned_row_ranges_by_table.pop(name, {})
         ids_to_recheck = self._record_ids_to_recheck.pop(name, set())
         if not previous_pages:
@@ -213,6 +222,8 @@ class ProvisioningSyncState:
         self._never_scanned_tables.discard(name)
         # stored last, so that a failed scan is repeated
         self._scanned_row_ranges_by_table[name] = pages
+        if not changed:
+            self._change_token_by_table[name] = token
 
     def _is_deletion_deferred(self, name: str, deleted_count: int, remaining_count: int, now_ms: int) -> bool:
         """Return True if the deletion of many records from the table `name` must not be replicated yet.
@@ -287,7 +298,8 @@ class ProvisioningSyncState:
         for key, record_id, checksum in changed_records:
             version = initial_record_version(self.node_id)
             if table not in self._never_scanned_tables:
-                previous = states.get(record_id)
+                if previous := states.get(record_id):
+                    self._urgent_record_ids.append(record_id)
                 version = next_record_version(now_ms, self.node_id, previous.version if previous else 0)
             new_states.append((table, key, ProvisionedRecordVersionAndChecksums(version, checksum, checksum)))
         self.writable_database.run_in_transaction(
@@ -306,20 +318,52 @@ class ProvisioningSyncState:
         starting at `first_bucket`. If it reaches its size limit, it names the bucket at which to
         continue.
         """
+        records, next_bucket = self._read_differing_records(first_bucket, peer_checksums)
+        urgent_ids = [
+            record_id
+            for record_id in self._urgent_record_ids
+            if not first_bucket <= (bucket := record_bucket_index(record_id)) < (next_bucket or len(peer_checksums))
+            and peer_checksums[bucket] != self.record_index.bucket_checksums[bucket]
+        ]
+        if urgent_ids:
+            read = partial(self._read_records, condition=_replication_state_columns.id.in_(urgent_ids))
+            for urgent in self.read_only_database.run_in_transaction(read).values():
+                records += [record for record in urgent if encoded_record_size(record) <= _MAX_URGENT_RECORD_BYTES]
+        columns = {item: self.provisioned_tables_by_name[item].columns for item in {r.table for r in records}}
+        return DatabaseSyncResponse(columns, records, next_bucket)
+
+    def _select_differing_records(
+        self, first_bucket: int, peer_checksums: Sequence[int]
+    ) -> Iterator[ColumnElement[bool]]:
+        """Yield SQL conditions, in bucket order, that each select some of the records in which a peer may differ."""
+        index, id_column = self.record_index, _replication_state_columns.id
+        records_per_bucket = 2 + sum(map(len, index.record_states_by_table.values())) // SYNC_BUCKET_COUNT
+        record_ids: list[int] = []
+        whole_buckets: list[ColumnElement[bool]] = []
+        for bucket in index.differing_buckets(peer_checksums, first_bucket):
+            if changed := index.records_changed_since(bucket, peer_checksums[bucket]):
+                record_ids += changed
+            else:
+                whole_buckets.append(id_column.between(*record_id_range_of_bucket(bucket)))
+            if len(record_ids) + len(whole_buckets) * records_per_bucket >= RECORDS_PER_QUERY:
+                yield or_(id_column.in_(record_ids or [0]), *whole_buckets)
+                record_ids, whole_buckets = [], []
+        if record_ids or whole_buckets:
+            yield or_(id_column.in_(record_ids or [0]), *whole_buckets)
+
+    def _read_differing_records(
+        self, first_bucket: int, peer_checksums: Sequence[int]
+    ) -> tuple[list[ProvisionedRecord], int]:
+        """Return the records for one sync response, and the bucket to continue with, which is 0 at the end."""
         records: list[ProvisionedRecord] = []
         size = 0
-        # records in an average bucket
-        records_per_bucket = 1 + sum(map(len, self.record_index.record_states_by_table.values())) // SYNC_BUCKET_COUNT
-        buckets_per_query = min(max(RECORDS_PER_QUERY // records_per_bucket, 1), RECORDS_PER_QUERY // 2)
-        for chunk in split_into_write_chunks(
-            list(self.record_index.differing_buckets(peer_checksums, first_bucket)), buckets_per_query
-        ):
+        for condition in self._select_differing_records(first_bucket, peer_checksums):
             bucket_records = self.read_only_database.run_in_transaction(
-                partial(self._read_records_in_hash_buckets, buckets=chunk)
+                partial(self._read_records, condition=condition)
             )
             for bucket in sorted(bucket_records):
                 if size >= SYNC_RESPONSE_TARGET_BYTES:
-                    return self._make_sync_response(records, bucket)
+                    return records, bucket
                 for record in bucket_records[bucket]:
                     if (length := encoded_record_size(record)) > _MAX_RECORD_BYTES:
                         reason = f"the rows of {record.key} are too large to replicate"
@@ -327,25 +371,18 @@ class ProvisioningSyncState:
                         continue
                     size += length
                     records.append(record)
-        return self._make_sync_response(records, 0)
+        return records, 0
 
-    def _make_sync_response(self, records: list[ProvisionedRecord], next_bucket: int) -> DatabaseSyncResponse:
-        columns = {item: self.provisioned_tables_by_name[item].columns for item in {r.table for r in records}}
-        return DatabaseSyncResponse(columns, records, next_bucket)
-
-    def _read_records_in_hash_buckets(
-        self, connection: Connection, buckets: Sequence[int]
+    def _read_records(
+        self, connection: Connection, condition: ColumnElement[bool]
     ) -> dict[int, list[ProvisionedRecord]]:
         """Read provisioned records, such as users or gateways, to send them to a peer node.
 
-        `buckets` selects the records, and the result is keyed by bucket. A bucket is a range of
+        `condition` selects the records, and the result is keyed by bucket. A bucket is a range of
         record IDs that nodes compare by one checksum. Records that have changed since the last scan
         of the tables are skipped.
         """
-        in_buckets = or_(
-            *(_replication_state_columns.id.between(*record_id_range_of_bucket(bucket)) for bucket in buckets)
-        )
-        query = select(_replication_state_columns.table_name, _replication_state_columns.row_key).where(in_buckets)
+        query = select(_replication_state_columns.table_name, _replication_state_columns.row_key).where(condition)
         keys: dict[str, KeyColumnValuesPerRecord] = defaultdict(list)
         for name, key in connection.execute(query):
             if name in self.provisioned_tables_by_name:

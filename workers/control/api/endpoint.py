@@ -19,6 +19,7 @@ from sqlalchemy.engine import make_url
 
 from workers.control.api.handler import RequestHandler
 from workers.control.api.openapi import JSON_CONTENT_TYPE, PROBLEM_CONTENT_TYPE, build_document
+from workers.control.api.record_reader import RecordReader
 from workers.control.api.requests import BASE_PATH, ResolvedApiPath, resolve_api_path
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.commands import CommandRegistry
@@ -35,7 +36,7 @@ from workers.provisioning.problems import ApiProblem
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
-from workers.storage.database import make_engine
+from workers.storage.database import Database, make_engine
 
 _OPENAPI_DOCUMENT_PATH: Final = f"{BASE_PATH}/openapi.json"
 _BEARER_CHALLENGE: Final = 'Bearer realm="sipherd"'
@@ -59,6 +60,9 @@ class ApiEndpoint(HttpCommandEndpoint):
         self._child_process_runner = ForkedProcessRunner(process_context)
         self._child_process_runner.servers_to_close_in_child = forks.servers_to_close_in_child
         self._requests_in_progress: set[asyncio.Task[HttpResponse]] = set()
+        self._reader: RecordReader | None = None
+        self._reader_config = process_context.config
+        self._read_databases: list[Database] = []  # opened only in forks
         self._write_lock_fd = os.memfd_create("api-write-lock")
         # Build the models and import the database drivers once, instead of in every fork.
         self._openapi_document = orjson.dumps(build_document(API_RESOURCES_BY_NAME.values()))
@@ -118,12 +122,43 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     async def _respond_from_child_process(self, request: h11.Request, body: bytes) -> HttpResponse:
         try:
-            output = await self._child_process_runner.run_in_child_process(partial(self._execute, request, body))
+            output = await self._read_record(request) or await self._child_process_runner.run_in_child_process(
+                partial(self._execute_and_disconnect, request, body)
+            )
         except (OSError, TimeoutError) as error:
             self._log.error("API request failed", error=repr(error))
             problem = ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it.")
             return _json_response(problem.status, orjson.dumps(problem.to_problem_json()))
         return _json_response(HTTPStatus(int(output[:3])), output[3:])
+
+    async def _read_record(self, request: h11.Request) -> bytes:
+        """Return the encoded response to a plain GET of one record; empty if the request needs a fork of its own."""
+        is_record = _resolve_api_path_or_raise_404(request).path_segments
+        if request.method != b"GET" or not is_record or b"if-match" in dict(request.headers):
+            return b""
+        if self._reader is None or self._reader.has_exited:
+            if self._reader is not None:
+                self._reader.close()
+            self._reader = RecordReader(self._child_process_runner, self._execute_get, self._disconnect)
+            self._reader_config = self._process_context.config
+        elif self._reader_config is not self._process_context.config:
+            self._reader.stop()
+        return await self._reader.read(request.target)
+
+    def _execute_get(self, path: bytes) -> bytes:
+        """Return the encoded response to a GET; empty after a failure, so that no broken connection is kept."""
+        output = self._execute(h11.Request(method="GET", target=path, headers=[], http_version="1.0"), b"")
+        return b"" if output.startswith(b"5") else output
+
+    def _execute_and_disconnect(self, request: h11.Request, body: bytes) -> bytes:
+        output = self._execute(request, body)
+        self._disconnect()
+        return output
+
+    def _disconnect(self) -> None:
+        """Close a fork's connections, because database servers log those that are merely dropped."""
+        for database in self._read_databases:
+            database.close()
 
     def _execute(self, request: h11.Request, body: bytes) -> bytes:
         """Handle an API request in the forked process and return the encoded response.
@@ -131,7 +166,9 @@ class ApiEndpoint(HttpCommandEndpoint):
         The result is the three-digit HTTP status code, followed directly by the JSON body.
         """
         target = _resolve_api_path_or_raise_404(request)
-        handler = RequestHandler(self._process_context, self._commands, self._write_lock_fd, target)
+        handler = RequestHandler(
+            self._process_context, self._commands, self._write_lock_fd, target, self._read_databases
+        )
         status, document = handler.handle(request, body)
         return b"%d%b" % (status, b"" if document is None else orjson.dumps(document))
 

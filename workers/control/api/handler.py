@@ -50,11 +50,20 @@ class DatabaseWriteResult(NamedTuple):
 
 
 class RequestHandler:
-    """Executes one provisioning API request whose token, path and method have already been checked."""
+    """Executes one provisioning API request whose token, path and method have already been checked.
+
+    A read fills `read_databases` if that is empty, and leaves the connections open for the next request.
+    """
 
     def __init__(
-        self, process_context: ChildProcessContext, commands: CommandRegistry, lock_fd: int, target: ResolvedApiPath
+        self,
+        process_context: ChildProcessContext,
+        commands: CommandRegistry,
+        lock_fd: int,
+        target: ResolvedApiPath,
+        read_databases: list[Database],
     ) -> None:
+        self._read_databases = read_databases
         self._process_context, self._config = process_context, process_context.config
         self._change_activator = ProvisioningChangeApplier(process_context, commands)
         self._write_lock_fd = lock_fd
@@ -111,8 +120,10 @@ class RequestHandler:
 
     def _query_first_reachable_database(self, query: Callable[[ProvisioningRecordStore[Any]], ResultT]) -> ResultT:
         """Run a query on the first database that is reachable."""
-        for url in self._config.storage.sql_urls:
-            database = Database(url, self._process_context.log, is_read_only=True)
+        if not self._read_databases:
+            log = self._process_context.log
+            self._read_databases += [Database(url, log, is_read_only=True) for url in self._config.storage.sql_urls]
+        for database in self._read_databases:
             try:
                 with self._translate_database_errors():
                     return database.run_in_transaction(
@@ -120,8 +131,6 @@ class RequestHandler:
                     )
             except DatabaseUnavailable:
                 continue
-            finally:
-                database.close()
         raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, "No database is reachable.")
 
     def _store_and_apply_changes(self, write: WriteRequest, record_id: str = "") -> list[DatabaseWriteResult]:

@@ -184,7 +184,8 @@ def test_timing_of_checksum_announcements_and_requests(context, tmp_path, monkey
         (105.0, other, False, [0]),  # the response was lost
         (105.0, part, False, [77]),
         (105.0, other, False, []),
-        (108.0, other, True, [0]),  # the rest was lost
+        (108.0, other, True, [77]),  # the rest was lost
+        (108.0, part, False, []),  # a repeated response
         (108.0, last, False, []),
         (167.0, other, True, []),  # the peer had nothing new
         (168.0, other, False, [0]),
@@ -748,3 +749,36 @@ def test_changes_are_reported_despite_outage_halfway(context, tmp_path, monkeypa
             step()
         del writing.run_in_transaction
         assert step() == {"subscriber": [["alice", "example.com"]], "domain": [["a"]]}
+
+
+def test_bulk_copy_sends_only_new_rows_and_misses_no_later_change(context, tmp_path):
+    one, other = Side(context, tmp_path, 1), Side(context, tmp_path, 2)
+
+    def write(side: Side, names: range, ha1: str) -> None:
+        with closing(sqlite3.connect(tmp_path / f"{side.number}.db")) as database, database:
+            statement = "REPLACE INTO subscriber (username, domain, ha1) VALUES (?, 'a', ?)"
+            database.executemany(statement, [(name, ha1) for name in names])
+        side.thread._next_table_scan_at = 0.0
+
+    def copied() -> set[int]:
+        return {int(key[0]) for changes in other.changes for key in changes["subscriber"]}
+
+    for side in (one, other):
+        write(side, range(1_000), "old")
+    exchange(one, other)
+    other.changes.clear()
+    write(one, range(1_000, 2_000), "x" * 1_000)
+    exchange(one, other)
+    checksums = other.thread._row_replication_state.record_index.bucket_checksums
+    assert (
+        min(int(item.key[0]) for item in one.thread._row_replication_state.build_sync_response(0, checksums).records)
+        >= 1_000
+    )
+    write(one, range(20), "new password")
+    write(one, range(2_000, 2_100), "late")
+    exchange(one, other)
+    assert set(range(20)) < copied()
+    assert len(copied()) < 1_000
+    for _ in range(6):
+        exchange(one, other)
+    assert copied() == {*range(20), *range(1_000, 2_100)}
