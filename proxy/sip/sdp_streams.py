@@ -21,8 +21,6 @@ _TRANSPORT_ATTRIBUTE_PATTERN: Final = re.compile(
 )
 _SECURE_PROTOCOL_PATTERN: Final = re.compile(rb"(?m)^(m=\S+ \S+ )(?:UDP/TLS/)?RTP/SAVPF?")
 _SOURCE_ATTRIBUTE_PATTERN: Final = re.compile(rb"(?m)^a=(?:ssrc|msid|extmap:\S+ \S+:sdes:mid)\b.*\n")
-_ICE_UFRAG_PATTERN: Final = re.compile(rb"a=ice-ufrag:([A-Za-z0-9]{1,8})")
-_FOUNDATION_PATTERN: Final = re.compile(rb"(?m)^(a=candidate:\S{1,24})(?= )")
 # (offered direction, direction that the answerer wants) -> the direction that §6.1 allows instead
 _CORRECTED_ANSWER_DIRECTIONS: Final = {
     (b"sendonly", b"sendrecv"): b"recvonly",
@@ -93,12 +91,16 @@ def fit_streams(sdp: bytes, receiver_sdp: bytes, is_answer: bool) -> bytes:
 
 def _match_streams(streams: list[_Stream], slots: list[_Stream], is_answer: bool) -> list[_Stream | None]:
     """Return for each of the receiver's m= lines the stream that takes its position, if any."""
-    matches: list[_Stream | None] = []
-    for slot in slots:
-        matches.append(next((item for item in streams if item.kind == slot.kind and item not in matches), None))
-    if not is_answer:  # an offer may change the media type of a position, as T.38 does (§8.3.3)
+    if [stream.kind for stream in streams] == [slot.kind for slot in slots]:
+        return [*streams]
+    matches: list[_Stream | None] = [None] * len(slots)
+    # Active streams first, because a phone with optional SRTP leaves a rejected m= line of the same type.
+    candidates = sorted(streams, key=lambda stream: stream.is_rejected)
+    for index, slot in sorted(enumerate(slots), key=lambda item: item[1].is_rejected):
+        matches[index] = next((item for item in candidates if item.kind == slot.kind and item not in matches), None)
+    if not is_answer:  # T.38 takes the position of the audio stream, and back (§8.3.3)
         for index, stream in enumerate(streams[: len(slots)]):
-            if matches[index] is None and stream not in matches:
+            if matches[index] is None and stream not in matches and b"image" in (stream.kind, slots[index].kind):
                 matches[index] = stream
     return matches
 
@@ -144,19 +146,6 @@ def without_direction(sdp: bytes) -> bytes:
 def without_sources(sdp: bytes) -> bytes:
     """Return an SDP without the attributes that tie its streams to particular RTP sources."""
     return _SOURCE_ATTRIBUTE_PATTERN.sub(b"", sdp)
-
-
-def with_unique_foundations(sdp: bytes) -> bytes:
-    """Return an SDP whose ICE candidates change with their stream's credentials.
-
-    After an ICE restart, Chromium keeps the old credentials for a candidate that has not changed.
-    Its checks then fail, and it stops sending a few seconds later.
-    """
-    sections = split_sections(sdp)
-    for index, section in enumerate(sections):
-        if ufrag := _ICE_UFRAG_PATTERN.search(section):
-            sections[index] = _FOUNDATION_PATTERN.sub(rb"\g<1>" + ufrag[1], section)
-    return b"".join(sections)
 
 
 def as_plain_rtp(sdp: bytes) -> bytes:

@@ -1,7 +1,7 @@
 """Call features with real JsSIP and SIP.js in Chromium, PJSIP and rtpengine.
 
 Each party sends its own tone, and must hear the other party's in its decoded audio. The server runs
-conf/examples/webrtc in a private network namespace. This needs root, chromium, npm and the rtpengine
+conf/examples/webrtc in a private network namespace. This needs root, chromium, npm, nft and the rtpengine
 on PATH. The clients are downloaded into build/browsers.
 """
 
@@ -48,6 +48,8 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
     names = [name for name in cells if re.search(args.only, name)] * args.rounds
     failed = []
     with ExitStack() as stack:
+        if args.logs:
+            stack.callback(lambda: [shutil.copy(log, args.logs) for log in directory.glob("*.log")])
         office = Office(directory, stack)
         for name in names:
             problems = run_cell(office, cells[name], name.split()[1:])
@@ -60,8 +62,6 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
             "tracebacks": office.server.count_tracebacks(),
         }
         browser = office.chromium.command("Browser.getVersion")["product"]
-    for log in directory.glob("*.log") if args.logs else ():
-        shutil.copy(log, args.logs)
     return {"cells": len(names), "browser": browser, **faults}, bool(names) and not any(faults.values())
 
 

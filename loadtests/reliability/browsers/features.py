@@ -55,12 +55,15 @@ def _expect_video(party: Client) -> None:
     assert wait_until(lambda: party.decoded_frames() > before + 1, TIMEOUT_S, 0.3), f"{party.user} gets no video"
 
 
-def ice_restart(_: Office, caller: Client, callee: Client) -> Parties:
+def ice_restart(office: Office, caller: Client, callee: Client) -> Parties:
+    """Each browser loses its media path, as on a change of network, and restarts ICE."""
     _connect(caller, callee)
     for party in (caller, callee):
+        office.block_port(party.media_port())
         party.restart_ice()
         party.expect("up")
         expect_audio(caller, callee)
+    _hold_and_resume(caller, callee)
     sleep(_ICE_FAILURE_S)
     return caller, callee
 

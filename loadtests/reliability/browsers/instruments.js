@@ -18,6 +18,12 @@ navigator.mediaDevices.getUserMedia = async ({ audio, video }) => {
   return stream;
 };
 
+// On a real network, ICE checks overtake the signalling.
+const send = WebSocket.prototype.send;
+WebSocket.prototype.send = function (message) {
+  setTimeout(() => send.call(this, message), 40);
+};
+
 window.RTCPeerConnection = class extends RTCPeerConnection {
   constructor(configuration) {
     super(configuration);

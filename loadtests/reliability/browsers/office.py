@@ -29,15 +29,16 @@ from loadtests.reliability.browsers.chromium import Chromium
 EXAMPLE, CLIENTS_DIR = PROJECT_ROOT / "conf/examples/webrtc", PROJECT_ROOT / "build/browsers"
 SIP_JS, PJSIP = "sip.js@0.21.2", "pjsua2-python==2.15.1.post1"
 SERVER, RELAY, VOICEMAIL, PASSWORD = "192.0.2.10", "192.0.2.11", "192.0.2.20", "a password for this run"
+BROWSER = "198.51.100.2"
 MUSIC_HZ, SAMPLE_RATE, TIMEOUT_S = 300, 8000, 12
 # Chromium gathers ICE candidates only on an interface with a default route.
-_NETWORK = """link add office type veth peer name unused
+_NETWORK = f"""link add office type veth peer name unused
 link set office addrgenmode none up
 link set unused addrgenmode none up
-address add 198.51.100.2/24 dev office
+address add {BROWSER}/24 dev office
 route add default dev office
-address add 192.0.2.11/32 dev lo
-route add local 192.0.2.0/24 dev lo src 198.51.100.2
+address add {RELAY}/32 dev lo
+route add local 192.0.2.0/24 dev lo src {BROWSER}
 """
 
 
@@ -127,6 +128,12 @@ class Office:
     def _run_db_command(self, *arguments: str) -> None:
         result = self.server.run_command("db", *arguments, "-c", str(self.server.config_path), stdin_text=PASSWORD)
         assert result.returncode == 0, result.stderr
+
+    def block_port(self, port: int) -> None:
+        """Drop the UDP traffic of one of the browser's ports."""
+        rules = f"ip saddr {BROWSER} udp sport {port} drop; ip daddr {BROWSER} udp dport {port} drop;"
+        table = f"table ip office {{ chain input {{ type filter hook input priority 0; {rules} }}; }}"
+        subprocess.run(["nft", "-f", "-"], input=table, text=True, check=True)
 
     def next_parking_slot(self) -> str:
         return f"sip:{700 + next(self._slots) % 100}@{DOMAIN}"

@@ -36,8 +36,9 @@ class _Call(pjsua2.Call):
         self.state = _STATES.get(self.getInfo().state, "ringing")
 
     def onCallTsxState(self, event: Any) -> None:
-        transaction = event.e.body.tsxState.tsx
-        if transaction.method in ("INVITE", "UPDATE") and transaction.role == pjsua2.PJSIP_ROLE_UAC:
+        change = event.e.body.tsxState
+        transaction, is_message = change.tsx, change.type in (pjsua2.PJSIP_EVENT_TX_MSG, pjsua2.PJSIP_EVENT_RX_MSG)
+        if is_message and transaction.method in ("INVITE", "UPDATE") and transaction.role == pjsua2.PJSIP_ROLE_UAC:
             self.is_negotiating = transaction.statusCode < 200
 
     def onCallMediaState(self, _: Any) -> None:

@@ -14,6 +14,7 @@ class WebClient {
   states() { return this.calls.map((call) => this.stateOf(call)); }
   record(seconds) { return record(this.connection, seconds); }
   decoded_frames() { return decodedFrames(this.connection); }
+  media_port() { return this.connection.getSenders()[0].transport.iceTransport.getSelectedCandidatePair().local.port; }
   hang_up() { this.end(this.call); }
 
   reset() {

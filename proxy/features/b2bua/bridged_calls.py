@@ -129,7 +129,7 @@ class BridgedCalls:
         if dialog is not None and dialog.is_live:
             self.in_dialog_sender.end_call(dialog, reason)
 
-    def rewrite_sdp_origin(self, party: CallPartyReference, sdp: bytes) -> bytes:
+    def offer_for_leg(self, party: CallPartyReference, sdp: bytes) -> bytes:
         """Return the offer `sdp` as a new version of the SDP session that `party` knows (RFC 3264 §8)."""
         return sdp_for_leg(self.dialog_tracker, party, sdp)
 

@@ -48,7 +48,7 @@ cdef class PendingSdpRewrite:
     cdef MediaAnchor media_anchor
     cdef Dialog dialog
     cdef Message message
-    cdef bytes sdp, via_branch, encoded_stored_session
+    cdef bytes sdp, sdp_for_relay, via_branch, encoded_stored_session
     cdef MediaSession session
     cdef GatewaySelector relay_selector
     cdef object callback
@@ -68,6 +68,7 @@ cdef class PendingSdpRewrite:
     cdef _store_result(self, MediaSession session, dict ng_response, bytes rewritten_sdp)
     cdef _fail(self)
 
+cdef bytes _sdp_for_relay(MediaSession session, bytes sender_tag, bytes sdp)
 cpdef MediaSession load_media_session(Dialog dialog)
 cdef _store_media_session(Dialog dialog, MediaSession session)
 @cython.locals(draft=bytearray)

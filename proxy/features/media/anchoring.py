@@ -18,6 +18,7 @@ from proxy.dialog.fields import copy_with_optional_field, read_optional_field_va
 from proxy.dialog.layout import ANSWERED_MS_OFFSET, FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
 from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.commands import ReceivingLeg, call_id_at_media_relay, dialog_caller_tag
+from proxy.features.media.ice_restart import CHROMIUM_CANDIDATE_MARK, with_previous_ice_credentials
 from proxy.features.media.quality import (
     CallQualityStatsDict,
     add_packet_counts_of_previous_relays,
@@ -99,13 +100,14 @@ class MediaAnchor:
         session = load_media_session(current_dialog)
         if not text:
             return self._on_message_without_sdp(current_dialog, session, message)
-        if link is not None:
-            text = _fit_to_receiver(session, message, text, link)
-        cached = session.cached_sdp_answer(message, text)
+        sender_tag, receiver_tag = sender_receiver_tags(message)
+        if link is not None and link.tag == sender_tag:  # the relay matches m= lines by position
+            text = fit_streams(text, session.sdp_from(receiver_tag), session.carries_sdp_answer(message))
+        known = _sdp_for_relay(session, sender_tag, text)
+        cached = session.cached_sdp_answer(message, known) or session.cached_sdp_offer(message, known)
         if cached:
             callback(copy_message_with_sdp(message, cached))
         else:
-            sender_tag, receiver_tag = sender_receiver_tags(message)
             receiver = ReceivingLeg(receiver_tag, sender_tag, destination, link)
             rewrite = PendingSdpRewrite(self, current_dialog, message, text, callback, receiver, branch)
             rewrite.send_sdp_to_relay(session)
@@ -271,7 +273,7 @@ class PendingSdpRewrite:
         self.media_anchor = media_anchor
         self.dialog = dialog
         self.message = message
-        self.sdp = sdp
+        self.sdp = self.sdp_for_relay = sdp
         self.callback = callback
         self.receiver = receiver
         self.via_branch = via_branch
@@ -341,7 +343,8 @@ class PendingSdpRewrite:
             self.dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION
         )
         is_answer = session.carries_sdp_answer(self.message)
-        command = self.receiver.build_command(self.dialog, session, self.sdp, is_answer)
+        self.sdp_for_relay = _sdp_for_relay(session, self.receiver.sender_tag, self.sdp)
+        command = self.receiver.build_command(self.dialog, session, self.sdp_for_relay, is_answer)
         if self.via_branch:
             command["via-branch"] = self.via_branch
         elif is_answer and self.message.branch in session.branches.split():
@@ -399,7 +402,7 @@ class PendingSdpRewrite:
         """Store the media relay's rewritten SDP in the media session. If the call has moved to
         another relay, delete its old session there.
         """
-        session.update_offer_answer_state(self.message, self.sdp, rewritten_sdp)
+        session.update_offer_answer_state(self.message, self.sdp_for_relay, rewritten_sdp)
         if self.via_branch:
             session.add_branch(self.via_branch)
         for item in ng_response.get(b"recordings", ()):
@@ -433,12 +436,11 @@ class PendingSdpRewrite:
         self.callback(self.message)
 
 
-def _fit_to_receiver(session: MediaSession, message: Message, sdp: bytes, link: Link) -> bytes:
-    """Return an SDP from a link with the m= lines of this session, which the relay matches by position."""
-    sender_tag, receiver_tag = sender_receiver_tags(message)
-    if sender_tag != link.tag:
-        return sdp
-    return fit_streams(sdp, session.sdp_from(receiver_tag), session.carries_sdp_answer(message))
+def _sdp_for_relay(session: MediaSession, sender_tag: bytes, sdp: bytes) -> bytes:
+    """Return a party's SDP without an ICE restart by Chromium, unless the call is moving to a new relay session."""
+    if CHROMIUM_CANDIDATE_MARK in sdp and not session.previous_relay:
+        return with_previous_ice_credentials(sdp, session.sdp_from(sender_tag))
+    return sdp
 
 
 # -- state in the dialog record -------------------------------------------------------------------

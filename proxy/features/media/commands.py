@@ -19,7 +19,7 @@ from proxy.features.media.profiles import (
 from proxy.features.media.session import Link, MediaSession
 from proxy.sip.address import Address
 from proxy.sip.sdp_editing import without_rtp_feedback
-from proxy.sip.sdp_streams import assign_mids, with_unique_foundations, without_sources
+from proxy.sip.sdp_streams import assign_mids, without_sources
 
 # A browser's video offer is larger, and PJSIP rejects a message of more than 4,000 bytes.
 _MAX_OFFER_BYTES_FOR_PHONE: Final = 2_500
@@ -95,7 +95,7 @@ class ReceivingLeg:
         if b"a=ice-ufrag:" in sdp:
             # A browser plays only the SSRC that the SDP names, or any if it names none. The relay copies
             # the sender's, but uses another one for music, for transcoding and after a transfer.
-            sdp, own_sdp = with_unique_foundations(without_sources(sdp)), session.sdp_from(self.tag)
+            sdp, own_sdp = without_sources(sdp), session.sdp_from(self.tag)
             return assign_mids(sdp, own_sdp) if not own_sdp or b"a=mid:" in own_sdp else sdp
         if is_answer or len(sdp) <= _MAX_OFFER_BYTES_FOR_PHONE or b"AVPF " in sdp or b" rtx/" not in sdp:
             return sdp

@@ -21,6 +21,7 @@ cdef class MediaSession:
     cpdef bytes encode(self)
     @cython.locals(party_sdp=PartySdp)
     cpdef bytes sdp_from(self, bytes tag)
+    cpdef bytes cached_sdp_offer(self, Message message, bytes sdp)
     cpdef bytes tag_at_relay(self, bytes tag)
     cpdef bint select_link(self, object link) except -1
     cpdef add_branch(self, bytes branch)

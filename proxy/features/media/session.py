@@ -175,8 +175,10 @@ class MediaSession:
             self.branches += b" " + branch
 
     def has_unused_legs(self) -> bool:
-        """Return True if the relay may hold ports for more than one caller and one callee."""
-        return self.branches.count(b" ") > 1
+        """Return True if the relay may hold ports for legs that are not connected to the caller's."""
+        if not self.branches:  # the callee's offer in a response, which the caller has not answered
+            return len(self.sdp_by_tag) == 1
+        return self.branches.count(b" ") > 1 or LINK_TAG_SUFFIX in self.branches
 
     def has_sdp_of_both_parties(self, tag: bytes, other_tag: bytes) -> bool:
         """Return True if an SDP is stored for both parties."""
@@ -235,6 +237,15 @@ class MediaSession:
         if party_sdp is None or self.answerer_tag != sender_tag or party_sdp.received_sdp != sdp:
             return b""
         return party_sdp.rewritten_sdp if self.carries_sdp_answer(message) else b""
+
+    def cached_sdp_offer(self, message: Message, sdp: bytes) -> bytes:
+        """Return the relay's rewritten SDP if a response repeats the unanswered offer; else empty.
+
+        rtpengine 12.5 would allocate new ports for each copy.
+        """
+        if message.is_request or self.answerer_tag or self.offerer_tag != message.to_tag:
+            return b""
+        return self.sdp_by_tag[self.offerer_tag].rewritten_sdp if self.sdp_from(self.offerer_tag) == sdp else b""
 
     def update_offer_answer_state(self, message: Message, received_sdp: bytes, rewritten_sdp: bytes) -> None:
         """Update the offer/answer state with a message's SDP. `received_sdp` is the original SDP,

@@ -29,7 +29,7 @@ class Session:
         )
         self.port = 4000 + 10 * len(endpoint.calls)
         self.local = self.remote = self.dtls_role = ""
-        self.version = 0
+        self.version = self.ice_restarts = 0
         self.is_holding = self.is_ended = False
         endpoint.calls.append(self)
 
@@ -92,10 +92,13 @@ class Session:
             lines += [
                 f"a=mid:{mid}",
                 "a=rtcp-mux",
-                f"a=ice-ufrag:{secret.hex()[:8]}",
+                f"a=ice-ufrag:{secret.hex()[:8]}{self.ice_restarts}",
                 f"a=ice-pwd:{secret.hex()[8:32]}",
             ]
-            lines += [f"a=candidate:1 1 udp 2113937151 {host} {port} typ host", f"a=ssrc:{port} cname:x"] * is_accepted
+            lines += [
+                f"a=candidate:1 1 udp 2113937151 {host} {port} typ host generation 0",
+                f"a=ssrc:{port} cname:x",
+            ] * is_accepted
         return "\r\n".join([*lines, ""])
 
     def _build(self, sections: list[str]) -> str:

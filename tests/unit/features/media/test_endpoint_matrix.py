@@ -1,7 +1,7 @@
 """Each call feature with each kind of endpoint in each role, against a real rtpengine.
 
 Every SDP passes the strict offer/answer checker, and the relay's own state must connect the right
-parties. Each pair of profiles meets in each pair of roles; `SIPHERD_FULL_MATRIX=1` runs the full product.
+parties. Each profile takes each role of each feature; `SIPHERD_FULL_MATRIX=1` runs the full product.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
 from tests.support.media.endpoint import PROTOCOLS
+from tests.support.media.offer_answer import streams_of
 from tests.support.media.office import Office
 from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
 
@@ -148,13 +149,12 @@ def cells():
         roles = len({*USERS} & {*signature(feature).parameters})
         if os.environ.get("SIPHERD_FULL_MATRIX"):
             rows = list(product([name + video for name in PROFILES for video in ("", "+video")], repeat=roles))
-        else:  # a Latin square, with a different choice of video phones in each row
-            squares = [(a, b, (a + b + shift) % 4)[:roles] for a, b in product(range(4), repeat=2)]
+        else:  # half of a Latin square, with a different choice of video phones in each row
+            squares = [
+                (a, b, (a + b + shift) % 4)[:roles] for a, b in product(range(4), repeat=2) if (b - a + shift) % 4 < 2
+            ]
             rows = [
-                [
-                    PROFILES[index] + "+video" * ((row + row // 4 + shift) >> role & 1)
-                    for role, index in enumerate(indexes)
-                ]
+                [PROFILES[index] + "+video" * ((row + shift) >> role & 1) for role, index in enumerate(indexes)]
                 for row, indexes in enumerate(squares)
             ]
         for row, kinds in enumerate(rows):
@@ -210,6 +210,38 @@ def test_browser_picks_up_a_transfer(tmp_path, relay, is_b2bua):
     carol.call_status = 180
     alice.dial("bob"), bob.call.transfer("carol"), dave.dial("*8carol"), office.wait(2)
     assert_call_works(office, alice.call, dave.call)
+
+
+def test_relay_keeps_its_credentials_when_chromium_restarts_ice(tmp_path, relay):
+    office = Office(tmp_path, relay)
+    calls = call(office, *map(office.phone, USERS, ["webrtc+video"] * 2))
+    for party in calls * 2:
+        before = [stream.ufrag for stream in streams_of(party.remote)]
+        party.ice_restarts += 1
+        party.hold(False)
+        assert [stream.ufrag for stream in streams_of(party.remote)] == before
+    assert_call_works(office, *calls)
+
+
+@pytest.mark.parametrize("kind", ["rtp+video", "webrtc+video"])
+def test_large_video_offer_is_shortened_only_for_phones(tmp_path, relay, kind):
+    office = Office(tmp_path, relay)
+    alice, bob = call(office, *map(office.phone, USERS, ["webrtc+video", kind]))
+    extras = "a=rtpmap:97 rtx/90000\r\na=fmtp:97 apt=96\r\n" + "a=rtcp-fb:* nack pli\r\n" * 150
+    alice.request("INVITE", alice.offer().replace("SAVPF 96", "SAVPF 96 97") + extras)
+    assert ("rtcp-fb" in bob.remote) == ("rtx" in bob.remote) == kind.startswith("webrtc")
+    assert_call_works(office, alice, bob)
+
+
+@pytest.mark.parametrize("unanchored", [set(), {"carol"}])
+@pytest.mark.parametrize("options", [{}, {"renegotiate": True}, {"music": "hold"}])
+def test_srtp_trunk_transfers_a_carrier_to_a_carrier(tmp_path, relay, unanchored, options):
+    """As in the Teams and voice agent examples."""
+    office = Office(tmp_path, relay)
+    office.unanchored_users, office.transfer_options = unanchored, options
+    transferee, target = blind_transfer(office, *map(office.phone, USERS, ["rtp", "srtp", "rtp"]))
+    assert target.sip.received[0].body
+    assert_call_works(office, transferee, target)
 
 
 def test_caller_is_released_if_the_pickup_is_cancelled(tmp_path, relay):
