@@ -18,6 +18,8 @@ cdef class HeaderChanges:
     cpdef bytes added_lines(self)
     @cython.locals(line=bytes, added_line=bytes, size=Py_ssize_t)
     cpdef add(self, bytes name, bytes value)
+    @cython.locals(index=Py_ssize_t)
+    cpdef add_first(self, bytes name, bytes value)
     @cython.locals(remaining=list, removed=int)
     cpdef int remove(self, bytes name) except -1
     @cython.locals(indexes=list)

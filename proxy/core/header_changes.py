@@ -56,7 +56,7 @@ class HeaderChanges:
         return b"".join(self.lines_to_insert)
 
     def add(self, name: bytes, value: bytes) -> None:
-        """Add a header line above the existing lines of that header."""
+        """Add a header line above the received lines of that header, and below those added earlier."""
         _validate_header_name(name)
         validate_header_value(value)
         line = b"".join((name, b": ", value, b"\r\n"))
@@ -68,6 +68,14 @@ class HeaderChanges:
                 f"at most {MAX_ADDED_HEADERS} header lines and {MAX_ADDED_HEADERS_BYTES} bytes may be added"
             )
         self.lines_to_insert.append(line)
+
+    def add_first(self, name: bytes, value: bytes) -> None:
+        """Add a header line above all other lines of that header."""
+        self.add(name, value)
+        for index in range(len(self.lines_to_insert) - 1):
+            if _line_has_header_name(self.lines_to_insert[index], name):
+                self.lines_to_insert.insert(index, self.lines_to_insert.pop())
+                return
 
     def remove(self, name: bytes) -> int:
         """Remove all lines of a header, including added ones; return how many were removed."""
@@ -112,15 +120,15 @@ class HeaderChanges:
         return header_changes
 
     def values_after_changes(self, name: bytes) -> list[bytes]:
-        """Return the values of a header's lines after all changes are applied."""
+        """Return the values of a header's lines after all changes are applied, in the order in which they are sent."""
         values = []
+        for line in self.lines_to_insert:
+            if _line_has_header_name(line, name):
+                values.append(line.partition(b":")[2].strip())
         for index in self.message.header_indexes_by_name(name):
             value = dict(self.line_edits).get(index, self.message.value(index))
             if value is not None:
                 values.append(value)
-        for line in self.lines_to_insert:
-            if _line_has_header_name(line, name):
-                values.append(line.partition(b":")[2].strip())
         return values
 
     def has_added_header(self, header: int) -> bool:

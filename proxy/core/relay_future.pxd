@@ -4,7 +4,7 @@ from proxy.core.async_operations cimport AsyncOperation, rounded_timeout_s
 from proxy.sip.message cimport Message
 from proxy.transaction.timers cimport Timers
 
-cdef int _RELAY_TIMEOUT_TIMER_ID, _INVITE_BACKUP_TIMER_ID
+cdef int _INVITE_BACKUP_TIMER_ID
 cdef double _DELAY_BEFORE_INVITE_BACKUP_S
 
 @cython.final
@@ -13,6 +13,7 @@ cdef class RelayFuture(AsyncOperation):
     cdef public Message response
     cdef public Fork fork
     cdef public double timeout
+    cdef dict _timeout_by_attempt
     cdef public bytes stored_invite_key
     cdef init_relay_fields(self)
     @cython.locals(fork=Fork)

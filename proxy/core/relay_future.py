@@ -5,12 +5,13 @@ from __future__ import annotations
 import cython
 
 from proxy.core.async_operations import AsyncOperation, rounded_timeout_s
+from proxy.core.branch import Branch
+from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.fork import Fork
 from proxy.core.ring_timeout_restart import RingTimeoutRestartRule
 from proxy.sip.message import Message
 
-_RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of a `RelayFuture`
-_INVITE_BACKUP_TIMER_ID = 1
+_INVITE_BACKUP_TIMER_ID = 0  # the ID of a ring timer is its forwarding attempt's number plus 1
 _DELAY_BEFORE_INVITE_BACKUP_S = 1.0  # calls that are answered sooner are never stored
 _MIN_TIMEOUT_EXTENSION_S = 0.05  # the timers count in tenths of a second
 
@@ -31,7 +32,9 @@ class RelayFuture(AsyncOperation):
         self.is_operation_running = True
         self.response: Message | None = None
         self.fork: Fork | None = None  # set if the relay has a timeout
-        self.timeout = 0.0
+        self.timeout = 0.0  # of the latest relay
+        # the running timeouts; there are several if relays have joined
+        self._timeout_by_attempt: dict[int, float] | None = None
         self.stored_invite_key = b""  # key of the stored request, for recovery by another worker
 
     def outcome(self) -> RelayFuture:
@@ -63,7 +66,10 @@ class RelayFuture(AsyncOperation):
         self.timeout = rounded_timeout_s(timeout)
         fork.final_response_deadline_ms = fork.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
         timers = fork.worker.transaction_layer.timers
-        timers.start(now, self.timeout, self, _RELAY_TIMEOUT_TIMER_ID)
+        if self._timeout_by_attempt is None:
+            self._timeout_by_attempt = {}
+        self._timeout_by_attempt[fork.forwarding_attempt_number] = self.timeout
+        timers.start(now, self.timeout, self, fork.forwarding_attempt_number + 1)
         if fork.is_invite and not fork.is_in_dialog:
             timers.start(now, _DELAY_BEFORE_INVITE_BACKUP_S, self, _INVITE_BACKUP_TIMER_ID)
 
@@ -77,27 +83,45 @@ class RelayFuture(AsyncOperation):
         fork = self.fork
         if fork is not None and timer == _INVITE_BACKUP_TIMER_ID:
             self._store_invite_for_recovery(fork)
-        elif fork is not None and not self._extend_ring_timeout(fork, now):
-            fork.time_out_open_branches(now)
+        elif fork is not None:
+            self._on_ring_timeout(fork, timer - 1, now)
 
-    def _extend_ring_timeout(self, fork: Fork, now: float) -> bool:
+    def _on_ring_timeout(self, fork: Fork, attempt: int, now: float) -> None:
+        """Time out the branches of one relay, or all of them if no joined relay's timeout is still running."""
+        timeouts = self._timeout_by_attempt or {}
+        if self._extend_ring_timeout(fork, attempt, timeouts.get(attempt, self.timeout), now):
+            return
+        timeouts.pop(attempt, None)
+        ringing = _open_branches(fork)
+        expired = [branch for branch in ringing if branch.forwarding_attempt_number == attempt]
+        if not timeouts or (len(expired) == len(ringing) and not fork.untried_q_value_groups):
+            fork.time_out_open_branches(now)
+            return
+        for branch in expired:
+            branch.is_failover_stopped = True
+            fork.on_response_timeout(branch, now)
+        if self.fork is not None:
+            _store_branches(fork)
+
+    def _extend_ring_timeout(self, fork: Fork, attempt: int, timeout: float, now: float) -> bool:
         """Keep waiting if a provisional response has restarted the ring timeout. Return False if
         the timeout has expired.
         """
         worker = fork.worker
         rule = worker.features.get(RingTimeoutRestartRule)
-        restarted_at = rule.last_restart_time(fork) if rule is not None and fork.is_invite else None
-        if restarted_at is None or restarted_at + self.timeout < now + _MIN_TIMEOUT_EXTENSION_S:
+        restarted_at = rule.last_restart_time(fork, attempt) if rule is not None and fork.is_invite else None
+        if restarted_at is None or restarted_at + timeout < now + _MIN_TIMEOUT_EXTENSION_S:
             return False
-        remaining_s = rounded_timeout_s(restarted_at + self.timeout - now)
-        worker.transaction_layer.timers.start(now, remaining_s, self, _RELAY_TIMEOUT_TIMER_ID)
+        remaining_s = rounded_timeout_s(restarted_at + timeout - now)
+        worker.transaction_layer.timers.start(now, remaining_s, self, attempt + 1)
         # A worker or node that takes the call over needs the new deadline.
-        fork.final_response_deadline_ms = worker.wall_ms + round(remaining_s * 1_000)
+        deadline_ms = worker.wall_ms + round(remaining_s * 1_000)
+        if attempt == fork.forwarding_attempt_number:
+            fork.final_response_deadline_ms = deadline_ms
         for branch in fork.branches:
-            if branch.forwarding_attempt_number == fork.forwarding_attempt_number:
-                branch.final_response_deadline_ms = fork.final_response_deadline_ms
-        if fork.dialog_observer is not None:  # the cast is needed to call a C-only method
-            cython.cast(Fork, fork).dialog_observer.on_branches_changed(fork)
+            if branch.forwarding_attempt_number == attempt:
+                branch.final_response_deadline_ms = deadline_ms
+        _store_branches(fork)
         if self.stored_invite_key:
             self._store_invite_for_recovery(fork)
         return True
@@ -110,8 +134,20 @@ class RelayFuture(AsyncOperation):
         """
         worker, forwarding = fork.worker, fork.forwarding
         if self.waiter is not None:
-            expires_at = (fork.final_response_deadline_ms + 999) // 1_000
+            deadlines_ms = [branch.final_response_deadline_ms for branch in _open_branches(fork)]
+            deadlines_ms.append(fork.final_response_deadline_ms)
+            expires_at = (max(deadlines_ms) + 999) // 1_000
             for feature in worker.features.hooks_for_on_invite_still_ringing:
                 self.stored_invite_key = (
                     feature.on_invite_still_ringing(forwarding, expires_at) or self.stored_invite_key
                 )
+
+
+def _open_branches(fork: Fork) -> list[Branch]:
+    return [branch for branch in fork.branches if branch.state != FINAL_RESPONSE_RECEIVED and not branch.is_timed_out]
+
+
+def _store_branches(fork: Fork) -> None:
+    """Update the branches in the dialog record of a tracked call, for a worker or node that takes it over."""
+    if fork.dialog_observer is not None:  # the cast is needed to call a C-only method
+        cython.cast(Fork, fork).dialog_observer.on_branches_changed(fork)

@@ -17,14 +17,15 @@ class RingTimeoutRestartRule:
     def __init__(self, at_every_1xx: bool) -> None:
         self.at_every_1xx = at_every_1xx
 
-    def last_restart_time(self, fork: Fork) -> float | None:
+    def last_restart_time(self, fork: Fork, attempt: int) -> float | None:
         """Return the monotonic time of the latest response that restarts the ring timeout of
-        `fork`, or None if no ringing branch has received one.
+        one forwarding attempt, or None if none of its ringing branches has received one.
         """
         times = [
             # These responses also restart timer C (RFC 3261 §16.7 step 2).
             branch.timer_c_deadline - fork.worker.timer_c_s if self.at_every_1xx else branch.ringing_since
             for branch in fork.branches
             if branch.state == PROCEEDING and not branch.is_failover_stopped
+            if branch.forwarding_attempt_number == attempt or not branch.final_response_deadline_ms
         ]
         return max(times, default=0.0) or None

@@ -19,7 +19,7 @@ cdef class Headers:
     cdef HeaderChanges _writable_changes(self)
     @cython.locals(changes=HeaderChanges, header=int, value=bytes, values=list)
     cdef str _first_value(self, object name)
-    @cython.locals(changes=HeaderChanges, message=Message, values=list, edits=dict, line=bytes)
+    @cython.locals(changes=HeaderChanges, message=Message)
     cdef list _values(self, bytes name)
 
 @cython.locals(view=Headers)

@@ -96,7 +96,7 @@ class Headers:
         Example:
             request.headers.add("Diversion", f"<{request.uri}>;reason=no-answer")
         """
-        self._writable_changes().add(encode_text(name), encode_text(value))
+        self._writable_changes().add_first(encode_text(name), encode_text(value))
 
     def append(self, name: str, value: str) -> None:
         """Add a line below the existing lines of a header.
@@ -211,17 +211,7 @@ class Headers:
         message, changes = self._underlying_sip_message(), self._pending_header_changes()
         if changes is None or not (changes.lines_to_insert or changes.line_edits):
             return message.named(name)
-        values: list[bytes] = []
-        for line in changes.lines_to_insert:
-            added_name, _, added_value = line.partition(b":")
-            if header_name_key(added_name) == header_name_key(name):
-                values.append(added_value.strip())
-        edits = dict(changes.line_edits)
-        for index in message.header_indexes_by_name(name):
-            value = edits.get(index, message.value(index))
-            if value is not None:
-                values.append(value)
-        return values
+        return changes.values_after_changes(name)
 
 
 def create_headers_view(

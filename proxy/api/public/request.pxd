@@ -6,6 +6,7 @@ from proxy.api.public.server cimport MappedAwaitable
 from proxy.api.public.values cimport (
     validate_and_encode_next_hop,
     parse_uri_from_policy,
+    copy_target,
     decode_text,
     encode_text,
     to_internal_target,

@@ -21,6 +21,7 @@ from proxy.api.public.values import (
     Target,
     Uri,
     User,
+    copy_target,
     decode_text,
     encode_text,
     parse_uri_from_policy,
@@ -325,7 +326,8 @@ class Request(RequestEditor):
     ) -> RelayResult:
         """Forward the request statefully (RFC 3261 §16). Await the result to act on a failure.
 
-        If an earlier relay is still running, the targets are added to it. An ACK is forwarded
+        If an earlier relay is still running, the targets are added to it. Each relay keeps its own
+        `timeout`; one without a timeout ends with the last that has one. An ACK is forwarded
         statelessly to all targets, and its result is complete at once.
 
         Args:
@@ -392,7 +394,7 @@ class Request(RequestEditor):
             something else, the caller then gets the best failure, or 503 if no gateway was free.
 
         Raises:
-            ValueError: There is no such set.
+            ValueError: There is no such `[gateways.NAME]`. A set that a table lacks counts as empty.
 
         Example:
             result = await request.relay_to("carriers")
@@ -780,10 +782,11 @@ def _unwrap_gateways(gateways: Any) -> Any:
 
 
 def _unwrap_targets(targets: Any) -> list[InternalTarget]:
+    """Return copies of the targets, because the policy may reuse or change its own while the relay changes these."""
     if not isinstance(targets, list):
         targets = [targets] if isinstance(targets, (Target, Uri, str, bytes)) else list(targets)
     unwrapped = targets
-    return [to_internal_target(item) for item in unwrapped]
+    return [copy_target(to_internal_target(item)) for item in unwrapped]
 
 
 def _set_next_hop_and_socket(
@@ -798,7 +801,10 @@ def _set_next_hop_and_socket(
             feature.before_relay(request, None)
         request._dialog()
         targets = [find_default_target(request.forwarding, request.has_own_route)]
-    for target in targets:
+    flows = [*targets]
+    for target in flows:
+        if target.fallback_outbound_flow is not None:
+            flows.append(target.fallback_outbound_flow)
         if next_hop is not None:
             target.next_hop = validate_and_encode_next_hop(next_hop)
         if socket is not None:

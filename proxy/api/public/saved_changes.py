@@ -111,8 +111,10 @@ def _copy_header_changes_to_target(changes: HeaderChanges, saved: SavedChanges, 
 
     `changes` holds all of the policy's header changes so far. From and To are not copied.
     """
-    changed_lines = {*changes.lines_to_insert} ^ {*saved._added_header_lines}
-    names = [line.partition(b":")[0] for line in sorted(changed_lines)]
+    earlier = HeaderChanges(changes.message)
+    earlier.lines_to_insert, earlier.line_edits = list(saved._added_header_lines), saved._header_edits
+    names = [line.partition(b":")[0] for line in sorted(changes.lines_to_insert + earlier.lines_to_insert)]
+    names = [name for name in names if changes.values_after_changes(name) != earlier.values_after_changes(name)]
     names += [_header_name(changes.message, index) for index, _ in {*changes.line_edits} - {*saved._header_edits}]
     for key, name in {header_name_key(item): item for item in names}.items():
         if key not in _NEVER_RESTORED_HEADERS and key not in (FROM, TO):

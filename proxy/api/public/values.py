@@ -578,3 +578,30 @@ def header_line(name: str, value: str) -> bytes:
     changes = HeaderChanges(None)  # type: ignore[arg-type]  # adding a line reads no message
     changes.add(encode_text(name), encode_text(value))
     return changes.added_lines()
+
+
+def copy_target(target: InternalTarget) -> InternalTarget:
+    """Return a copy of a target and of its fallback flows."""
+    copy = InternalTarget.__new__(InternalTarget)
+    copy.uri = target.uri
+    copy.received = target.received
+    copy.path = target.path
+    copy.next_hop = target.next_hop
+    copy.socket = target.socket
+    copy.q = target.q
+    copy.our_name = target.our_name
+    copy.methods = target.methods
+    copy.flags = target.flags
+    copy.instance_id = target.instance_id
+    copy.version = target.version
+    copy.origin = target.origin
+    copy.response_timeout_s = target.response_timeout_s
+    copy.headers = target.headers
+    copy.removed_headers = target.removed_headers
+    copy.push_notification_data = target.push_notification_data
+    copy.aor = target.aor
+    copy.source_hosts_of_register = target.source_hosts_of_register
+    copy.uri_source_flags = target.uri_source_flags
+    flow = target.fallback_outbound_flow
+    copy.fallback_outbound_flow = None if flow is None else copy_target(flow)
+    return copy

@@ -521,7 +521,7 @@ def test_in_dialog_request_for_unknown_dialog_gets_481(kit: PolicyKit) -> None:
     assert logged_result(kit) == "result {'status': 481, 'taken': 'nobody', 'tried': 0}"
 
 
-@pytest.mark.parametrize(("name", "status"), [("media:2", 404), ("media", 500), ("radio:2", 500), ("carriers:2", 500)])
+@pytest.mark.parametrize(("name", "status"), [("media:2", 503), ("media", 500), ("radio:2", 500), ("carriers:2", 500)])
 def test_group_missing_from_its_table_is_empty(make_kit: KitFactory, name: str, status: int) -> None:
     kit = make_kit(f'await request.relay_to("{name}")', {"media": {"table": "load_balancer"}, **CARRIERS})
     assert kit.request("INVITE", "sip:1@example.com")[-1].message.status == status
