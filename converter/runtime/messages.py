@@ -53,7 +53,7 @@ def remove_original_headers(message: Any, original: sipherd.Snapshot, names: lis
                 added.remove(value)
         del headers[name]
         for value in added:
-            headers.add(name, value)
+            headers.append(name, value)
     return any(name in received for name in names)
 
 
