@@ -72,6 +72,7 @@ nav:
       - TCP, TLS and WebSocket (WebRTC): transports.md
       - NAT traversal: nat.md
       - Media relay with rtpengine: media.md
+      - Browser phones with WebRTC: webrtc.md
       - Mobile push notifications: mobile.md
   - Users and data:
       - Authentication: authentication.md
