@@ -47,6 +47,8 @@ _BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0
 _RETRY_DELAY_AFTER_ERROR_S: Final = 5.0
 MAX_QUEUED_PEER_MESSAGES: Final = 64  # further messages are dropped and requested again later
 BROADCAST_NODE_ID: Final = 0
+# Every batch from a peer changes the database, so each scan would find the tables worth reading.
+_SCAN_DELAY_WHILE_COPYING_S: Final = 10.0
 _BULK_CHANGE_RECORDS: Final = 200
 # While a peer copies a bulk change from this node, asking it for the same buckets would only slow both down.
 _SYNC_DELAY_DURING_BULK_COPY_S: Final = 1.0
@@ -214,9 +216,16 @@ class ProvisioningSyncThread:
             with suppress(queue.Empty):
                 self._peer_message_queue.get(timeout=remaining_s)
 
+    def _scan_due_at(self, now: float) -> float:
+        is_copying = any(
+            item.bucket and now < item.requested_at + _PEER_SYNC_RESPONSE_TIMEOUT_S
+            for item in self._sync_pass_by_peer.values()
+        )
+        return self._next_table_scan_at + (_SCAN_DELAY_WHILE_COPYING_S if is_copying else 0.0)
+
     def _run_iteration(self) -> None:
         now = time.monotonic()
-        if now >= self._next_table_scan_at:
+        if now >= self._scan_due_at(now):
             readable = set(self._row_replication_state.provisioned_tables_by_name)
             if changes := self._row_replication_state.scan_for_changes(wall_ms()):
                 self._report_changes("local row changes detected", changes)
@@ -242,7 +251,7 @@ class ProvisioningSyncThread:
                     ),
                 )
             )
-        wait_s = min(self._next_table_scan_at, self._next_data_hash_broadcast_at) - time.monotonic()
+        wait_s = min(self._scan_due_at(now), self._next_data_hash_broadcast_at) - time.monotonic()
         with suppress(queue.Empty):
             self._on_message(*self._peer_message_queue.get(timeout=max(wait_s, 0.0)))
 

@@ -24,8 +24,8 @@ CACHED_TABLE_ID_BY_NAME: Final = {
 }
 # number of columns in each table's standard key
 _KEY_COLUMN_COUNT_BY_TABLE: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
-# with more changed users, the whole cache is flushed
-MAX_CHANGED_USERS_BEFORE_FULL_FLUSH: Final = 200
+# with more changed users, the whole cache is flushed; a sync response or an API batch must stay below this
+MAX_CHANGED_USERS_BEFORE_FULL_FLUSH: Final = 5_000
 
 ChangedKeysByTable = Mapping[str, list[list[str]]]
 
