@@ -29,7 +29,7 @@ def convert_subscriber(row: Row) -> Row:
     Kamailio stores any kind of hash in `ha1`, so a SHA-256 hash found there is moved to
     `ha1_sha256`.
     """
-    if len(row["ha1"] or "") != SHA256_HEX_DIGITS or row.get("ha1_sha256"):
+    if len(row.get("ha1") or "") != SHA256_HEX_DIGITS or row.get("ha1_sha256"):
         return row
     return {**row, "ha1": "", "ha1b": "", "ha1_sha256": row["ha1"]}
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
-from sqlalchemy import Boolean, ColumnElement, Select, exists, func, literal_column, or_, select
+from sqlalchemy import Boolean, ColumnElement, Select, String, bindparam, exists, func, literal_column, or_, select
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import Executable
@@ -103,12 +104,15 @@ def _select_subscriber(fields: FieldValues) -> Executable:
     )
 
 
-def _select_subscribers_by_name(names: Sequence[str], domain: bytes | None) -> Executable:
-    """Build a query for the subscribers with these usernames in `domain`.
+@lru_cache(1_024)
+def _select_subscribers_by_name(domain: bytes | None, is_single: bool) -> Executable:
+    """Return the query for the subscribers of `domain` whose usernames are in the parameter `names`.
 
-    If `domain` is None, any domain matches.
+    With `is_single`, that parameter is one name. If `domain` is None, any domain matches. Statements are reused,
+    because building one costs more than running it.
     """
-    query = ALL_SUBSCRIBERS_QUERY.where(_subscriber_table_columns.username.in_(names))
+    username, names = _subscriber_table_columns.username, bindparam("names", type_=String(), expanding=not is_single)
+    query = ALL_SUBSCRIBERS_QUERY.where(username == names if is_single else username.in_(names))
     return (
         query
         if domain is None
@@ -252,24 +256,25 @@ class StorageQueryHandler:
         for query in queries:
             by_domain[query.fields[1]].append(query)
         for domain, storage_query_inbox in by_domain.items():
-            if len(storage_query_inbox) == 1 or not self._look_up_subscribers_of_domain(domain, storage_query_inbox):
+            if not self._look_up_subscribers_of_domain(domain, storage_query_inbox):
                 for query in storage_query_inbox:
                     self.handle_query(query)
 
     def _look_up_subscribers_of_domain(self, domain: bytes | None, queries: list[StorageQuery]) -> bool:
-        """Look up several subscribers of one domain with one SQL query, and send each worker its result.
+        """Look up subscribers of one domain with one SQL query, and send each worker its result.
 
         A `domain` of None matches any domain. Return False, without sending any result, if the SQL
         query fails.
         """
         names = sorted({_decode_field(query.fields[0]) for query in queries})
         try:
-            rows = self.database_set.fetch_rows(_select_subscribers_by_name(names, domain))
+            statement = _select_subscribers_by_name(domain, len(names) == 1)
+            rows = self.database_set.fetch_rows(statement, names=names if names[1:] else names[0])
         except (SqlStatementRejected, DatabaseUnavailable):
             return False
+        self.logged_errors.pop(QueryKind.SUBSCRIBER, None)
         rows_by_username: dict[bytes | None, list[FieldValues]] = defaultdict(list)
-        for row in rows:
-            fields = row_to_fields(row)
+        for fields in subscriber_rows_to_fields(rows):
             rows_by_username[fields[0]].append(fields)
         for query in queries:  # usernames are case-sensitive, see StorageQuery.encode
             self.send_result(query, QueryStatus.ANSWERED, rows_by_username.get(query.fields[0], []))
@@ -297,6 +302,18 @@ def is_suspended_row(row: Mapping[Any, Any]) -> bool:
     return row.get("suspended") in (1, "1")
 
 
+def subscriber_rows_to_fields(rows: Sequence[Any]) -> Iterator[FieldValues]:
+    """Convert the rows of one `SELECT * FROM subscriber` to the fields that workers expect."""
+    names = rows[0]._fields if rows else ()
+    for row in rows:
+        columns = convert_subscriber(dict(zip(names, row, strict=True)))
+        fields = [
+            value.encode("utf-8", "replace") if type(value) is str else encode_column_value(value)
+            for value in map(columns.get, SUBSCRIBER_COLUMNS)
+        ]
+        yield [*fields, *SUSPENSION_FIELDS] if is_suspended_row(columns) else fields
+
+
 def row_to_fields(row: Any) -> FieldValues:
     """Convert a database row to the list of fields that is sent to a worker as a query result.
 
@@ -304,8 +321,9 @@ def row_to_fields(row: Any) -> FieldValues:
     workers expect are included.
     """
     columns = row._mapping
+    if "ha1" in columns:
+        return next(subscriber_rows_to_fields([row]))
     for marker_column, result_kind, convert in (
-        ("ha1", SUBSCRIBER_COLUMNS, convert_subscriber),
         ("dpid", DIALPLAN_TABLE_COLUMNS, convert_dialplan),
         ("grp", ADDRESS_COLUMNS, convert_address_row_to_opensips),
         ("attrs", DOMAIN_COLUMNS, dict),
@@ -313,8 +331,5 @@ def row_to_fields(row: Any) -> FieldValues:
     ):
         if marker_column in columns:
             converted = convert(columns)
-            fields = [encode_column_value(converted.get(name)) for name in result_kind]
-            if result_kind is SUBSCRIBER_COLUMNS and is_suspended_row(columns):
-                fields += SUSPENSION_FIELDS
-            return fields
+            return [encode_column_value(converted.get(name)) for name in result_kind]
     return [encode_column_value(item) for item in row]

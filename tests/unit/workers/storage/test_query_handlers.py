@@ -73,11 +73,11 @@ class OneDatabase:
         self.bad = ""
         self.error: type[Exception] = SqlStatementRejected
 
-    def fetch_rows(self, statement: Executable) -> Sequence[Any]:
+    def fetch_rows(self, statement: Executable, **values: Any) -> Sequence[Any]:
         self.query_count += 1
-        if self.bad and self.bad in str(statement.compile().params.values()):
+        if self.bad and self.bad in f"{values} {statement.compile().params.values()}":
             raise self.error("no")
-        return self.database.fetch_rows(statement)
+        return self.database.fetch_rows(statement, **values)
 
 
 class RecordingHandler(StorageQueryHandler):
