@@ -147,6 +147,8 @@ def test_assumptions_and_unserved_domains_are_reported(db, engine, rows):
     ("row", "warning"),
     [
         ("", "no users"),
+        ("\uff11\uff12,example.com,x", "look-alike"),
+        ("NaN,example.com,x", "placeholder"),
         *(
             (f"{mark}bob,example.com,x", "no users.\nsipherd: warning: line 2: the row is comm")
             for mark in ("#", "# ", "//")

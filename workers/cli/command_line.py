@@ -9,6 +9,7 @@ import sys
 import time
 from argparse import SUPPRESS, Action, ArgumentParser, HelpFormatter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
@@ -375,17 +376,17 @@ def db_check(config: Path) -> None:
 @register_subcommand("db add-user", _SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_add_user(user: str, config: Path) -> None:
     """Add a user or change a password. The password is prompted for, or read from stdin."""
-    from workers.cli import provisioning
+    from workers.provisioning import commands
 
-    provisioning.add_user(_load_config_with_sql(config), user, _read_password)
+    commands.add_user(_load_config_with_sql(config), _send_if_running, user, _read_password)
 
 
 @register_subcommand("db remove-user", _SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_remove_user(user: str, config: Path) -> None:
     """Remove a user, including aliases and registrations. Exit status 1 if not found."""
-    from workers.cli import provisioning
+    from workers.provisioning import commands
 
-    provisioning.remove_user(_load_config_with_sql(config), user)
+    commands.remove_user(_load_config_with_sql(config), _send_if_running, user)
 
 
 @register_subcommand("db users", CONFIG_ARGUMENT)
@@ -408,11 +409,11 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
 
     The columns are username, domain, and password or ha1. If any row is invalid, nothing changes.
     """
-    from workers.cli import provisioning
+    from workers.provisioning import commands
     from workers.provisioning.user_csv import UserImport
 
     settings = _load_config_with_sql(config)
-    provisioning.import_csv(settings, file, lambda data: UserImport(data, encoding, settings))
+    commands.import_csv(settings, _send_if_running, file, lambda data: UserImport(data, encoding, settings))
 
 
 @register_subcommand(
@@ -427,11 +428,11 @@ def db_import_aliases(file: str, encoding: str | None, move: bool, config: Path)
 
     The columns are alias and user. If any row is invalid, nothing changes.
     """
-    from workers.cli import provisioning
+    from workers.provisioning import commands
     from workers.provisioning.alias_csv import AliasImport
 
     settings = _load_config_with_sql(config)
-    provisioning.import_csv(settings, file, lambda data: AliasImport(data, encoding, settings, move))
+    commands.import_csv(settings, _send_if_running, file, lambda data: AliasImport(data, encoding, settings, move))
 
 
 @register_subcommand("db export", CONFIG_ARGUMENT)
@@ -469,6 +470,14 @@ def _prompt_password_twice() -> str:
         if password and getpass("Repeat password: ") == password:
             return password
         print("The passwords were empty or did not match.", file=sys.stderr)
+
+
+def _send_if_running(config: Config, method: str, params: dict[str, str]) -> None:
+    """Send a command to the server, if it is running, and ignore the result."""
+    from workers.control.client import ServerNotRunning, send_command
+
+    with suppress(ServerNotRunning):
+        send_command(config.node.runtime_dir, method, params)
 
 
 def _load_config_with_sql(config: Path) -> Config:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
-from workers.control import client
 from workers.provisioning.csv_import import CsvImport
 from workers.provisioning.store import ChangedRecords, aors_of
 from workers.settings.sections import Config
@@ -19,12 +18,14 @@ from workers.storage.subscribers import SubscriberWriteResult
 
 _MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = 20
 
+CommandSender = Callable[[Config, str, dict[str, str]], None]
 
-def add_user(config: Config, user: str, read_password: Callable[[], str]) -> None:
+
+def add_user(config: Config, send: CommandSender, user: str, read_password: Callable[[], str]) -> None:
     """Add a user to every database, or change the password."""
     name, domain = subscribers.parse_user_at_domain(user, subscribers.local_domains(config))
     password, auth = read_password(), config.auth
-    with _changing(config) as changes:
+    with _changing(config, send) as changes:
         for url in filter_writable_database_urls(config.storage.sql_urls):
             outcome = subscribers.add_user(
                 url, name, domain, auth.realm or domain, password, auth.calculate_ha1, auth.use_domain
@@ -33,10 +34,10 @@ def add_user(config: Config, user: str, read_password: Callable[[], str]) -> Non
             print(f"{outcome}.")
 
 
-def remove_user(config: Config, user: str) -> None:
+def remove_user(config: Config, send: CommandSender, user: str) -> None:
     """Remove a user with its aliases and registrations."""
     name, domain = subscribers.parse_stored_user(user, subscribers.local_domains(config))
-    with _changing(config) as changes:
+    with _changing(config, send) as changes:
         for url in filter_writable_database_urls(config.storage.sql_urls):
             if addresses := subscribers.remove_user(url, name, domain):
                 changes.removed_users.add((name, domain))
@@ -47,7 +48,7 @@ def remove_user(config: Config, user: str) -> None:
         print(f"{name}@{domain} removed.")
 
 
-def import_csv(config: Config, file: str, parse: Callable[[bytes], CsvImport]) -> None:
+def import_csv(config: Config, send: CommandSender, file: str, parse: Callable[[bytes], CsvImport]) -> None:
     """Import a file, or standard input for "-", into every database."""
     data = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
     try:
@@ -56,7 +57,7 @@ def import_csv(config: Config, file: str, parse: Callable[[bytes], CsvImport]) -
         raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
     for warning in records.warnings():
         print(f"sipherd: warning: {warning}.", file=sys.stderr)
-    with _changing(config) as changes:
+    with _changing(config, send) as changes:
         for url in filter_writable_database_urls(config.storage.sql_urls):
             database = f"database {config.storage.urls.index(url)}"
             try:
@@ -67,7 +68,7 @@ def import_csv(config: Config, file: str, parse: Callable[[bytes], CsvImport]) -
 
 
 @contextmanager
-def _changing(config: Config) -> Iterator[ChangedRecords]:
+def _changing(config: Config, send: CommandSender) -> Iterator[ChangedRecords]:
     """Collect committed changes and pass them to the server if it runs, even if a later database is unreachable."""
     changes = ChangedRecords()
     try:
@@ -78,10 +79,7 @@ def _changing(config: Config) -> Iterator[ChangedRecords]:
         if len(drops) > _MAX_USERS_BEFORE_FULL_CACHE_FLUSH:
             drops = [{}]
         drops += [{"user": name, "realm": domain, "removed": "1"} for name, domain in changes.removed_users]
-        commands = [("auth_drop", params) for params in drops]
-        commands += [
-            ("ul_rm", {"table_name": "location", "aor": aor}) for aor in aors_of(changes.released_addresses, config)
-        ]
-        for method, params in commands:
-            with suppress(client.ServerNotRunning):
-                client.send_command(config.node.runtime_dir, method, params)
+        for params in drops:
+            send(config, "auth_drop", params)
+        for aor in aors_of(changes.released_addresses, config):
+            send(config, "ul_rm", {"table_name": "location", "aor": aor})

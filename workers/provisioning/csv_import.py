@@ -153,7 +153,7 @@ class CsvImport(ABC):
         if not name:
             raise SipherdError(f"the {column} is empty")
         self._add_warning(check_name(name.partition("@")[0], column), record)
-        self._warn_of_combining_accents(record, column)
+        self._warn_of_unusual_characters(record, column)
         if not domain and column == "username" and name in self._users_without_domain:
             return name, ""
         local_part, at_sign, own_domain = name.rpartition("@")
@@ -175,9 +175,11 @@ class CsvImport(ABC):
             reason = f"the {column} contains a space, quote or control character"
             raise SipherdError(reason) from None
 
-    def _warn_of_combining_accents(self, record: CsvRow, column: str) -> None:
+    def _warn_of_unusual_characters(self, record: CsvRow, column: str) -> None:
         if not unicodedata.is_normalized("NFC", record.cells.get(column, "")):
             self._add_warning(f"the {column} has combining accents, which phones may not send that way", record)
+        elif not unicodedata.is_normalized("NFKC", record.cells.get(column, "").strip()):
+            self._add_warning(f"the {column} has look-alike characters, such as wide digits or no-break spaces", record)
 
     def _add_warning(self, text: str, record: CsvRow) -> None:
         if text:

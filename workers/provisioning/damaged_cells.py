@@ -9,7 +9,7 @@ from proxy.errors import SipherdError
 
 _NULL_PATTERN: Final = re.compile(r"\\+N|(?i:[(<\[]?null[)>\]]?)")
 # These can be names, such as Nan, but are never meant as passwords.
-_NO_PASSWORD_PATTERN: Final = re.compile(r"(?i)none|nil|nan|n/?a|<na>|undefined|-+|[*•]{3,}")
+_NO_VALUE_PATTERN: Final = re.compile(r"(?i)none|nil|nan|n/?a|<na>|undefined|-+|[*•]{3,}")
 _FORMULA_ERROR_PATTERN: Final = re.compile(
     r"#[¿¡]?(?:NAME|NOM|NOMBRE|NOME|NAAM|VALUE|VALEUR|VALOR|VALORE|WERT|WAARDE|REF|BEZUG|DIV/0|NUM|ZAHL|NULL|SPILL|CALC"
     r"|FIELD|ERROR)[?!]|#N/[AD]|#NV|#{3,}|Err: ?[0-9]{3}"
@@ -34,7 +34,7 @@ def without_null(cell: str) -> str:
 
 def is_password_placeholder(cell: str) -> bool:
     """Return True if a password cell stands for a missing, masked or miscalculated value."""
-    return any(item.fullmatch(cell.strip()) for item in (_NULL_PATTERN, _NO_PASSWORD_PATTERN, _FORMULA_ERROR_PATTERN))
+    return any(item.fullmatch(cell.strip()) for item in (_NULL_PATTERN, _NO_VALUE_PATTERN, _FORMULA_ERROR_PATTERN))
 
 
 def check_password(cell: str) -> str:
@@ -54,4 +54,6 @@ def check_name(name: str, column: str) -> str:
             raise SipherdError(f"the {column} is a number that a spreadsheet has {verb}; {_REMEDY}")
     if _NUMBER_WITH_SEPARATORS_PATTERN.fullmatch(name):
         return f"the {column} is a number with separators, which are kept, so the plain number does not match it"
+    if _NO_VALUE_PATTERN.fullmatch(name):
+        return f"the {column} looks like a placeholder for a missing value"
     return f"the {column} contains <, which looks like markup" if "<" in name else ""

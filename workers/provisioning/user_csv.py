@@ -102,7 +102,7 @@ class UserImport(CsvImport):
         auth, password = self._config.auth, record.cells.get("password", "")
         if password.strip() and not is_password_placeholder(password):
             self._add_warning(check_password(password), record)
-            self._warn_of_combining_accents(record, "password")
+            self._warn_of_unusual_characters(record, "password")
             if _CONTROL_CHAR_PATTERN.search(password):
                 raise SipherdError("the password contains a line break or control character")
             if password != password.strip():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -13,7 +13,6 @@ from OpenSSL import crypto
 
 from proxy.features.stir_shaken.certificates import CertificateResult
 from proxy.features.stir_shaken.verdict import STATUS_BAD_IDENTITY_INFO, STATUS_UNSUPPORTED_CREDENTIAL, STATUS_VERIFIED
-from workers.settings.stir import StirSettings
 from workers.settings.stir_files import (
     CRYPTOGRAPHY_PARSE_EXCEPTIONS,
     Certificate,
@@ -25,6 +24,9 @@ from workers.settings.stir_files import (
     revoked_certificate_ids,
     verify_crl_signature,
 )
+
+if TYPE_CHECKING:
+    from workers.settings.stir import StirSettings
 
 _VALID_CERTIFICATE_CACHE_S: Final = 86_400
 _FAILED_CERTIFICATE_CACHE_S: Final = 10

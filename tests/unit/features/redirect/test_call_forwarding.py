@@ -7,6 +7,9 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.result_cache import RESULT_FOUND
+from proxy.features.auth.subscriber import SUSPENDED_MARK, pack_ha1s
 from tests.support.calls.bench import with_policy
 from tests.support.features.fake_media_relay import MediaProxy, sdp
 from tests.support.features.media_call import Call
@@ -345,3 +348,13 @@ def test_forwarder_is_the_owner_of_the_binding_and_not_the_request_uri(tmp_path)
     invite = kit.answer(kit.request("INVITE", "sip:bob@other.example")[-1], 486)[-1]
     redirect_with_302(kit, invite, "<sip:carol@example.com>")
     assert [fields["user"] for *_, fields in kit.world.log.events] == [b"bob@example.com"]
+
+
+def test_suspended_user_cannot_forward_a_call(kit):
+    invite, worker = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1], kit.world.worker
+    auth = worker.features[Authentication]
+    key = auth.build_subscriber_query(b"bob", b"example.com", b"example.com").cache_key
+    auth.user_lookup.user_cache.store_result(key, RESULT_FOUND, pack_ha1s((None,) * 3) + SUSPENDED_MARK, worker.wall)
+    sent = redirect_with_302(kit, invite, "<sip:4917155@example.com>")
+    assert [item.line for item in sent if item.line.startswith("INVITE sip:49")] == []
+    assert sent[-1].line.startswith(("403", "INVITE sip:voicemail"))
