@@ -32,6 +32,7 @@ def _connect(caller: Client, callee: Client) -> None:
 
 
 def _hold(holder: Client, held: Client, is_on: bool = True) -> None:
+    sleep(0.7)  # SIP.js repeats its last 200 if the next re-INVITE arrives within T1, and JsSIP ACKs the wrong one
     holder.hold(is_on)
     holder.expect("up")
     held.expect("up")
@@ -127,7 +128,8 @@ def attended_transfer(_: Office, transferee: Client, transferor: Client, target:
     _connect(transferee, transferor)
     _hold(transferor, transferee)
     _connect(transferor, target)
-    _hold(transferor, target)
+    if target.kind != "pjsip":  # a held browser offers recvonly; PJSIP, if not held, sends an UPDATE afterwards
+        _hold(transferor, target)
     transferor.join_calls()
     transferor.expect("ended")
     expect_audio(transferee, target)
@@ -195,7 +197,7 @@ CELLS: dict[Callable[..., Parties], list[str]] = {
     voicemail: _PAIRS,
     click_to_dial: _PAIRS,
     blind_transfer: [*_TRIPLES, "pjsip example jssip"],
-    attended_transfer: [*_TRIPLES, "pjsip example jssip"],
+    attended_transfer: [*_TRIPLES, "sipjs jssip pjsip", "pjsip example jssip"],
     **{with_video(feature): _VIDEO_TRIPLES for feature in (blind_transfer, attended_transfer, parking)},
     parking: _TRIPLES,
     pickup: _TRIPLES,

@@ -105,6 +105,7 @@ class Office:
         self.server = Sipherd(directory, 5060)
         self._configure_server()
         stack.enter_context(self.server)
+        self.client("pjsip", "voicemail")  # before the health check marks it as down
         self.chromium = Chromium(directory)
         stack.callback(self.chromium.close)
 

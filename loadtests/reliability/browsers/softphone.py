@@ -93,7 +93,8 @@ class Softphone(pjsua2.Account):
         return account.regStatus == 200 or not account.regIsConfigured
 
     def states(self) -> list[str]:
-        self.endpoint.libHandleEvents(10)  # after an answer with two codecs, PJSIP renegotiates
+        while self.endpoint.libHandleEvents(20) > 0:  # after an answer with two codecs, PJSIP renegotiates
+            pass
         return ["negotiating" if call.is_negotiating and call.state == "up" else call.state for call in self.calls]
 
     def dial(self, uri: str, has_offer: bool = True) -> None:

@@ -129,6 +129,20 @@ class BridgedCalls:
         if dialog is not None and dialog.is_live:
             self.in_dialog_sender.end_call(dialog, reason)
 
+    def allocate_cseq(self, party: CallPartyReference) -> int:
+        """Reserve the CSeq for this server's next request to a party; return 0 if its call has ended."""
+        allocated_cseq = [0]
+
+        def allocate(record: DialogRecord) -> bool:
+            leg = record.find_callee(party.callee_tag)
+            allocated_cseq[0] = 0 if leg is None else allocate_cseq(leg, party.is_caller)
+            return allocated_cseq[0] > 0
+
+        dialog = self.load_dialog(party.dialog_key)
+        if dialog is None or not dialog.is_live or not dialog.modify_record(allocate):
+            return 0
+        return allocated_cseq[0]
+
     def offer_for_leg(self, party: CallPartyReference, sdp: bytes) -> bytes:
         """Return the offer `sdp` as a new version of the SDP session that `party` knows (RFC 3264 §8)."""
         return sdp_for_leg(self.dialog_tracker, party, sdp)

@@ -57,6 +57,7 @@ from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, update_
 from proxy.features.b2bua.sdp_origin import has_stored_sdp_origins
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.b2bua.transferor import bye_end_reason
+from proxy.features.b2bua.update_fallback import retry_update_as_reinvite
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.cseq import translate_in_dialog_request_cseq
 from proxy.features.dialog_tracking.identity import header_line
@@ -95,7 +96,8 @@ class BridgeManager(BridgedCalls):
 
     def __init__(self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender) -> None:
         super().__init__(worker, tracker, sender)
-        # for `features.pickup`, which cannot import this package
+        # for `features.media` and `features.pickup`, which cannot import this package
+        self.retry_update_as_reinvite = partial(retry_update_as_reinvite, self)
         self.answer_ringing_call = partial(answer_ringing_call, self)
         self.retrieve_picked_up_call = partial(retrieve_picked_up_call, self)
         self.resume_transfer_callback: ResumeTransferCallback | None = None

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.client_request import AckRequest
 from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.nat import is_private_address, nat_address_for_contact
@@ -131,21 +130,9 @@ class Reinvite(TimerOwner):
         """Allocate a new CSeq for this re-INVITE, store it in the transfer state and return it.
         Return 0 if the call has ended or the CSeq could not be stored.
         """
-        allocated_cseq = [0]
-
-        def allocate(record: DialogRecord) -> bool:
-            leg = record.find_callee(self.recipient.callee_tag)
-            allocated_cseq[0] = 0 if leg is None else allocate_cseq(leg, self.recipient.is_caller)
-            return allocated_cseq[0] > 0
-
-        dialog = self.transfer.bridged_calls.load_dialog(self.recipient.dialog_key)
-        if dialog is None or not dialog.is_live or not dialog.modify_record(allocate):
-            return 0
-        return (
-            allocated_cseq[0]
-            if self.transfer.set_transfer_state_fields(**{self.cseq_field_in_transfer_state: allocated_cseq[0]})
-            else 0
-        )
+        cseq = self.transfer.bridged_calls.allocate_cseq(self.recipient)
+        is_stored = cseq and self.transfer.set_transfer_state_fields(**{self.cseq_field_in_transfer_state: cseq})
+        return cseq if is_stored else 0
 
     def on_response(self, response: Message) -> bool:
         """Handle the final response to this re-INVITE. Return True if this object sends the ACK

@@ -10,10 +10,12 @@ import cython
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
+from proxy.dialog.bridge import read_bridge_state
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
 from proxy.features.media.anchored_fork import create_sdp_rewriting_fork
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.stateless_sdp import rewrite_sdp_for_stateless_forwarding
+from proxy.features.media.update_fork import create_bridged_update_fork
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
@@ -36,9 +38,11 @@ class MediaHooks(Feature):
         dialog = forwarding_state.dialog
         if dialog is None:
             return None
+        message = forwarding_state.message
+        if message.method == "UPDATE" and read_bridge_state(dialog.encoded_record) is not None:
+            return create_bridged_update_fork(forwarding_state, dialog)
         if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY:
             return create_sdp_rewriting_fork(forwarding_state, dialog)
-        message = forwarding_state.message
         if dialog.callee_leg_offset >= 0 and (forwarding_state.is_invite or message.body_end > message.body_start):
             return create_sdp_rewriting_fork(forwarding_state, dialog)
         return None

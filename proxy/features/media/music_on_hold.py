@@ -10,6 +10,7 @@ from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.commands import call_id_at_media_relay
 from proxy.features.media.relays import NgResponse, ignore_response
+from proxy.sip.sdp import parse_sdp
 
 _MUSIC_REPEAT_COUNT: Final = 100_000  # so that even a short file plays for long enough
 
@@ -17,7 +18,8 @@ _MUSIC_REPEAT_COUNT: Final = 100_000  # so that even a short file plays for long
 def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Start music on hold for the party with `tag`, if music is configured."""
     session = load_media_session(dialog)
-    if media.music_on_hold_path and session.relay_name:
+    # rtpengine 12.5 reports an error for a party that does not want to receive
+    if media.music_on_hold_path and session.relay_name and not parse_sdp(session.sdp_from(tag)).is_hold:
         command = _playback_command(dialog, tag, "play media")
         command |= {"file": media.music_on_hold_path, "repeat-times": _MUSIC_REPEAT_COUNT}
         media.relay_client.send_command(

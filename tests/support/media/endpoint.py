@@ -125,7 +125,7 @@ class Endpoint:
         )
         self.calls: list[Session] = []
         self.checker = OfferAnswerChecker()
-        self.call_status = self.reinvite_status = 200  # its responses
+        self.call_status = self.reinvite_status = self.update_status = 200  # its responses
         self.send(ScriptedPhone(self.name, self.at, user).register())
 
     @property
@@ -157,6 +157,8 @@ class Endpoint:
     def _on_request(self, call: Session, request: Message, sdp: str) -> None:
         if request.method == "INVITE":
             call.respond(self._status_for(request, sdp))
+        elif request.method == "UPDATE":
+            call.respond(self.update_status, "UPDATE")
         elif request.method != "ACK":
             call.is_ended |= request.method in ("BYE", "CANCEL")
             call.respond(200, request.method)

@@ -244,6 +244,21 @@ def test_srtp_trunk_transfers_a_carrier_to_a_carrier(tmp_path, relay, unanchored
     assert_call_works(office, transferee, target)
 
 
+@pytest.mark.parametrize("feature", [blind_transfer, attended_transfer])
+@pytest.mark.parametrize(("is_b2bua", "unanchored"), [(False, ""), (True, ""), (False, "bob carol")])
+def test_update_works_although_the_new_peer_does_not_allow_it(tmp_path, relay, feature, is_b2bua, unanchored):
+    office = Office(tmp_path, relay, is_b2bua)
+    office.unanchored_users = {*unanchored.split()}
+    calls = feature(office, *map(office.phone, USERS, ["rtp" if unanchored else "webrtc", "rtp", "rtp"]))
+    for sender, receiver in (calls, calls[::-1]):
+        receiver.endpoint.update_status = 405
+        for has_offer, reinvite_status, status in ((False, 488, 200), (True, 488, 488), (True, 200, 200)):
+            receiver.endpoint.reinvite_status = reinvite_status
+            sender.request("UPDATE", sender.offer() if has_offer else "")
+            assert (sender.sip.received[-1].status, sender.sip.received[-1].cseq) == (status, sender.sip.cseq)
+    assert_call_works(office, *calls)
+
+
 def test_caller_is_released_if_the_pickup_is_cancelled(tmp_path, relay):
     office = Office(tmp_path, relay)
     alice, bob, carol = (office.phone(user, "webrtc") for user in USERS)
