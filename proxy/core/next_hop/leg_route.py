@@ -89,10 +89,10 @@ class LegRoute:
         self.destination = in_dialog_destination_of(leg)
 
     def _trunk_at(self, address: Address) -> Trunk | None:
-        """Return the peer's trunk. Without a dialog record, that is the one configured for `address`."""
-        return (
-            self.peer.trunk if self.peer.host else find_trunk(self.worker.features.hooks_for_find_trunk, address, b"")
-        )
+        """Return the peer's trunk. If no dialog record describes it, that is the one configured for `address`."""
+        if self.peer.host and self.peer.trunk != Trunk():
+            return self.peer.trunk
+        return find_trunk(self.worker.features.hooks_for_find_trunk, address, b"") or self.peer.trunk
 
     def _replace_closed_flow(self, flow: Address) -> bytes:
         """Return the phone's new address, empty bytes to connect to the Contact, or else the closed flow."""

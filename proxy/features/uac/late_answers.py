@@ -79,16 +79,16 @@ class LateAnswers:
 
     def on_branch_answer(self, fork: Any, branch: Branch, response: Message) -> bool:
         """Handle a gateway's 2xx for a call that is not simply ringing. Return True if it is hung up."""
+        assert branch.destination is not None
         if fork.forwarding is not None:
             attempt = _attempt_of_branch(fork, fork.forwarding.dialog, branch)
         else:
             source = fork.server_transaction.address.hostport_with_uri_params
-            unknown = Attempt(fork.dialog_key, fork.dialog_id, b"", {}, source)
+            unknown = Attempt(fork.dialog_key, fork.dialog_id, b"", self._describe_gateway(branch.destination), source)
             attempt = self._attempts.get(branch.via_branch, unknown)
         call = self._load_call(attempt)
         if call is not None and _can_take_answer(call, response.to_tag, not self._are_peers_in_sync(), True):
             return False
-        assert branch.destination is not None
         self._hang_up(attempt, response, branch.destination, branch.listener)
         return True
 
@@ -141,9 +141,8 @@ class LateAnswers:
     def _reconstruct_attempt(self, response: Message, source: Address) -> Attempt | None:
         """Return the attempt that a 2xx proves; None unless a gateway answers the initial INVITE of a tracked call."""
         worker, signer = self._worker, self._worker.branch_and_route_signer
-        gateways = worker.features[GatewayAndTrustedAddresses].gateways
-        gateway = gateways and gateways.index_by_source_address.find_gateway(source, b"")
-        if not gateway or (internal := self._undo_hiding(response)).via_count < 2:
+        cdr_fields = self._describe_gateway(source)
+        if not cdr_fields or (internal := self._undo_hiding(response)).via_count < 2:
             return None
         caller_via = parse_via(internal.values(VIA)[1])
         caller, origin = response_destination(internal.via, caller_via)
@@ -158,8 +157,14 @@ class LateAnswers:
             did = uri.param(b"did") or b""
             if b"." in did and uri.param(b"k") == signer.sign_record_route(internal.call_id, internal.from_tag, did):
                 key = dialog_key(internal.call_id, internal.from_tag)
-                return Attempt(key, did, b"", {b"gateways": gateway.name_bytes}, caller.hostport_with_uri_params)
+                return Attempt(key, did, b"", cdr_fields, caller.hostport_with_uri_params)
         return None
+
+    def _describe_gateway(self, address: Address) -> dict[bytes, bytes]:
+        """Return the CDR field that names the gateway at an address; empty if there is none."""
+        gateways = self._worker.features[GatewayAndTrustedAddresses].gateways
+        gateway = gateways and gateways.index_by_source_address.find_gateway(address, b"")
+        return {b"gateways": gateway.name_bytes} if gateway else {}
 
     def _undo_hiding(self, response: Message) -> Message:
         if response.via_count > 1:

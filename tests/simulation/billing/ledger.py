@@ -35,7 +35,8 @@ def audit(trunks: list[Party], cdrs: list[dict[str, Any]], allowance_s: float) -
             if (found[0]["billed_to"], found[0]["gateways"].split()[-1:]) != (f"{ALICE}@{DOMAIN}", [leg.agent.role]):
                 yield f"{name} is billed to {found[0]['billed_to']} through {found[0]['gateways']}"
     for cdr in cdrs:
-        if cdr["gateways"] and cdr["duration"] > tolerance_s and not any(_matches(cdr, leg) for leg in legs):
+        is_to_trunk = cdr["destination"].startswith(tuple(f"{trunk.host}:" for trunk in trunks))
+        if is_to_trunk and cdr["duration"] > tolerance_s and not any(_matches(cdr, leg) for leg in legs):
             yield f"no carrier knows the {cdr['duration']} s of {cdr['call_id']}"
     if any(sum(start <= time < end for start, end in outgoing) > CALL_LIMIT for time, _ in outgoing):
         yield "the call limit is exceeded"

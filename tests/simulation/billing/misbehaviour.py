@@ -1,7 +1,7 @@
 """Phones and carriers that alter, misdirect, reject, delay, repeat or omit their messages.
 
-Nothing that a phone does may make a CDR differ from the carrier's bill. A carrier can make them differ, for example by
-delaying its BYE, so each of its faults adds the most that it can cost to `allowance_s`.
+A phone may make a CDR differ from the carrier's bill only by the time that the server waits for its response to a BYE.
+A carrier can do more, for example delay its BYE. Each such fault adds the most that it can cost to `allowance_s`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ PING_INTERVAL_S: Final = 30
 _TRANSACTION_TIMEOUT_S: Final = 32
 _PHONE_REJECTIONS: Final = (400, 401, 403, 404, 408, 480, 481, 486, 491, 500, 503, 603)
 _CARRIER_REJECTIONS: Final = (400, 403, 404, 500, 502, 503)
+_BYE_RESPONSE_WAIT_S: Final = 3.5
 _MAX_CARRIER_FAULTS: Final = 3
 _BYE_RETRY_S: Final = 5  # the longest wait for the server's next BYE after so few rejections
 
@@ -49,6 +50,7 @@ _CONTACT_ERRORS: Final[dict[str, Alteration]] = {
     "other Contact": _move_contact,
     "no Contact": _substitute(r"\nContact:.*", ""),
 }
+_POSING_FAULTS: Final = ("swapped tags", "poses as the carrier")  # the phone then gets its own request
 _FORGERIES: Final[dict[str, Alteration]] = {
     "swapped tags": _swap_tags,
     "poses as the carrier": lambda text: _move_contact(_swap_tags(text)),
@@ -108,6 +110,9 @@ class Misbehaviour:
             faults += [*_CONTACT_ERRORS] * bool(message.get("contact")) + [*_FORGERIES] * is_in_dialog
         fault = self._random.choice(faults)
         self.on_fault(f"{party.user}: {fault}")
+        is_late_response = message.status and fault.startswith(("omitted", "delayed"))
+        if party.is_phone and message.method == "BYE" and (is_late_response or fault in _POSING_FAULTS):
+            self.allowance_s += _BYE_RESPONSE_WAIT_S
         if not party.is_phone and (is_answer or message.method in ("BYE", "OPTIONS")):
             if fault.startswith("delayed"):
                 self.allowance_s += delay_s
