@@ -94,10 +94,9 @@ def _run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport,
         with suppress(AssertionError):
             wait_for(lambda: cdr_file.exists() and cdr_file.read_text().count("\n") == len(durations))
         after = phone.ask("list") + pstn.ask("list")
-        counters = {name: n for name, n in server.statistics("sipherd:").items() if n and "connect" in name}
     cdrs = sorted(map(json.loads, cdr_file.read_text().splitlines()), key=lambda cdr: cdr["start"])
     billed = [cdr["duration"] for cdr in cdrs if not cdr.get("unconfirmed")]
-    report = {"before": before, "after": after, "durations": durations, "billed": billed, "connections": counters}
+    report = {"before": before, "after": after, "durations": durations, "billed": billed}
     is_billed = len(billed) == len(durations) and all(
         abs(ours - real) <= _TOLERANCE_S for ours, real in zip(billed, durations, strict=True)
     )

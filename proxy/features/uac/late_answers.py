@@ -211,11 +211,11 @@ class LateAnswers:
         """Return an ended dialog with the call's payer, and with the Call-ID, tags and URIs that the gateway knows."""
         store = self._tracker.store
         from_uri, to_uri = response.from_uri[:MAX_DIALOG_URI_BYTES], response.to_uri[:MAX_DIALOG_URI_BYTES]
-        call = (
-            decode_dialog_record(attempt.key, attempt.encoded_call)
-            if attempt.encoded_call
-            else self._load_call(attempt)
-        )
+        # A branch that moves on to another address changes its Via branch, so any attempt of the call may have to do.
+        attempts = (each for each in (attempt, *self._attempts.values()) if each.dialog_id == attempt.dialog_id)
+        encoded = next((each.encoded_call for each in attempts if each.encoded_call), b"")
+        is_remembered = attempt.encoded_call or (encoded and not self._find_first_answer(response)[0])
+        call = decode_dialog_record(attempt.key, encoded) if is_remembered else self._load_call(attempt)
         if call is None or call.flags & layout.FLAG_CDR_WRITTEN:
             call = DialogRecord(attempt.key, from_uri=from_uri, to_uri=to_uri, source=attempt.source)
             call.caller_account = self._find_first_answer(response)[1]
