@@ -6,7 +6,8 @@ import sipherd
 
 REDIS_URL = "redis://127.0.0.1:6379/0"
 # This connects on first use, so only in the task's process. Each concurrent call needs a connection.
-routes = redis.asyncio.Redis.from_url(REDIS_URL, decode_responses=True, max_connections=1_000)
+# The task's timeout replaces the library's own, which costs CPU time.
+routes = redis.asyncio.Redis.from_url(REDIS_URL, decode_responses=True, max_connections=1_000, socket_timeout=None)
 
 
 @sipherd.task(timeout=0.5)

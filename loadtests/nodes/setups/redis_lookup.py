@@ -4,7 +4,8 @@ import redis.asyncio
 
 import sipherd
 
-routes = redis.asyncio.Redis(host="127.0.0.1", port=6379, max_connections=1_000)
+# The task's timeout replaces the library's own, which costs CPU time.
+routes = redis.asyncio.Redis(host="127.0.0.1", port=6379, max_connections=1_000, socket_timeout=None)
 
 
 @sipherd.task(timeout=1)
