@@ -84,7 +84,8 @@ class Misbehaviour:
         """Return the status with which a party rejects a valid request, or 0."""
         if not self.strikes(party, 0.4 if request.method == "BYE" else 0.05):
             return 0
-        self.allowance_s += _BYE_RETRY_S * (request.method == "BYE" and not party.is_phone)
+        if not party.is_phone:  # a rejected ping hides a lost call until the next one
+            self.allowance_s += {"BYE": _BYE_RETRY_S, "OPTIONS": PING_INTERVAL_S}.get(request.method, 0)
         return self._random.choice(_PHONE_REJECTIONS if party.is_phone else _CARRIER_REJECTIONS)
 
     def alter(self, party: Party, message: ReceivedSipMessage) -> list[tuple[float, bytes]]:
