@@ -21,7 +21,15 @@ from loadtests.phones.load_generator import run_load_generator
 from loadtests.phones.phone import Phone
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
-_SETTINGS: Final = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\ncapacity = 100_000\n'
+_SETTINGS: Final = """
+[routing]
+script = "policy.py"
+[dialog]
+enabled = true
+capacity = 100_000
+[limits]
+timer_c_seconds = 900
+"""
 _POLICY: Final = """
 import json, time
 import sipherd
