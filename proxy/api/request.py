@@ -40,6 +40,7 @@ from proxy.features.auth.address_groups import AddressGroups, AddressRow, source
 from proxy.features.auth.authentication import Authentication, challenge_for_credentials
 from proxy.features.auth.sender import authenticate, needs_authentication, record_billing_account
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
+from proxy.features.b2bua.other_sites import join_remote_consultation
 from proxy.features.b2bua.parking import park, retrieve_parked_call, transfer_caller_when_callee_hangs_up
 from proxy.features.b2bua.refer_handler import accept_refer
 from proxy.features.b2bua.remote_party import InDialogRequestRecipient
@@ -56,6 +57,7 @@ from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.policy_tools.auto_answer import remove_auto_answer_headers
 from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.redirect.call_forwarding import follow_redirect
+from proxy.features.sql_location.sql_only import fetch_bindings_if_sql_only
 from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
@@ -399,7 +401,7 @@ class Request(ProxyRequest, Server):
             call.forwarding.uri_from_3xx_or_refer = transfer.invite_to_target.request_uri
         await transfer.route_target_invite_through_policy(self, call)
         assert isinstance(call, Request)
-        return call
+        return None if await join_remote_consultation(call, self.message) else call
 
     def take_report(self) -> bool:
         """Handle a voice quality report (a PUBLISH with the vq-rtcpxr event, RFC 6035); return
@@ -552,6 +554,7 @@ class Request(ProxyRequest, Server):
             return False
         self.forwarding.request_uri = resolved
         self._uri = None
+        await fetch_bindings_if_sql_only(self)
         return True
 
     def save(self) -> None:

@@ -269,9 +269,14 @@ class ParkingState(SerializableDialogData):
     answer_sdp: bytes = b""  # the SDP answer sent to the caller
     # header line that names the parked party to the retrieving one
     connected_identity_header: bytes = b""
+    # set if the retrieved call is a consultation call, in which this caller replaces the transferor
+    consultation_callee_tag: bytes = b""
+    replaces_caller: int = 0
 
     STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {
         "local_to_tag": "tag",
+        "consultation_callee_tag": "consultation_tag",
+        "replaces_caller": "replaces_caller",
         "slot": "place",
         "recall_after_s": "seconds",
         "expires_at": "until",

@@ -36,6 +36,7 @@ from proxy.dialog.layout import (
     FROM_URI_INDEX,
     GATEWAY_BYE_PENDING_FLAGS,
     LEG_ANSWERED_MS_OFFSET,
+    LEG_CONTACT_INDEX,
     LEG_COUNT_OFFSET,
     LEG_DESTINATION_INDEX,
     LEG_ENDED_MS_OFFSET,
@@ -50,6 +51,7 @@ from proxy.dialog.layout import (
 from proxy.dialog.legs import host_of
 from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
+from proxy.dialog.remote_phones import find_remote_phone
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
 from proxy.shm.named_values import decode_pairs, find_value_by_name
 from proxy.sip.bytes_builder import BytesBuilder
@@ -130,6 +132,12 @@ def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int)
     _add_json_string_to_cdr(b',"joined":', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES)
     _add_json_string_to_cdr(b',"source":', source)
     destination = read_leg_field(encoded_dialog, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
+    remote_phones = read_optional_field_value(encoded_dialog, b"remote")
+    if remote_phones and leg_offset:
+        phone = find_remote_phone(
+            remote_phones, destination, read_leg_field(encoded_dialog, leg_offset, LEG_CONTACT_INDEX)
+        )
+        destination = destination if phone is None else phone.address
     return _add_json_string_to_cdr(b',"destination":', destination)
 
 

@@ -149,6 +149,7 @@ class DialogRecord:
     parking_state: bytes = declare_optional_field(b"parked")  # state of a parked call (see `ParkingState`)
     # AoR of the binding that answered, if it differs from To
     answered_by_aor: bytes = declare_optional_field(b"answered_by")
+    remote_phones: bytes = declare_optional_field(b"remote")  # see remote_phones.py
     attest: bytes = declare_optional_field(b"attest")  # STIR/SHAKEN attestation level
     origid: bytes = declare_optional_field(b"origid")  # STIR/SHAKEN origination identifier
     verstat: bytes = declare_optional_field(b"verstat")  # result of the STIR/SHAKEN verification

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from proxy.dialog import layout
 from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-from proxy.dialog.decoded import DialogRecord, Leg, decode_numbers, encode_dialog_record
+from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import read_time_without_clock_jumps_ms
+from proxy.dialog.outage import Outage
 
 _CALLER_PING_FLAGS = layout.FLAG_OPTIONS_PING_CALLER | layout.FLAG_REINVITE_PING_CALLER
 _CALLEE_PING_FLAGS = layout.FLAG_OPTIONS_PING_CALLEE | layout.FLAG_REINVITE_PING_CALLEE
@@ -19,20 +20,28 @@ def _read_answer_ms(record: bytes) -> int:
     return read_time_without_clock_jumps_ms(record, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
 
 
+def is_witness(record: DialogRecord, leg: Leg, is_caller: bool, outage: Outage) -> bool:
+    """Return True if a party's responses decide how long a call is billed: its gateway, or a phone after an outage."""
+    if record.is_gateway(leg, True) or record.is_gateway(leg, False):
+        return record.is_billing_gateway(leg, is_caller)
+    return outage.is_unverified(record)
+
+
 def store_last_seen(dialog: Dialog) -> None:
     """Record that the gateway still has the call."""
     now_ms = dialog.store.wall_ms - dialog.store.clock_step_ms()
     dialog.set_optional_field(b"seen", b"%d" % max(now_ms - _read_answer_ms(dialog.encoded_record), 0))
 
 
-def move_end_to_last_seen(record: DialogRecord, leg: Leg, is_caller: bool) -> None:
+def move_end_to_last_seen(record: DialogRecord, leg: Leg, is_caller: bool, outage: Outage) -> None:
     """Mark a call's end as inferred, and move it back to the last ping to which the gateway responded.
 
-    Without pings the end stays, because a caller could otherwise erase a whole call with a BYE that bypasses us.
+    Without pings the end stays, because a caller could otherwise erase a whole call with a BYE that bypasses us. But a
+    call that ended during an outage ends when that began.
     """
     record.flags |= layout.FLAG_END_INFERRED_FROM_TIMEOUT
-    if record.flags & (_CALLER_PING_FLAGS if is_caller else _CALLEE_PING_FLAGS):
+    if outage.is_unverified(record) or record.flags & (_CALLER_PING_FLAGS if is_caller else _CALLEE_PING_FLAGS):
         encoded = encode_dialog_record(record)
         end_ms = read_time_without_clock_jumps_ms(encoded, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
-        unseen_ms = end_ms - _read_answer_ms(encoded) - decode_numbers(record.last_seen, 1)[0]
+        unseen_ms = end_ms - _read_answer_ms(encoded) - outage.seen_after_answer_ms(record)
         record.ended_ms = leg.ended_at_ms = record.ended_ms - max(unseen_ms, 0)

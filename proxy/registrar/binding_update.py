@@ -13,6 +13,7 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.push import find_push_binding, set_push_token
 from proxy.registrar.registration import ParsedRegister, contact_reg_id, validate_contact
+from proxy.registrar.second_flow import keep_as_second_flow
 from proxy.registrar.tombstones import make_bindings_for_wildcard_contact
 from proxy.sip.headers import ContactValue
 from proxy.sip.uri import Uri, parse_uri, uri_equal
@@ -247,6 +248,8 @@ def _is_same_contact_uri(stored_uri: bytes, uri: Uri) -> bool:
 
 def _update_binding(binding: Binding, contact: ContactValue, registration: ParsedRegister) -> None:
     rules = registration.registrar_rules
+    if binding.origin_node != rules.node and binding.received and binding.socket != registration.socket:
+        keep_as_second_flow(binding)
     binding.contact = contact.uri
     binding.call_id = registration.call_id
     binding.cseq = registration.cseq

@@ -39,7 +39,7 @@ cdef class Target:
     cdef readonly unsigned long long version
     cdef readonly unsigned short origin
     cdef readonly double response_timeout_s
-    cdef readonly Target fallback_outbound_flow
+    cdef readonly Target fallback_outbound_flow, remote_binding
     cdef public object push_notification_data
     cdef readonly bytes aor, source_hosts_of_register
     cdef public int uri_source_flags

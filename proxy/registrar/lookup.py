@@ -80,6 +80,7 @@ class Target:
     origin: int
     response_timeout_s: float
     fallback_outbound_flow: Target | None
+    remote_binding: Target | None  # the contact behind this target, if the target leads to its home node
     headers: bytes
     removed_headers: tuple[bytes, ...] | None
     push_notification_data: PushRecipient | None
@@ -178,7 +179,7 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     target.response_timeout_s = 0.0
     target.instance_id = b""
     target.version = 0
-    target.fallback_outbound_flow = None
+    target.fallback_outbound_flow = target.remote_binding = None
     target.push_notification_data = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
     target.source_hosts_of_register = read_source_hosts_of_binding(payload, offset)
@@ -247,6 +248,6 @@ def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target
     target.flags = target.version = target.origin = 0
     target.response_timeout_s = 0.0
     target.instance_id = b""
-    target.fallback_outbound_flow = None
+    target.fallback_outbound_flow = target.remote_binding = None
     target.push_notification_data = target.removed_headers = None
     return target

@@ -52,7 +52,7 @@ cdef class NatPingScheduler:
     cdef bint _needs_ping(self, bytes payload, Py_ssize_t offset, long long now,
                           long long interval) except *
     @cython.locals(socket=bytes, contact=bytes, received=bytes, host=bytes, port=bytes,
-                   address=Address, ping_id="unsigned int", missed=int, listener=int)
+                   address=Address, ping_id="unsigned int", missed=int, listener=int, counts_misses=bint)
     cdef _queue_ping(
         self, bytes aor, bytes payload, Py_ssize_t offset, long long now, bytes call_id, list pings
     )

@@ -33,6 +33,7 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX
 from proxy.registrar.record import binding_count, is_binding_live, read_binding_text_field
+from proxy.registrar.second_flow import find_second_flow
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table import SharedHashTable
 from proxy.sip.address import Address, parse_address
@@ -208,9 +209,15 @@ class NatPingScheduler:
         would drop a ping from any other socket.
         """
         socket = read_binding_text_field(payload, offset, SOCKET_STRING_INDEX)
-        listener = self.listeners.get(socket, -1)
         contact = read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
         received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
+        # A peer that seems to have failed may be receiving the responses behind a broken link.
+        counts_misses = self.cluster is None or not self.cluster.has_adopted(
+            get_u16(payload, offset + ORIGIN_NODE_OFFSET)
+        )
+        if socket not in self.listeners and (flow := find_second_flow(payload, contact, now)) is not None:
+            socket, received, counts_misses = flow.socket, flow.received, False
+        listener = self.listeners.get(socket, -1)
         host, _, port = received.rpartition(b":")
         if listener < 0 or not port.isdigit():  # connections have their own keepalive
             return
@@ -220,8 +227,8 @@ class NatPingScheduler:
             return
         ping_id = hash_call_id(aor + received + contact)
         missed = self.missed_pings_in_previous_cycle.pop(ping_id, 0)
-        self.missed_ping_counts[ping_id] = missed + 1
-        if missed >= _MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
+        self.missed_ping_counts[ping_id] = missed + 1 if counts_misses else 1
+        if counts_misses and (missed >= _MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET)):
             self.unresponsive_contacts[ping_id] = (aor, contact, received)
             if self._on_unresponsive(aor, contact, payload, offset, missed, now):
                 return

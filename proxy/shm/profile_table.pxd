@@ -41,6 +41,8 @@ cdef class DialogProfileTable:
     @cython.locals(hash32=uint32_t, entry_index=int64_t, entry_offset=size_t, generation=uint32_t,
                    size=uint32_t)
     cpdef uint32_t member_count(self, bytes key, uint64_t now) except? 0
+    @cython.locals(entry_index=int64_t, entry_offset=size_t, offset=size_t)
+    cpdef uint32_t find_counting_peer(self, bytes key, uint64_t now) except? 0
     cpdef bint has_profile_entry(self, bytes key) except *
     @cython.locals(stripe=size_t)
     cpdef _finish_interrupted_ops(self)

@@ -223,6 +223,19 @@ class DialogProfileTable:
             ):
                 return size
 
+    def find_counting_peer(self, key: bytes, now: int) -> int:
+        """Return the ID of a peer that reports dialogs with the profile name and value `key`; 0 if none does."""
+        entry_index = self._find_profile_entry(key, self.hash_profile_key(key))
+        if entry_index < 0:
+            return 0
+        entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
+        offset = entry_offset + _PEER_DIALOG_COUNTS_OFFSET
+        while offset < entry_offset + _PROFILE_ENTRY_BYTES:
+            if self.arena.u32(offset + 12) > now:
+                return self.arena.u32(offset)
+            offset += _BYTES_PER_PEER_DIALOG_COUNT
+        return 0
+
     def has_profile_entry(self, key: bytes) -> bool:
         """Return True if the table has an entry for a dialog profile with this value (`key`).
 

@@ -4,7 +4,7 @@ from libc.stdint cimport uint64_t
 from proxy.shm.arena cimport Arena
 
 cdef size_t _CLUSTERER_RUN_ID_OFFSET, _TOMBSTONE_CUTOFF_OFFSET
-cdef size_t _REPLICATION_WATERMARK_OFFSET
+cdef size_t _REPLICATION_WATERMARK_OFFSET, _ADOPTED_NODES_OFFSET, _MAX_ADOPTED_NODES
 cdef size_t _EXPIRY_GRACE_SECONDS_OFFSET, _SHARING_TAG_CHANGE_COUNT_OFFSET
 cdef uint64_t _CLUSTER_SYNCED_BIT, _SHARING_TAG_ACTIVE_BIT, _SHARING_TAG_STATE_VERSION_MASK
 
@@ -21,6 +21,8 @@ cdef class SharedClusterState:
     cpdef bint is_this_node_responsible_for_record(
         self, bytes sharing_tag, uint64_t owner_node_id
     ) except *
+    @cython.locals(index=size_t, adopted="uint64_t")
+    cpdef bint has_adopted(self, uint64_t node) except *
     cpdef bint has_sharing_tag(self, bytes tag) except *
     cpdef uint64_t version_of_sharing_tag(self, bytes tag) except? 0
     @cython.locals(state="uint64_t")

@@ -7,6 +7,7 @@ clusterer dies.
 
 Layout, by byte offset:
 
+- 1024: 64 x u32: the failed anycast peers whose duties this node has adopted, ended by 0
 - 4096: five u64: the number that identifies this run of the clusterer, the version
   below which tombstones can be dropped, the version below which every node has all
   changes, the expiry grace period in seconds, and the number of tag changes
@@ -41,6 +42,8 @@ _EXPIRY_GRACE_SECONDS_OFFSET = layout.HEADER_BYTES + 24
 _SHARING_TAG_CHANGE_COUNT_OFFSET = layout.HEADER_BYTES + 32
 # not in `FILE_LAYOUT_DESCRIPTION`, because earlier versions share the file
 _PEER_SYNC_STATE_OFFSET = layout.HEADER_BYTES + 40
+_ADOPTED_NODES_OFFSET = 1_024
+_MAX_ADOPTED_NODES = 63
 _CLUSTER_STATES_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _SHARING_TAGS_OFFSET = _CLUSTER_STATES_OFFSET + layout.CACHE_LINE_BYTES
 _FILE_BYTES = _SHARING_TAGS_OFFSET + 8 * MAX_SHARING_TAGS
@@ -118,12 +121,34 @@ class SharedClusterState:
 
         An example is sending NAT keepalives for a binding. If the record's sharing tag is
         configured here, the node that is active for that tag is responsible. Otherwise the node
-        with the ID `owner_node_id` is.
+        with the ID `owner_node_id` is, or the anycast node that has adopted its duties.
         """
         offset = self.offset_by_sharing_tag.get(sharing_tag)
         if offset is None:
-            return owner_node_id == self.local_node_id
+            return owner_node_id == self.local_node_id or self.has_adopted(owner_node_id)
         return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
+
+    def has_adopted(self, node: int) -> bool:
+        """Return True if `node` is a failed anycast peer for which this node acts."""
+        for index in range(_MAX_ADOPTED_NODES):
+            adopted = self.arena.u32(_ADOPTED_NODES_OFFSET + 4 * index)
+            if adopted == 0 or adopted == node:
+                return adopted != 0
+        return False
+
+    def set_adopted_nodes(self, nodes: Sequence[int]) -> bool:
+        """Store the peers for which this node acts; return True if they have changed. Only the clusterer may call this.
+
+        The other processes react as they do to a change of a sharing tag.
+        """
+        has_changed = False
+        for index, node in enumerate([*nodes[:_MAX_ADOPTED_NODES], 0]):
+            if self.arena.u32(_ADOPTED_NODES_OFFSET + 4 * index) != node:
+                self.arena.put_u32(_ADOPTED_NODES_OFFSET + 4 * index, node)
+                has_changed = True
+        if has_changed:
+            self.arena.add_u64(_SHARING_TAG_CHANGE_COUNT_OFFSET, 1)
+        return has_changed
 
     def has_sharing_tag(self, tag: bytes) -> bool:
         """Return True if the sharing tag is configured on this node."""

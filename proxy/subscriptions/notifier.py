@@ -28,6 +28,7 @@ from proxy.subscriptions.notify_bodies import (
     presence_document,
     presence_state,
 )
+from proxy.subscriptions.site_calls import SiteCallStates
 from proxy.subscriptions.subscriptions import (
     DIALOG_PACKAGE,
     PRESENCE_PACKAGE,
@@ -36,7 +37,7 @@ from proxy.subscriptions.subscriptions import (
     Subscriptions,
     subscription_event_package,
 )
-from proxy.subscriptions.user_calls import UserCallIndex
+from proxy.subscriptions.user_calls import UserCallIndex, UserRoleInCall
 
 MIN_NOTIFY_INTERVAL_S: Final = 1.0  # minimum interval between NOTIFYs to one watcher
 _WATCHED_USER_RECHECK_INTERVAL_S: Final = 60.0  # every watched user is checked at least this often
@@ -45,6 +46,8 @@ MAX_USERS_CHECKED_PER_TICK: Final = 2_000
 _LONGEST_NOTIFY_DELIVERY_TIME_S: Final = 64.0
 _NOTIFY_RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
 _LOST_CONNECTION_CHECK_INTERVAL_S: Final = 2.0  # interval between checks for lost connections
+_SITE_CHECK_INTERVAL_S: Final = 0.5
+_SITE_CHECKS_PER_S: Final = 20_000  # watched users
 MAX_CALL_LIVENESS_CHECKS_PER_TICK: Final = 200
 
 
@@ -76,6 +79,7 @@ class WatchedUser:
         self.registered_contact_ids: frozenset[bytes] = frozenset()
         # the watchers' accounts; None if stored by an older version
         self.watchers: list[bytes | None] = []
+        self.remote_roles: list[UserRoleInCall] = []  # in the calls of other sites
 
 
 class Notifier:
@@ -90,6 +94,7 @@ class Notifier:
         expiry_cutoffs: Returns the expiry cutoffs for subscription records.
         shows_callers: Whether BLF notifications include the remote party.
         is_connected: Returns False if a contact depends on a connection that has closed.
+        other_sites: The calls at other sites, if there are any sites.
     """
 
     def __init__(
@@ -102,6 +107,7 @@ class Notifier:
         expiry_cutoffs: Callable[[int], BindingExpiryCutoffs],
         shows_callers: bool = False,
         is_connected: Callable[[Target], bool] = lambda phone: True,
+        other_sites: SiteCallStates | None = None,
     ) -> None:
         self.calls_by_user = calls_by_user
         self._subscriptions = subscriptions
@@ -111,6 +117,8 @@ class Notifier:
         self._get_subscription_expiry_cutoffs = expiry_cutoffs
         self._shows_caller_identity = shows_callers
         self._is_phone_connected = is_connected
+        self._other_sites = other_sites
+        self._next_site_check_at = 0.0
         # For users with presence watchers and a phone on a connection: the contacts, and whether
         # any was connected at the last check. A lost connection changes no table.
         self._connected_phones_by_aor: dict[bytes, tuple[list[Target], bool]] = {}
@@ -212,6 +220,11 @@ class Notifier:
             for aor, (phones, was_connected) in self._connected_phones_by_aor.items():
                 if any(map(self._is_phone_connected, phones)) != was_connected:
                     self._schedule_check(aor, now)
+        if self._other_sites is not None and now >= self._next_site_check_at:  # their counts change no table
+            self._next_site_check_at = now + max(_SITE_CHECK_INTERVAL_S, len(self._watched_users) / _SITE_CHECKS_PER_S)
+            for aor, user in self._watched_users.items():
+                if self._other_sites.list_remote_roles(aor, wall_ms // 1_000) != user.remote_roles:
+                    self._schedule_check(aor, now)
         for _ in range(MAX_USERS_CHECKED_PER_TICK):
             if not self._heap_of_scheduled_user_checks or self._heap_of_scheduled_user_checks[0][0] > now:
                 return
@@ -267,6 +280,8 @@ class Notifier:
         """
         old, new = self._watched_users.pop(aor, None) or WatchedUser(), WatchedUser()
         new.registered_contact_ids = phones
+        if self._other_sites is not None:
+            new.remote_roles = self._other_sites.list_remote_roles(aor, wall_s)
         new.watchers = [
             binding.optional_fields.get(WATCHER_AOR_FIELD) for binding in watchers if binding.is_live(wall_s)
         ]
@@ -295,13 +310,14 @@ class Notifier:
         `phones_by_id` holds the user's registered contacts. The presence state is empty unless
         `with_presence` is True.
         """
-        calls = self.calls_by_user.find_calls_of_user(aor, phones_by_id)
-        first_call = calls[0] if calls else None
+        calls = self.calls_by_user.find_calls_of_user(aor, phones_by_id) + self._watched_users[aor].remote_roles
+        first_call = min(calls, key=lambda role: not role.is_ringing) if calls else None
+        shows_caller = self._shows_caller_identity and first_call is not None and bool(first_call.dialog_record.key)
         phones = [phone for phone in phones_by_id.values() if with_presence and self._is_phone_connected(phone)]
         if with_presence and any(b";flow=" in phone.received for phone in phones_by_id.values()):
             self._connected_phones_by_aor[aor] = [*phones_by_id.values()], bool(phones)
         return {
-            DIALOG_PACKAGE: build_dialog_info_element(first_call, b"sip:" + aor, self._shows_caller_identity),
+            DIALOG_PACKAGE: build_dialog_info_element(first_call, b"sip:" + aor, shows_caller),
             PRESENCE_PACKAGE: presence_state(phones, calls) if with_presence else "",
         }
 

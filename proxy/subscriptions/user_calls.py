@@ -18,6 +18,7 @@ from proxy.dialog import layout
 from proxy.dialog.bridge import is_party_still_in_call
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
 from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_field
+from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, find_remote_phone
 from proxy.dialog.states import DialogState
 from proxy.errors import BadMessage
 from proxy.registrar.domains import Domains
@@ -73,6 +74,15 @@ def possible_device_ids_of_party(
         for item in (_first_route_address(routes) or normalized, source_address)
         if item
     }
+
+
+def _device_ids_of_callee(
+    remote_phones: bytes, contact: bytes, nat_address: bytes, routes: bytes, destination: bytes
+) -> set[bytes]:
+    """Return the IDs of the phones that could be a leg's callee, also if the leg leads to its home node."""
+    if remote_phones and (phone := find_remote_phone(remote_phones, destination, contact)):
+        contact, nat_address = phone.contact, phone.address
+    return possible_device_ids_of_party(contact, nat_address, routes, destination)
 
 
 def extract_host(address: bytes) -> bytes:
@@ -156,7 +166,7 @@ class UserCallIndex:
         for key in keys:
             payload = self._dialog_table.read(key)
             if payload is not None and is_record_well_formed(payload):
-                roles += self._roles_in_call(decode_dialog_record(key, payload), aor, bindings_by_device_id)
+                roles += self.roles_in_call(decode_dialog_record(key, payload), aor, bindings_by_device_id)
         return sorted(
             roles,
             key=lambda call_role: (
@@ -166,17 +176,23 @@ class UserCallIndex:
             ),
         )
 
+    def list_named_users(self, call: DialogRecord) -> list[bytes]:
+        """Return the AoRs that a call's record names; some may be empty."""
+        return [*map(self._aor_for_uri, (call.from_uri, call.to_uri)), call.caller_account, call.answered_by_aor]
+
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
         yield self._aor_for_uri(read_dialog_string(payload, layout.FROM_URI_INDEX))
         yield self._aor_for_uri(read_dialog_string(payload, layout.TO_URI_INDEX))
-        yield dict(decode_pairs(read_dialog_string(payload, layout.OPTIONAL_FIELDS_INDEX))).get(b"account", b"")
+        fields = dict(decode_pairs(read_dialog_string(payload, layout.OPTIONAL_FIELDS_INDEX)))
+        yield fields.get(b"account", b"")
         yield from possible_device_ids_of_party(
             *(read_dialog_string(payload, field) for field in _CALLER_ADDRESS_FIELDS)
         )
         for leg in range(payload[layout.LEG_COUNT_OFFSET]):
             leg_offset = layout.RECORD_HEADER_BYTES + leg * layout.LEG_HEADER_BYTES
-            yield from possible_device_ids_of_party(
-                *(read_leg_field(payload, leg_offset, field) for field in _CALLEE_ADDRESS_FIELDS)
+            yield from _device_ids_of_callee(
+                fields.get(REMOTE_PHONES_FIELD, b""),
+                *(read_leg_field(payload, leg_offset, field) for field in _CALLEE_ADDRESS_FIELDS),
             )
 
     def _aor_for_uri(self, uri: bytes) -> bytes:
@@ -185,7 +201,7 @@ class UserCallIndex:
         except BadMessage:  # a tombstone has empty URIs
             return b""
 
-    def _roles_in_call(
+    def roles_in_call(
         self, call: DialogRecord, aor: bytes, phones_by_id: dict[bytes, Target]
     ) -> Iterator[UserRoleInCall]:
         """Yield each role that the user `aor` has in a call: as the caller, or as a ringing or connected callee.
@@ -205,7 +221,9 @@ class UserCallIndex:
         is_callee = self._aor_for_uri(call.to_uri) == aor
         is_up = call.state >= DialogState.CONFIRMED_NA
         for leg in call.callees:
-            phones = possible_device_ids_of_party(leg.contact, leg.nat_address, leg.route_set, leg.destination)
+            phones = _device_ids_of_callee(
+                call.remote_phones, leg.contact, leg.nat_address, leg.route_set, leg.destination
+            )
             is_users_leg = not phones.isdisjoint(phones_by_id) or (
                 is_callee and is_leg_to_users_device(leg, phones_by_id)
             )

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections import deque
+from typing import TYPE_CHECKING, Final
 
 from proxy.cluster.messages import FrameKind
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.sip.scanner import datagram_call_id_hash
+from workers.clusterer.failed_peers import find_successor
 from workers.clusterer.nodes import links_to_reachable_peers
 from workers.runtime.anycast_messages import (
     ANYCAST_BROADCAST_MESSAGE_TYPE,
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
     AnycastDatagram,
+    starts_transaction,
 )
 from workers.runtime.internal_messages import get_worker_inbox, worker_index_for_call
 from workers.system.wakeups import wake_process_reading_inbox
@@ -23,6 +26,9 @@ if TYPE_CHECKING:
     from proxy.cluster.link import PeerLink
     from workers.runtime.child import ChildProcessContext
 
+_MAX_REMEMBERED_REQUESTS: Final = 1_000
+_MAX_PASSES_PER_PEER: Final = 4  # retransmissions count too
+
 
 class AnycastForwarder:
     """Relays SIP messages between this node's workers and peers with the same anycast address."""
@@ -31,6 +37,8 @@ class AnycastForwarder:
         self._process_context = process_context
         self._clusters_by_id = clusters
         self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
+        # hashes, so that two nodes that stop together do not pass a request back and forth
+        self._requests_passed_on: deque[int] = deque(maxlen=_MAX_REMEMBERED_REQUESTS)
 
     def register_frame_handlers(self, cluster: Cluster) -> None:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
@@ -52,8 +60,8 @@ class AnycastForwarder:
 
     def relay_to_peers(self, message: bytes) -> None:
         """Relay a SIP message from a local worker to the anycast node that it is addressed to, or
-        to all peers if it is a broadcast. If the addressed node is unreachable, a local worker
-        handles the message instead.
+        to all peers if it is a broadcast. If the addressed node is unreachable, the node that acts
+        for it handles the message instead.
         """
         if message[0] == ANYCAST_BROADCAST_MESSAGE_TYPE:
             for cluster, link in links_to_reachable_peers(self._clusters_by_id.values()):
@@ -64,15 +72,31 @@ class AnycastForwarder:
     def _send_to_node(self, node: int, body: bytes) -> None:
         for cluster in self._clusters_by_id.values():
             link = cluster.link_by_peer.get(node)
+            if link is not None and not link.next_hop_node_id:
+                link = cluster.link_by_peer.get(find_successor(cluster))
             if link is not None and link.next_hop_node_id:
                 cluster.outbox.send_frame(link, FrameKind.ANYCAST_HANDOVER, 0, body)
                 return
         self._deliver_to_local_worker(AnycastDatagram.decode(body))
 
     def _deliver_to_local_worker(self, datagram: AnycastDatagram) -> None:
+        if self._process_context.tables.worker_table.is_stopping and self._pass_to_running_peer(datagram):
+            return
         # otherwise the nodes have different listeners
         if datagram.listener_index < len(self._process_context.listeners):
             self._push_to_worker(self._find_owning_worker(datagram.data), *datagram)
+
+    def _pass_to_running_peer(self, datagram: AnycastDatagram) -> bool:
+        """Send a request that this stopping node would reject with 503 to a peer; return False if it stays here."""
+        cluster_id = self._process_context.config.cluster.id
+        peers = links_to_reachable_peers(x for number, x in self._clusters_by_id.items() if number == cluster_id)
+        attempts = self._requests_passed_on.count(hash(datagram))
+        if not starts_transaction(datagram.data) or attempts >= _MAX_PASSES_PER_PEER * len(peers):
+            return False
+        self._requests_passed_on.append(hash(datagram))
+        cluster, link = peers[attempts % len(peers)]
+        cluster.outbox.send_frame(link, FrameKind.ANYCAST_HANDOVER, 0, datagram.encode())
+        return True
 
     def _find_owning_worker(self, data: bytes) -> int:
         return worker_index_for_call(self._process_context, datagram_call_id_hash(data))

@@ -12,7 +12,9 @@ from typing import Final
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import OWNER_NODE_OFFSET, SHARING_TAG_INDEX
+from proxy.dialog.outage import Outage
 from proxy.dialog.profiles import BUILTIN_PROFILES, GATEWAY_QUOTA_KEY_PREFIX
 from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
 from proxy.errors import ShmError
@@ -23,9 +25,11 @@ from proxy.shm.little_endian import get_u16
 from proxy.shm.profile_counts import DialogProfileCountChangeDetector
 from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
+from proxy.subscriptions.site_calls import CALL_STATE_PROFILES
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import clusters_sharing_profile_counts
 from workers.settings.replicated_data import CLUSTER_CONTENTS_DIALOGS, CLUSTER_CONTENTS_RATE_LIMITS
+from workers.system.clocks import wall_ms
 
 COUNTS_FROM_PEERS_PER_BATCH: Final = 500  # peer counts applied per iteration, about 2 ms of work
 PROFILED_DIALOGS_PER_SCAN_BATCH: Final = 2_000
@@ -64,7 +68,7 @@ class CallAndRateCountReplicator:
                 )
             self._local_profile_counts = LocalDialogProfileCounts(tables.dialog_profiles, active_call_counter)
         profile_names = config.dialog.profiles + config.dialog.profiles_no_value
-        self._profile_names = {*BUILTIN_PROFILES, *(name.encode() for name in profile_names)}
+        self._profile_names = {*BUILTIN_PROFILES, *CALL_STATE_PROFILES, *(name.encode() for name in profile_names)}
 
     def publish_local_counts(self, now: int) -> None:
         """Pass this node's rate-limit and dialog profile counts to the clusters, which send them to
@@ -239,13 +243,16 @@ class ActiveCallCounter:
     """Counter of the replicated calls for which this node is active, per dialog profile value.
 
     The sharing tag of a call decides which node is active for it. Only that node reports the call
-    to peers, so that it is counted once.
+    to peers, so that it is counted once. After an outage, a call is reported only once it has proved
+    to be up, because the other site has been admitting calls in its place.
     """
 
     def __init__(self, cluster_state: SharedClusterState, dialogs: DialogTable, all_have_tags: bool) -> None:
         self._cluster_state = cluster_state
         self._dialog_table = dialogs
         self._all_calls_have_sharing_tags = all_have_tags
+        self._outage = Outage(dialogs)
+        self._is_after_outage = False
         self._scan_cursor = 0
         self._counts_of_scan_in_progress: Counter[bytes] = Counter()
 
@@ -255,7 +262,8 @@ class ActiveCallCounter:
         Return None if each call must be checked individually. A node is responsible for a call if
         it is the active node for the call's sharing tag.
         """
-        if not self._all_calls_have_sharing_tags:
+        self._is_after_outage = self._outage.is_recent(wall_ms())
+        if self._is_after_outage or not self._all_calls_have_sharing_tags:
             return None
         active_flags = {
             self._cluster_state.is_sharing_tag_active_here(tag.encode()) for tag in self._cluster_state.sharing_tags
@@ -278,8 +286,10 @@ class ActiveCallCounter:
         return dict(counts)
 
     def _is_active_node_for_call(self, did: bytes, dialog_hash: int) -> bool:
-        for _, payload, _ in self._dialog_table.records_in_hash_bucket(dialog_hash):
+        for key, payload, _ in self._dialog_table.records_in_hash_bucket(dialog_hash):
             if is_record_well_formed(payload) and read_dialog_id(payload) == did:
+                if self._is_after_outage and self._outage.is_unverified(decode_dialog_record(key, payload)):
+                    return False
                 tag = read_dialog_string(payload, SHARING_TAG_INDEX)
                 return self._cluster_state.is_this_node_responsible_for_record(tag, get_u16(payload, OWNER_NODE_OFFSET))
         return False

@@ -10,6 +10,7 @@ from typing import Final
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.peer_watch import DialogReplicationMonitor
 from proxy.dialog.clock_steps import SteadyClock
+from proxy.dialog.outage import Outage
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.limits.counters import REQUESTS_RECEIVED, RESPONSES_RECEIVED
 from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
@@ -76,6 +77,9 @@ class DialogSyncStatusPublisher:
         )
         for watch in self._sync_trackers:
             watch.cluster.dialog_clock_minus_monotonic_ms = clock.offset_from_monotonic_ms
+            for link in watch.cluster.link_by_peer.values():
+                if link.next_hop_node_id and link.receiver.peer_start_epoch:  # the epoch is a wall time in ms
+                    Outage(tables.dialogs).on_peer_running_since(link.receiver.peer_start_epoch)
 
     @property
     def _peers_hash(self) -> int:

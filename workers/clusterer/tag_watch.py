@@ -19,6 +19,7 @@ from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.sharing_tags import NODE_ID_MASK_IN_TAG_EPOCH, SharingTagState
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
+from workers.clusterer.failed_peers import find_successor, list_failed_peers
 from workers.runtime.child import ChildProcessContext
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.tables.dialogs import opensips_hash_size
@@ -84,6 +85,7 @@ class SharingTagManager:
             if self._address_watcher.table.is_initial_netlink_dump_complete:
                 self._sync_tags_with_virtual_ips(self._address_watcher, now, wall_time)
         self._take_over_tags(now, wall_time)
+        self._adopt_failed_peers()
         changed = self.publish_tag_states()
         if now >= self._next_deletion_cutoff_update_ms:
             self._next_deletion_cutoff_update_ms = now + _DELETION_CUTOFF_UPDATE_INTERVAL_MS
@@ -174,6 +176,14 @@ class SharingTagManager:
                 if name not in self._virtual_ip_by_tag and should_inherit_sharing_tags(cluster, active_node, now):
                     self._log.notice("sharing tag taken over", tag=name, node=active_node)
                     cluster.activate_sharing_tag(name, now, wall_time)
+
+    def _adopt_failed_peers(self) -> None:
+        """Take over the duties of failed anycast peers, which no tag can follow, or return them."""
+        cluster = self._clusters.get(self._config.cluster.id)
+        if cluster is not None and self._config.cluster.anycast:
+            nodes = list_failed_peers(cluster) if find_successor(cluster) == cluster.settings.node else []
+            if self._cluster_state.set_adopted_nodes(nodes):
+                self._log.notice("acting for failed nodes", nodes=" ".join(map(str, nodes)) or "none")
 
     def _release_tag_if_ip_lost(self, name: str, is_ip_local: bool) -> None:
         tag = name.encode()

@@ -1,6 +1,6 @@
 """The notifier process: reads the shared log of table changes and has workers send NOTIFYs.
 
-While there are no subscriptions, it only checks for new subscriptions. All its state can be rebuilt
+While there are no subscriptions or other sites, it only checks for new subscriptions. All its state can be rebuilt
 from the shared tables (rule R10 in ARCHITECTURE.md). After any process or node has crashed, all
 subscribers are notified again, because the last NOTIFY may have been lost in the crash.
 """
@@ -26,9 +26,11 @@ from proxy.shm.table_ids import (
 from proxy.sip.address import parse_hostport_with_uri_params
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
+from proxy.subscriptions.site_calls import SiteCallStates
 from proxy.subscriptions.subscriptions import watched_aor
 from proxy.subscriptions.user_calls import UserCallIndex
 from proxy.versions.hlc import HybridClock
+from workers.notifier.site_publisher import SiteCallPublisher
 from workers.runtime.dialogs import create_subscription_store
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers, send_to_worker_owning_call
 from workers.runtime.periodic_loop import run_periodic_loop
@@ -77,6 +79,9 @@ class NotifierProcess:
         self._table_change_reader = TableChangeLogReader(process_context.tables.change_ring)
         self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._notifier: Notifier | None = None  # None while there are no subscriptions
+        self._site_publisher: SiteCallPublisher | None = None
+        if process_context.config.cluster.has_sites and process_context.tables.dialog_profiles is not None:
+            self._site_publisher = SiteCallPublisher(calls, SiteCallStates(process_context.tables.dialog_profiles))
         self._is_call_index_complete = False  # the call index is complete
         self._next_sibling_exit_check_at = 0.0
         self._settings_used_for_call_index: tuple[
@@ -110,7 +115,7 @@ class NotifierProcess:
         """Read the latest changes to dialogs, subscriptions and registrations, and have NOTIFYs
         sent to the BLF and presence subscribers that they affect.
         """
-        if not self._subscriptions.table.count:
+        if not self._subscriptions.table.count and self._site_publisher is None:
             self._notifier = None
             self._publish_watchers_at_subscription_limit([])
             return
@@ -145,7 +150,14 @@ class NotifierProcess:
             self._get_subscription_expiry_cutoffs,
         )
         shows_callers = self._process_context.config.dialog.lamps_show_callers
-        return Notifier(self._subscriptions, calls, *callbacks, shows_callers, self._is_phone_reachable)
+        sites = None if self._site_publisher is None else self._site_publisher.states
+        return Notifier(self._subscriptions, calls, *callbacks, shows_callers, self._is_phone_reachable, sites)
+
+    def _update_call(self, notifier: Notifier, key: bytes, payload: bytes | None, wall_s: int) -> frozenset[bytes]:
+        """Index a call's current record and publish it for other sites; return the parties that it affects."""
+        if self._site_publisher is not None:
+            self._site_publisher.on_call_change(notifier.calls_by_user, key, payload, wall_s)
+        return notifier.calls_by_user.update_call(key, payload)
 
     def _is_phone_reachable(self, phone: Target) -> bool:
         """Return True if a phone may still be reachable.
@@ -194,7 +206,9 @@ class NotifierProcess:
         notifier.calls_by_user.clear()
         parties: set[bytes] = set()
         for key, payload in self._iter_records(self._dialog_table):
-            parties |= notifier.calls_by_user.update_call(key, payload)
+            parties |= self._update_call(notifier, key, payload, wall_s)
+        if self._site_publisher is not None:
+            self._site_publisher.forget_removed_calls(notifier.calls_by_user, wall_s)
         for aor in {watched_aor(key) for key, _ in self._iter_records(self._subscriptions.table)}:
             notifier.schedule_update_for_watched_user(aor, now, wall_s)
         notifier.on_call_change(parties, now)
@@ -221,7 +235,7 @@ class NotifierProcess:
             if ring.last_read_table_id in changed:
                 changed[ring.last_read_table_id].add(ring.last_read_key)
         for key in changed[DIALOGS_TABLE_ID]:
-            notifier.on_call_change(notifier.calls_by_user.update_call(key, self._dialog_table.read(key)), now)
+            notifier.on_call_change(self._update_call(notifier, key, self._dialog_table.read(key), wall_s), now)
         for key in changed[SUBSCRIPTIONS_TABLE_ID]:
             notifier.on_subscription_change(watched_aor(key), now)
         for aor in changed[LOCATION_TABLE_ID]:

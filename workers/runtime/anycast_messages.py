@@ -42,3 +42,8 @@ class AnycastDatagram(NamedTuple):
             raise BadClusterFrame(f"invalid forwarded SIP message of {len(body)} bytes")
         end = 2 + body[1]
         return cls(body[0], body[2:end], body[end:])
+
+
+def starts_transaction(data: bytes) -> bool:
+    """Return True for a datagram that needs no existing transaction, so that any node can handle it."""
+    return not data.startswith((b"SIP/2.0 ", b"ACK ", b"CANCEL "))

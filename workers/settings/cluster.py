@@ -308,6 +308,11 @@ class ClusterSettings(ClusterMembershipSettings):
         return (self, *self.further) if self.is_clustering_enabled else ()
 
     @property
+    def has_sites(self) -> bool:
+        """True if `homes` names several SIP addresses in a cluster that does not replicate dialogs."""
+        return any(len(x.homes) > 1 and x.contents is not None and "dialogs" not in x.contents for x in self.clusters)
+
+    @property
     def cluster_ids(self) -> tuple[int, ...]:
         """The ids of all clusters that this node is a member of."""
         return tuple(cluster.id for cluster in self.clusters)

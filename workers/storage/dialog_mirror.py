@@ -8,7 +8,9 @@ from typing import Final
 
 from proxy.dialog.deadlines import confirm_dialog_without_ack, next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
+from proxy.dialog.fields import list_profile_keys
 from proxy.dialog.layout import STATE_OFFSET
+from proxy.dialog.outage import Outage
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_id
 from proxy.dialog.rows import (
@@ -19,6 +21,7 @@ from proxy.dialog.rows import (
     read_last_version_written_by_sipherd,
     read_row_version,
 )
+from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
 from proxy.errors import CorruptRecord, ShmError
 from proxy.registrar.row_differences import (
@@ -28,16 +31,20 @@ from proxy.registrar.row_differences import (
     make_cached_row_versions,
 )
 from proxy.registrar.rows import LocationRow
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.shm.table_integrity import is_newer_than_table, note_record_creation, table_intact_since_ms
 from proxy.storage import statements
-from proxy.versions.hlc import HybridClock
+from proxy.storage.modes import DIALOG_MODE_REALTIME
+from proxy.versions.hlc import HybridClock, version_timestamp_ms
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.cold_standby import CallHandover
 from workers.storage.database import Database, SqlSchemaMismatch
 from workers.storage.mirror import SqlMirror, unix_time_to_record_version
+from workers.system.clocks import wall_ms
 from workers.tables.dialogs import add_dialog_to_profiles, make_dialog_timer_settings
 
 ROWS_PER_PAGE: Final = 1_000  # rows may be large
@@ -49,7 +56,7 @@ class DialogSqlMirror(SqlMirror):
     """The mirror that keeps a database's `dialog` table in sync with the dialogs in memory.
 
     Each active dialog has one row. Several nodes may write to the same table. This node loads only
-    its own rows, recognized by node ID, unless dialogs are replicated between the nodes.
+    its own rows and those of its SIP addresses, unless dialogs are replicated between the nodes.
     """
 
     version_column = statements.DIALOG_VERSION_COLUMN
@@ -71,6 +78,9 @@ class DialogSqlMirror(SqlMirror):
         self.node_id = process_context.config.node.id
         self.replicates_dialogs = process_context.config.is_data_kind_replicated("dialogs")
         self.clock = HybridClock()
+        self.handover = None if self.replicates_dialogs else CallHandover(process_context.config, database)
+        # A cold standby must also write the CDRs that were still waiting for `delete_delay`.
+        self.stores_ended_calls = bool(self.handover and settings.cdr_file) and settings.db_mode == DIALOG_MODE_REALTIME
         # rewrite all active dialogs and delete all other rows
         self.needs_full_table_rewrite = False
         started_at = int(process_context.tables.process_table.read_row(0).started_at)
@@ -83,10 +93,14 @@ class DialogSqlMirror(SqlMirror):
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
         versions = self.db_state_by_key.get(key, NO_KNOWN_ROWS).versions_by_row_id
-        if encoded_record is None or not self._should_dialog_have_database_row(encoded_record):
+        if encoded_record is None or not self._should_dialog_have_database_row(key, encoded_record):
             return RowChanges([], versions, [], None) if versions else None
         version = dialog_record_version(encoded_record)
-        if version < self.record_version_at_last_shutdown and not versions:
+        if (
+            version < self.record_version_at_last_shutdown
+            and not versions
+            and encoded_record[STATE_OFFSET] != DialogState.DELETED
+        ):
             self._drop_ended_dialog(key, version)
             return None
         if (
@@ -118,15 +132,46 @@ class DialogSqlMirror(SqlMirror):
         payload, cas_token = self.table.read_with_cas_token(key)
         if payload is not None and dialog_record_version(payload) == version:
             with suppress(ShmError):
-                self.table.commit(key, cas_token, None, 0, 0)
+                for profile in list_profile_keys(payload) if self.table.commit(key, cas_token, None, 0, 0) else ():
+                    self.configured_dialog_profiles.remove_dialog(profile, read_dialog_id(payload), int(time.time()))
 
-    @staticmethod
-    def _should_dialog_have_database_row(payload: bytes | None) -> bool:
-        return (
-            payload is not None
-            and is_record_well_formed(payload)
-            and payload[STATE_OFFSET] in STATES_STORED_IN_DATABASE
-        )
+    def _should_dialog_have_database_row(self, key: bytes, payload: bytes | None) -> bool:
+        return payload is not None and is_record_well_formed(payload) and self._is_stored(key, payload[STATE_OFFSET])
+
+    def _is_stored(self, key: bytes, state: int) -> bool:
+        if state == DialogState.DELETED:
+            return self.stores_ended_calls and key.count(b"\0") == 1
+        return state in STATES_STORED_IN_DATABASE
+
+    def poll_remote_changes(self) -> None:
+        """Read the table again when a SIP address has arrived, or when the node that has it has adopted our calls."""
+        handover = self.handover
+        if handover is None or not self.is_in_sync:
+            return
+        if handover.poll_addresses() or (handover.lacks_address and self.db_state_by_key and handover.read_marker()):
+            self.reconcile_with_database()
+
+    def _drop_adopted_dialogs(self, handover: CallHandover) -> None:
+        """Drop the calls that another node has adopted, unless their rows have just been loaded again."""
+        if not (adopted_until_ms := handover.read_marker()):
+            return
+        for records in iter_batches(self.table.scan, ROWS_PER_PAGE):
+            for key, payload in records:
+                if key not in self.db_state_by_key and self._should_dialog_have_database_row(key, payload):
+                    record = decode_dialog_record(key, payload)
+                    if (record.answered_ms or record.ended_ms) <= adopted_until_ms:
+                        self._drop_ended_dialog(key, record.version)
+        Outage(self.in_memory_dialog_table).give_up_setups(max(adopted_until_ms, self.started_at_ms - 1_000))
+        handover.clear_marker()
+
+    def _adopt_dialog(self, record: DialogRecord) -> bool:
+        """Announce that this node continues another node's call; return False if that is not its duty."""
+        if self.handover is None or not self.handover.has_address_of(record):
+            return False
+        written_ms, outage = version_timestamp_ms(record.version), Outage(self.in_memory_dialog_table)
+        self.handover.leave_marker(record.owner_node, written_ms)
+        outage.record(written_ms, wall_ms())
+        return True
 
     def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
         """Suspend writes to the `dialog` table after a schema error, and retry them periodically.
@@ -149,11 +194,15 @@ class DialogSqlMirror(SqlMirror):
         The `dlg_restore_db` command sets `needs_full_table_rewrite`. In that case, the rows of all
         active dialogs are written again, and rows that cannot be parsed are deleted.
         """
+        if self.handover is not None:
+            self.handover.poll_addresses()
         changed = super().reconcile_with_database()
+        if self.handover is not None:
+            self._drop_adopted_dialogs(self.handover)
         # the calls that an older copy of the table lacked are loaded
         note_record_creation(self.table, min(self.started_at_ms, int(time.time() * 1_000)))
         for key, known_rows in list(self.db_state_by_key.items()) if self.needs_full_table_rewrite else ():
-            if self._should_dialog_have_database_row(self.table.read_with_cas_token(key)[0]):
+            if self._should_dialog_have_database_row(key, self.table.read_with_cas_token(key)[0]):
                 self.db_state_by_key[key] = known_rows._replace(static_fields_digest=COMMIT_OUTCOME_UNKNOWN_SENTINEL)
         self.needs_full_table_rewrite = False
         return changed
@@ -162,13 +211,13 @@ class DialogSqlMirror(SqlMirror):
         """Restore dialogs in memory from `dialog` table rows and return how many changed.
 
         Expired dialogs are ended later by the periodic sweep. Unreadable rows are left alone, and
-        so are the rows of other nodes unless dialogs are replicated.
+        so are the rows of other nodes' addresses unless dialogs are replicated.
         """
         changed = 0
         for row in rows:
             try:
                 record = dialog_record_from_row(row)
-                if record.owner_node in (0, self.node_id) or self.replicates_dialogs:
+                if record.owner_node in (0, self.node_id) or self.replicates_dialogs or self._adopt_dialog(record):
                     changed += self._load_dialog(record, row)
                     self._remember_row(record, row)
             except (CorruptRecord, ShmError) as error:
@@ -193,7 +242,8 @@ class DialogSqlMirror(SqlMirror):
         now = int(time.time())
         if record.version > unix_time_to_record_version(now + MAX_TIMESTAMP_AHEAD_OF_CLOCK_S):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
-        while record.state in STATES_STORED_IN_DATABASE:
+        is_adopted = self.handover is not None and record.owner_node not in (0, self.node_id)
+        while self._is_stored(record.key, record.state) and (record.version or record.state != DialogState.DELETED):
             payload, cas_token = self.table.read_with_cas_token(record.key)
             version_floor = 0
             if payload is not None and is_record_well_formed(payload):
@@ -205,10 +255,10 @@ class DialogSqlMirror(SqlMirror):
                     return False
                 if not record.version:
                     record = dialog_record_from_row(row, decode_dialog_record(record.key, payload))
-            elif payload is None and self._has_ended(record):
+            elif payload is None and not is_adopted and self._has_ended(record):
                 return False
-            if not record.version:
-                self._take_ownership(record, now, version_floor)
+            if not record.version or is_adopted:
+                self._take_ownership(record, now, max(version_floor, record.version))
             confirm_dialog_without_ack(record)  # the ACK reaches the callee before it reaches the database
             record.next_check_at = next_dialog_timer_deadline(
                 record, now, make_dialog_timer_settings(self.process_context.config.dialog)
@@ -241,7 +291,7 @@ class DialogSqlMirror(SqlMirror):
 
     def _take_ownership(self, record: DialogRecord, now: int, version_floor: int) -> None:
         """Make this node the owner of a dialog that was loaded from a database row written by
-        OpenSIPS rather than by sipherd.
+        OpenSIPS or by a node whose address has moved here.
 
         The record gets a new version that is higher than `version_floor`.
         """

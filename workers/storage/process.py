@@ -52,6 +52,7 @@ from workers.storage.query_handlers import BUILTIN_QUERIES, FIELD_COUNT_OF_USER_
 from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
+from workers.storage.standby_users import StandbyUserLoader
 from workers.storage.subscriber_preload import SubscriberPreloader
 from workers.storage.table_check import RequiredSqlTableChecker
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
@@ -157,6 +158,7 @@ class StorageProcess:
         self.query_handler = StorageQueryHandler(process_context, self.database_set)
         self.required_table_checker = RequiredSqlTableChecker(process_context, self.database_set)
         self.subscriber_preloader = SubscriberPreloader(process_context, self.database_set)
+        self.standby_user_loader = StandbyUserLoader(process_context, self.database_set)
         self.policy_sql_pool = PolicySqlPool(process_context, self.database_set.databases, self.query_handler)
         self.policy_sql_pool.wake_fd = self.wake_fd
         self.cdr_writer = CdrTableWriter(process_context, self.database_set.databases)
@@ -294,6 +296,7 @@ class StorageProcess:
         self.database_set.poll_remote_changes(now)
         self.virtual_ip_takeover_watcher.tick(now)
         self.gateway_loader.start_load_if_due(now)
+        self.standby_user_loader.tick(now, int(time.time()))
         if (
             self.required_table_checker.tick(now, self.query_handler.schema_errors)
             or now >= self.next_status_publish_at

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-from sqlalchemy import delete, insert, select
+from sqlalchemy import Connection, delete, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 
 from proxy.shm.table import SharedHashTable
@@ -38,15 +38,10 @@ def write_shutdown_marker(databases: Iterable[Database], node: int, tables: Iter
     received every change before the shutdown.
     """
     marker = secrets.randbits(62) | 1
-    marker_row = {"id": node, "aor": b"", "record": marker.to_bytes(8, "big")}
     try:
         for database in databases:
             with database.engine.begin() as connection:
-                _shutdown_marker_table.create(connection, checkfirst=True)
-                connection.execute(delete(_shutdown_marker_table).where(_shutdown_marker_table.c.id == node))
-                connection.execute(
-                    insert(_shutdown_marker_table).values(**marker_row, version=0, noted_at=NEVER_EXPIRES)
-                )
+                write_marker_row(connection, node, marker)
     except SQLAlchemyError:
         return  # without a marker, the next start rewrites missing rows
     for table in tables:
@@ -64,11 +59,23 @@ def consume_shutdown_marker(database: Database, node: int, table: SharedHashTabl
     """
     marker, shutdown_at = read_clean_shutdown_marker(table)
     write_clean_shutdown_marker(table, 0, 0)
-    if not marker:
-        return 0
+    is_same = marker != 0 and read_marker_row(database, node) == marker
+    return shutdown_at * 1_000 * _MS_TO_RECORD_VERSION_FACTOR if is_same else 0
+
+
+def write_marker_row(connection: Connection, row_id: int, value: int) -> None:
+    """Store a number in the database; 0 removes it."""
+    _shutdown_marker_table.create(connection, checkfirst=True)
+    connection.execute(delete(_shutdown_marker_table).where(_shutdown_marker_table.c.id == row_id))
+    if value:
+        row = {"id": row_id, "aor": b"", "record": value.to_bytes(8, "big"), "version": 0, "noted_at": NEVER_EXPIRES}
+        connection.execute(insert(_shutdown_marker_table).values(**row))
+
+
+def read_marker_row(database: Database, row_id: int) -> int:
+    """Return the number that `write_marker_row` has stored; 0 if it is absent or cannot be read."""
     try:
-        rows = database.fetch_rows(select(_shutdown_marker_table.c.record).where(_shutdown_marker_table.c.id == node))
+        rows = database.fetch_rows(select(_shutdown_marker_table.c.record).where(_shutdown_marker_table.c.id == row_id))
     except (SqlStatementRejected, DatabaseUnavailable):
         return 0
-    is_same = [bytes(row.record) for row in rows] == [marker.to_bytes(8, "big")]
-    return shutdown_at * 1_000 * _MS_TO_RECORD_VERSION_FACTOR if is_same else 0
+    return int.from_bytes(bytes(rows[0].record), "big") if rows else 0

@@ -8,8 +8,9 @@ locked from the first read until the commit.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from sqlalchemy import Connection
 
@@ -45,6 +46,8 @@ from workers.tables.location import create_process_local_location_table
 from workers.tables.users import DOMAIN_CACHED_TABLE_ID
 
 _CONTACT_EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
+_MAX_DOMAINS_PER_LOOKUP: Final = 32
+BindingRow = tuple[bytes, Binding, dict[str, Any]]
 
 
 class SqlOnlyRegistrar:
@@ -145,7 +148,7 @@ class SqlOnlyRegistrar:
         listener: bytes,
         ascii_only: bool = False,
     ) -> RegisterResult:
-        stored, known_rows = self._read_bindings(connection, aor, lock_rows=True)
+        stored, known_rows = self._lock_bindings(connection, aor)
         self._store_in_table_for_current_aor(aor, stored)
         now_ms = wall_ms()
         result = self.registrar.save(message, address_from_sockaddr(source), listener, now_ms)
@@ -156,24 +159,27 @@ class SqlOnlyRegistrar:
             self._write_changes(connection, aor, known_rows, bindings, ascii_only)
         return result
 
-    def _read_bindings(
-        self, connection: Connection, aor: bytes, lock_rows: bool
-    ) -> tuple[list[Binding], CachedRowVersionsOfAor]:
+    def _read_rows_of_user(self, connection: Connection, aor: bytes, lock_rows: bool) -> Iterator[BindingRow]:
+        """Yield the bindings that have the user name of `aor` in any domain, each with its AoR and its row."""
         user, _ = split_aor(aor)
         username = user.decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
         query = self.contacts_query_with_row_lock if lock_rows else self.contacts_query
         reader = LocationRowReader(
             self.domain, self._get_time_converter(connection).to_unix_time, not self.omitted_domain
         )
-        bindings, versions = [], {}
-        self.preserved_opensips_column_values = OpensipsColumnCache()
         for result_row in connection.execute(query, {"username": username}).all():
             row = dict(result_row._mapping)
             key, binding = reader.read_binding(row)
+            binding.replication_version = binding.replication_version or unix_time_to_record_version(
+                binding.modified_at
+            )
+            yield key, binding, row
+
+    def _lock_bindings(self, connection: Connection, aor: bytes) -> tuple[list[Binding], CachedRowVersionsOfAor]:
+        bindings, versions = [], {}
+        self.preserved_opensips_column_values = OpensipsColumnCache()
+        for key, binding, row in self._read_rows_of_user(connection, aor, lock_rows=True):
             if key == aor:
-                binding.replication_version = binding.replication_version or unix_time_to_record_version(
-                    binding.modified_at
-                )
                 bindings.append(binding)
                 versions[int(row["contact_id"])] = binding.replication_version
                 self.preserved_opensips_column_values.cache_opensips_only_columns(aor, row)
@@ -219,13 +225,18 @@ class SqlOnlyRegistrar:
             self.row_upserter_by_sql_dialect[dialect.name].upsert_rows(connection, rows)
 
     def handle_location_lookup(self, query: StorageQuery) -> None:
-        """Send the worker an AoR's bindings, encoded as a location table record."""
+        """Send the worker an AoR's location record, then those of the same user name in other domains."""
         aor = query.fields[0] or b""
         try:
-            bindings, _ = self.database_set.run_in_transaction(
-                lambda connection: self._read_bindings(connection, aor, lock_rows=False), writes=False
-            )
-            rows: list[list[bytes | None]] = [[encode_bindings(bindings)]] if bindings else []
+            found: dict[bytes, list[Binding]] = {aor: []}
+            for key, binding, _ in self.database_set.run_in_transaction(
+                lambda connection: list(self._read_rows_of_user(connection, aor, lock_rows=False)), writes=False
+            ):
+                if key in found or len(found) < _MAX_DOMAINS_PER_LOOKUP:
+                    found.setdefault(key, []).append(binding)
+            own = found.pop(aor)
+            rows: list[list[bytes | None]] = [[encode_bindings(own) if own else None]] if own or found else []
+            rows += [[encode_bindings(bindings), key] for key, bindings in found.items()]
         except DatabaseUnavailable:
             self.worker_query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
         # a caller can dial such characters, but no row can contain them

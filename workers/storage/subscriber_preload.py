@@ -29,7 +29,7 @@ LOOKUP_COUNT_TRIGGERING_PRELOAD: Final = 500
 LOOKUP_COUNT_WINDOW_S: Final = 10.0
 ROWS_PER_PAGE: Final = 1_000
 # share of the cache for users; the rest is for aliases and negative entries
-_MAX_PRELOADED_SHARE_OF_CACHE: Final = 3 / 4
+MAX_PRELOADED_SHARE_OF_CACHE: Final = 3 / 4
 # minimum interval between preloads, as a share of the cache TTL
 _PRELOAD_INTERVAL_AS_FRACTION_OF_TTL: Final = 3 / 4
 
@@ -80,7 +80,7 @@ class SubscriberPreloader:
         self.cache: UserCache = build_query_cache(auth, tables)
         try:
             if not self.databases.fetch_rows(
-                _SELECT_ROW_BEYOND_CACHE_CAPACITY, room=int(tables.query_cache.capacity * _MAX_PRELOADED_SHARE_OF_CACHE)
+                _SELECT_ROW_BEYOND_CACHE_CAPACITY, room=int(tables.query_cache.capacity * MAX_PRELOADED_SHARE_OF_CACHE)
             ):
                 self.last_row_id = 0
         except (DatabaseUnavailable, SqlStatementRejected):

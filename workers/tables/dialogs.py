@@ -14,6 +14,7 @@ from typing import Final
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.outage import Outage
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogState
@@ -57,6 +58,7 @@ def _open_dialogs(context: TableSetupContext) -> DialogTable | None:
     table.reseed_dialog_id_generator(int(time.time()))
     table.set_opensips_hash_size(opensips_hash_size(settings))
     SteadyClock(table).start(wall_ms(), monotonic_ms())
+    Outage(table).on_server_start(wall_ms())
     return table
 
 
@@ -77,12 +79,14 @@ def _create_dialog_profile_table(context: TableSetupContext) -> DialogProfileTab
     capacity = max(settings.capacity, table.capacity)
     # the gateway profile has few values
     value_profile_count = min(len(settings.profiles), MAX_PROFILES_PER_DIALOG)
+    site_profile_count = 2 * config.cluster.has_sites  # the states of caller and callee (site_calls.py)
+    value_profile_count += site_profile_count
     # also leave space for values used only on peer nodes
     if clusters_sharing_profile_counts(config):
         value_profile_count *= 2
     profiles_per_call = min(1 + len(settings.profiles) + len(settings.profiles_no_value), MAX_PROFILES_PER_DIALOG)
     uses_quotas = gateway_quota_cluster_id(config) > 0
-    profiles_per_call += uses_quotas
+    profiles_per_call += uses_quotas + site_profile_count
     profiles = DialogProfileTable.create(
         None,
         MAX_GATEWAYS * (1 + uses_quotas) + value_profile_count * capacity * 3 // 2,

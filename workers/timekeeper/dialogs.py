@@ -18,6 +18,7 @@ from workers.runtime.dialogs import create_dialog_tracker, dialog_tracking_setti
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 from workers.timekeeper.history import EventHistoryWriter
+from workers.timekeeper.outage_check import OutageCheck
 from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 from workers.timekeeper.webhook import AnsweredCallReporter
 
@@ -50,6 +51,7 @@ class DialogMaintenance:
             self._expiry_sweep = DialogExpirySweep(process_context, self._dialog_tracker, file, variables, history)
         self._answered_call_reporter: AnsweredCallReporter | None = None
         if self._dialog_tracker is not None:
+            self._outage_check = OutageCheck(process_context, self._dialog_tracker)
             self._sweep_schedule = ExpirySweepSchedule(process_context, self._dialog_tracker.store.table)
         if self._dialog_tracker is not None and history is not None:
             self._answered_call_reporter = AnsweredCallReporter(
@@ -93,6 +95,9 @@ class DialogMaintenance:
         store.set_time(wall_ms, now)
         SteadyClock(store.table).save_system_clock_adjustment(wall_ms, int(now * 1_000))
         self._process_context.heartbeat_and_yield_cpu()
+        if self._outage_check.is_waiting_for_database(now):
+            return
+        self._outage_check.tick(wall_ms)
         self._check_sharing_tags(now)
         is_sweep_due = self._sweep_schedule.is_sweep_needed(store.wall)
         chunk_count = _MAX_CLEANUP_BATCHES_PER_SECOND if is_sweep_due else 1

@@ -25,6 +25,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from proxy.constants import CALL_PICKUP_IPC_TYPE
 from proxy.core.request import ServerRequest
 from proxy.dialog.layout import DIALOG_ID_NODE_OFFSET, INVITE_CSEQ_OFFSET, OWNER_NODE_OFFSET
 from proxy.dialog.states import DialogState
@@ -42,6 +43,7 @@ from workers.runtime.anycast_messages import (
     ANYCAST_BROADCAST_MESSAGE_TYPE,
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
     AnycastDatagram,
+    starts_transaction,
 )
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, send_internal_message
 
@@ -51,7 +53,8 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
 SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
-_INVITE_ACK_CANCEL_PREFIXES: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
+# a REFER too, because the timers of the call's node would run the transfer a second time
+_OWNED_REQUEST_PREFIXES: Final = (b"CANCEL ", b"ACK ", b"INVITE ", b"REFER ")
 DIALOG_ID_PARAM: Final = b";did="  # in this server's Route header
 _TOPOLOGY_HIDING_PARAM: Final = b";th="  # in a Contact rewritten by topology hiding
 _BRANCH_PARAM: Final = b";branch="
@@ -99,7 +102,9 @@ class AnycastRouter:
         is_response = data.startswith(SIP_STATUS_LINE_PREFIX)
         node = self._response_owner_node(listener, data) if is_response else self.find_request_owner_node(data)
         if node in (0, self.node_id):
-            return False
+            if not (self.process_context.tables.worker_table.is_stopping and starts_transaction(data)):
+                return False
+            node = self.node_id  # the clusterer chooses a peer
         datagram = AnycastDatagram(listener, sockaddr, data)
         if node == _OWNER_NODE_UNKNOWN:
             return _RequestAwaitingDialog(self, datagram).start_waiting()
@@ -133,6 +138,9 @@ class AnycastRouter:
         For an INVITE, remember that the sending node is handling it. A CANCEL ends the matching
         local INVITE, and a response is passed to the transaction layer.
         """
+        if node_and_message[2] == CALL_PICKUP_IPC_TYPE:  # no SIP message starts with this byte
+            self.worker.internal_message_handlers[CALL_PICKUP_IPC_TYPE](node_and_message[3:])
+            return
         message = parse(node_and_message[2:])
         if not message.is_request:
             self.worker.transaction_layer.match_received_message(message, self.worker.now)
@@ -174,7 +182,7 @@ class AnycastRouter:
         replicated to this node yet.
         """
         try:
-            node = self._invite_owner_node(request) if request.startswith(_INVITE_ACK_CANCEL_PREFIXES) else 0
+            node = self._invite_owner_node(request) if request.startswith(_OWNED_REQUEST_PREFIXES) else 0
             if (
                 node == 0
                 and self.worker.features[TopologyHiding].policy_uses_topology_hiding

@@ -23,6 +23,7 @@ from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.errors import ConfigError
 from proxy.features.auth.required_tables import DatabaseReadinessGate
+from proxy.features.b2bua.other_sites import OPERATIONS
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient
@@ -531,7 +532,10 @@ def build_registrar_node_router(
                 own_home = address.encode()
             else:
                 peer_homes.update(dict.fromkeys(nodes, address.encode()))
-    return RegistrarNodeRouter(signer, own_home, peer_homes) if peer_homes else None
+    router = RegistrarNodeRouter(signer, own_home, peer_homes)
+    if process_context.config.dialog.enabled:
+        router.operations.update(OPERATIONS)
+    return router if peer_homes else None
 
 
 def _find_draining_workers(process_context: ChildProcessContext) -> list[DrainingWorker]:

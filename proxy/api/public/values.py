@@ -600,6 +600,7 @@ def copy_target(target: InternalTarget) -> InternalTarget:
     copy.removed_headers = target.removed_headers
     copy.push_notification_data = target.push_notification_data
     copy.aor = target.aor
+    copy.remote_binding = target.remote_binding
     copy.source_hosts_of_register = target.source_hosts_of_register
     copy.uri_source_flags = target.uri_source_flags
     flow = target.fallback_outbound_flow

@@ -50,18 +50,24 @@ def find_consultation_call(
     Return the transferor's end of that call and its dialog record, or None if the call is unknown
     or cannot be used for the transfer.
     """
+    found = find_call_of_transferor(bridged_calls, replaces, remote_target(refer))
+    refer_dialog = bridged_calls.dialog_tracker.match_dialog(refer)
+    # a call cannot be bridged with itself
+    return None if found and refer_dialog is not None and refer_dialog.key == found[0].dialog_key else found
+
+
+def find_call_of_transferor(
+    bridged_calls: BridgedCalls, replaces: bytes, contact: bytes
+) -> tuple[CallPartyReference, DialogRecord] | None:
+    """Return the party with this Contact in the call that a Replaces value names, and the call's record."""
     call_id, to_tag, from_tag = decrypt_and_parse_replaces_header(
         bridged_calls.worker.branch_and_route_signer, replaces
     )
-    transferor_contact = normalize_contact(remote_target(refer))
-    refer_dialog = bridged_calls.dialog_tracker.match_dialog(refer)
+    transferor_contact = normalize_contact(contact)
     for caller_tag, callee_tag in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = bridged_calls.load_dialog(dialog_key(call_id, caller_tag))
         if dialog is None or find_leg_offset(dialog.encoded_record, callee_tag) < 0:
             continue
-        # a call cannot be bridged with itself
-        if refer_dialog is not None and refer_dialog.key == dialog.key:
-            return None
         record = dialog.record()
         leg = record.find_callee(callee_tag)
         if leg is None or leg.state == DialogState.DELETED or record.bridge_state or record.transfer_state:

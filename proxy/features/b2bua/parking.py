@@ -44,6 +44,7 @@ from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_
 from proxy.features.b2bua.refer import is_sip_uri, make_server_initiated_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import store_caller_id_headers
+from proxy.features.home_nodes.operations import RETRIEVE, relay_to_counting_site
 from proxy.features.media.anchoring import is_media_anchored
 from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
 from proxy.sip.uri import parse_uri, uri_with
@@ -113,10 +114,12 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if reject_unauthorized_pickup(request, user, allow_anyone):
         return True
     bridged_calls: BridgeManager = _require_call_tracker(request).bridged_calls
-    parked_call = _find_parked_call(bridged_calls, _parking_slot_aor(request, slot_name))
-    message = request.message
-    if parked_call is None or parked_call.key == dialog_key(message.call_id, message.from_tag):
-        # an empty slot, or one that holds this same call because its INVITE is rerun after a crash
+    slot, message = _parking_slot_aor(request, slot_name), request.message
+    parked_call = find_parked_call(bridged_calls, slot)
+    if parked_call is None:
+        return relay_to_counting_site(request, RETRIEVE, PARKED_CALLS_PROFILE, slot)
+    if parked_call.key == dialog_key(message.call_id, message.from_tag):
+        # the slot holds this same call because its INVITE is rerun after a crash
         return False
     answer_retrieving_call(request, parked_call)
     return True
@@ -136,6 +139,14 @@ def answer_retrieving_call(request: ProxyRequest, parked_call: Dialog) -> None:
         parked_party = CallPartyReference(parked_call.key, parked_call.did, b"", True)
         parking_state.connected_identity_header = connected_line_header(bridged_calls.dialog_tracker, parked_party)
     bridged_calls.uas_for_call_parking.answer_call(request, dialog, parking_state)
+
+
+def answer_replacing_call(request: ProxyRequest, transferor: CallPartyReference) -> None:
+    """Answer an INVITE whose caller is to take the transferor's place in a consultation call."""
+    if (dialog := _create_dialog_or_reject(request)) is not None:
+        state = ParkingState(expires_at=request.worker.wall, retrieved_call_key=transferor.dialog_key)
+        state.consultation_callee_tag, state.replaces_caller = transferor.callee_tag, int(transferor.is_caller)
+        _require_call_tracker(request).bridged_calls.uas_for_call_parking.answer_call(request, dialog, state)
 
 
 def _require_call_tracker(request: ProxyRequest) -> CallTracker:
@@ -165,17 +176,19 @@ def _parking_slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
 
 
-def _find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | None:
+def find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | None:
     """Return the dialog of the call that is parked in a slot, or None.
 
-    A call that is already being retrieved, or that belongs to another node, is not returned.
+    A call that is already being retrieved, or that belongs to a node with another address, is not returned.
     """
     store = bridged_calls.dialog_tracker.store
     key = store.profiles.make_table_key(PARKED_CALLS_PROFILE, slot)
     for hash32 in store.profiles.table.list_dialog_hashes(key):
         for name, _, _ in store.table.records_in_hash_bucket(hash32):
             dialog = bridged_calls.load_dialog(name)
-            if dialog is None or not dialog.is_live or not store.is_owned_by_this_node(dialog.encoded_record):
+            if dialog is None or not dialog.is_live:
+                continue
+            if not (store.rules.is_anycast_cluster or store.is_owned_by_this_node(dialog.encoded_record)):
                 continue
             parking_state = read_parking_state(dialog.encoded_record)
             if parking_state is None or parking_state.slot != slot:
@@ -224,7 +237,8 @@ def retrieve_or_recall_if_due(bridged_calls: BridgeManager, dialog: Dialog, park
         bridged_calls.uas_for_call_parking.continue_after_local_answer(dialog)
     elif parking_state.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
-            _bridge_parked_call(bridged_calls, dialog, parking_state)
+            bridge = _bridge_consultation_call if parking_state.consultation_callee_tag else _bridge_parked_call
+            bridge(bridged_calls, dialog, parking_state)
     elif parking_state.expires_at > bridged_calls.worker.wall or _is_parking_in_progress(bridged_calls, dialog):
         return
     elif not start_parking_recall(bridged_calls, dialog, parking_state):
@@ -319,3 +333,21 @@ def _bridge_parked_call(bridged_calls: BridgeManager, dialog: Dialog, parking_st
             bridged_calls.notify_owning_worker(parked_call.key)
             return
     bridged_calls.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+
+
+def _bridge_consultation_call(bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState) -> None:
+    """Start an attended transfer in which this server hands its caller to a consulted party."""
+    state = TransferState(
+        STEP_AWAITING_TARGET_OFFER, callee_tag=parking_state.local_to_tag, suppress_notify=1, is_attended=1
+    )
+    state.target_call_key, state.target_is_caller = parking_state.retrieved_call_key, 1 - parking_state.replaces_caller
+    state.target_call_callee_tag = parking_state.consultation_callee_tag
+    parking_state.retrieved_call_key = b""  # if the transfer fails, the call ends as an expired parked call
+
+    def store_transfer(record: DialogRecord) -> bool:
+        record.parking_state, record.next_check_at = parking_state.encode(), bridged_calls.worker.wall
+        store_transfer_state(record, state)
+        return True
+
+    if dialog.modify_record(store_transfer):
+        bridged_calls.notify_owning_worker(dialog.key)

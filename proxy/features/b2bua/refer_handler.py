@@ -83,7 +83,7 @@ from proxy.sip.uri import parse_uri, unescape_user
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-_INVITE_DELAY_AFTER_CANCEL_S: Final = 0.5
+INVITE_DELAY_AFTER_CANCEL_S: Final = 0.5
 _TRANSFEROR_HANG_UP_MODES: Final = ("go on", "cancel")
 _TRANSFER_NOTIFY_MODES: Final = ("progress", "result", "never")
 _HOLD_WITHOUT_MUSIC: Final = b"hold"  # instead of a media server URI: put the transferee on hold
@@ -252,7 +252,7 @@ async def accept_refer(
         return _start_transfer(request, bridged_calls, refer_target, user, transfer_state, end)
     refer_target = ReferTarget(cancel_ringing_consultation_call(bridged_calls, end, record))
     # let the target's phone process the CANCEL first
-    await request.pause(_INVITE_DELAY_AFTER_CANCEL_S)
+    await request.pause(INVITE_DELAY_AFTER_CANCEL_S)
     return _start_transfer(request, bridged_calls, refer_target, user, transfer_state)
 
 

@@ -445,10 +445,11 @@ class CallTracker(DialogObserver):
         record = store.read_record(dialog.key)[0]
         if record is None or format_dialog_id(record) != dialog.did or get_u64(record, ANSWERED_MS_OFFSET):
             return True
-        return record[STATE_OFFSET] == STATE_DELETED and get_u16(record, END_REASON_OFFSET) in (
-            END_REASON_FAILED,
-            END_REASON_CANCELLED,
-        )
+        if record[STATE_OFFSET] != STATE_DELETED:
+            return False
+        reason = get_u16(record, END_REASON_OFFSET)
+        # a call that this worker has cancelled, as for a transfer, still owes its caller the 487
+        return reason == END_REASON_FAILED or (reason == END_REASON_CANCELLED and not dialog.cancelled)
 
     def should_delay_ring_timeout(self, fork: Any) -> bool:
         """Return True if a fork's ring timeout must not take effect now, because another cluster

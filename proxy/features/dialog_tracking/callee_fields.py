@@ -5,7 +5,9 @@ from __future__ import annotations
 from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, encode_remote_phones
 from proxy.errors import BadMessage
+from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
@@ -41,6 +43,9 @@ def set_callee_cdr_fields(
     if target.aor and not _to_uri_matches_aor(forwarding_state, target.aor):
         staged = dialog.staged_optional_fields or {}
         dialog.staged_optional_fields = {**staged, b"answered_by": target.aor}
+    if target.remote_binding is not None:
+        phone = describe_remote_phone(forwarding_state.worker, target)
+        dialog.queue_optional_field_for_next_write(REMOTE_PHONES_FIELD, encode_remote_phones([phone]))
 
 
 def _to_uri_matches_aor(forwarding_state: ForwardingState, aor: bytes) -> bool:

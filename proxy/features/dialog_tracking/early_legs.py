@@ -15,8 +15,8 @@ def branch_contact_and_destination(branch: Branch) -> tuple[bytes, bytes]:
     Both are in the form that a dialog record uses for a callee's Contact and destination, so that a
     branch can be matched to its leg. The address is empty if the branch has no client transaction.
     """
-    client = branch.client_transaction
-    return normalize_contact(branch.target.uri), b"" if client is None else client.address.hostport_with_uri_params
+    client, phone = branch.client_transaction, branch.target.remote_binding or branch.target
+    return normalize_contact(phone.uri), b"" if client is None else client.address.hostport_with_uri_params
 
 
 def is_ringing_via_another_node(record: DialogRecord, unresponsive_branches: list[Branch]) -> bool:

@@ -23,6 +23,7 @@ from proxy.core.cseq import increase_cseq
 from proxy.core.default_target import find_default_target
 from proxy.core.fork import Fork
 from proxy.core.hooks import get_topology_hiding_hooks
+from proxy.core.next_hop.flows import is_reachable
 from proxy.core.privacy import edits_to_remove_asserted_identity
 from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
@@ -263,6 +264,10 @@ class InviteRecoveryAfterTakeover(TimerOwner):
                 layer.outbox.append((invite, address, listener, client))
         branch.client_transaction = client
         fork.start_branch_timers(branch, now)
+        push = branch.target.push_notification_data
+        if push and branch.state == CALLING and not push.is_unreachable and is_reachable(worker, branch.target):
+            for feature in worker.features.hooks_for_delay_branch:
+                feature.delay_branch(branch, now)  # only watches for the app's next REGISTER
 
 
 def _restore_branch_failure(fork: Fork, branch: Branch, stored_branch: StoredBranch) -> None:

@@ -32,12 +32,14 @@ def must_wait_for_487_at_ring_timeout(dialog: Dialog) -> bool:
     peer may have received the callee's 2xx.
 
     A peer can receive the messages of a call that uses a virtual IP, that is, a call with a sharing
-    tag. Any other call needs the proof only in a split brain. The result is always False in an
-    anycast cluster, which has its own rules.
+    tag. Any other call needs the proof only in a split brain. With anycast, a node needs it for
+    the calls that began on a peer.
     """
     store = dialog.store
-    if store.peer_replication_state() == PEERS_IN_SYNC or store.rules.is_anycast_cluster:
+    if store.peer_replication_state() == PEERS_IN_SYNC:
         return False
+    if store.rules.is_anycast_cluster:
+        return dialog.record().node != store.rules.node_id
     return bool(read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)) or store.is_split_brain()
 
 

@@ -19,8 +19,10 @@ cdef Py_ssize_t _ENCODED_BRANCH_FIXED_PART_BYTES, _MAX_FINAL_RESPONSE_BYTES
 cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE, LISTENER_ID_FOR_OWN_REQUESTS
 cdef bytearray _encode_buffer
 
-@cython.locals(request=ServerRequest, encoded=bytes, last_branch=Branch)
+@cython.locals(request=ServerRequest, encoded=bytes, last_branch=Branch, branch=Branch)
 cpdef store_pending_invite_state(Dialog dialog, Fork fork, unsigned int worker_pid)
+@cython.locals(branch=Branch)
+cdef _store_remote_phones(Dialog dialog, Fork fork)
 cpdef remove_pending_invite_on_next_write(Dialog dialog)
 @cython.locals(server=Transaction, p="unsigned char *", text=bytes)
 cpdef end_dialog_with_final_response(Dialog dialog, Fork fork)

@@ -33,6 +33,8 @@ from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET
+from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, encode_remote_phones
+from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import parse
@@ -109,10 +111,21 @@ def store_pending_invite_state(dialog: Dialog, fork: Any, worker_pid: int) -> No
         if last_branch.target is not fork.forwarding.gateways_tried[-1][0]:
             # the number is unknown until a 2xx shows which branch has answered
             dialog.queue_optional_field_for_next_write(b"number", EMPTY_BYTES)
+    for branch in fork.branches:
+        if branch.target.remote_binding is not None:
+            _store_remote_phones(dialog, fork)
+            break
     dialog.set_optional_field(_SETUP_STATE_EXTENSION_NAME, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
         dialog.staged_optional_fields = None
         remove_pending_invite_state(dialog)
+
+
+def _store_remote_phones(dialog: Dialog, fork: Any) -> None:
+    """Have the next write store the phones that a fork calls through their home nodes."""
+    targets = [branch.target for branch in fork.branches if branch.target.remote_binding is not None]
+    phones = [describe_remote_phone(fork.worker, target) for target in targets]
+    dialog.queue_optional_field_for_next_write(REMOTE_PHONES_FIELD, encode_remote_phones(phones))
 
 
 def remove_pending_invite_on_next_write(dialog: Dialog) -> None:

@@ -49,10 +49,12 @@ from proxy.dialog.layout import (
     SHARING_TAG_INDEX,
     STATE_OFFSET,
 )
+from proxy.dialog.outage import Outage
 from proxy.dialog.record import dialog_key, read_dialog_string
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallProber
+from proxy.features.dialog_tracking.ownership import OwnershipRule, find_ownership_rule
 from proxy.features.dialog_tracking.replay import MIN_RESPONSE_TIMEOUT_S, InviteRecoveryAfterTakeover
 from proxy.features.dialog_tracking.ring_timeout import (
     RingTimeoutVerifier,
@@ -138,6 +140,7 @@ class CallSetupFailover:
         self.invite_replays_by_dialog_key: dict[bytes, InviteRecoveryAfterTakeover] = {}  # replays in progress
         # calls that this node may have to resume again
         self.dialog_keys_to_resume: set[bytes] = set()
+        self.ring_deadline_by_adopted_call: dict[bytes, int] = {}  # in Unix ms
         # calls that were resumed again as a probe
         self.keys_of_calls_resumed_as_probe: set[bytes] = set()
         self.filter_for_unknown_call_messages = UnreplicatedDialogFilter(self.worker, self.dialog_store)
@@ -150,6 +153,9 @@ class CallSetupFailover:
         self.outage_ended_at_unix_ms = 0
         self.call_tracker.call_setup_takeover, self.call_tracker.pid = self, pid
 
+    def _rule_for(self, state: CallSetupState) -> OwnershipRule:
+        return find_ownership_rule(self.dialog_store, self.own_node_and_pid[1], *state.owner_node_and_pid)
+
     # -- losing calls -----------------------------------------------------------------------------
 
     def must_stop_handling_invite(self, fork: Fork) -> bool:
@@ -160,8 +166,9 @@ class CallSetupFailover:
         It is also so if the call's responses may be getting lost in a network partition. The call
         is then queued, to be restored from its dialog record later.
         """
-        dialog = self._dialog_subject_to_takeover(fork)
-        if dialog is None:
+        dialog = None if fork.is_in_dialog else fork.forwarding.dialog
+        # anycast nodes decide by where the responses arrive; see `are_responses_routed_to_anycast_peer`
+        if dialog is None or self.dialog_store.rules.is_anycast_cluster:
             return False
         if self._is_handled_by_other_worker(fork, dialog):
             return True
@@ -183,7 +190,7 @@ class CallSetupFailover:
 
         Return False if no confirmation is needed or possible.
         """
-        dialog = self._dialog_subject_to_takeover(fork)
+        dialog = None if fork.is_in_dialog else fork.forwarding.dialog
         if dialog is None or not must_wait_for_487_at_ring_timeout(dialog) or not ringing_branches(fork):
             return False
         if self._is_handled_by_other_worker(fork, dialog):
@@ -200,19 +207,12 @@ class CallSetupFailover:
         Call this when the CANCEL that was sent at the ring timeout has produced no 487.
         `is_callee_up` is True if the callee has at least responded to the CANCEL.
         """
-        if self._is_handled_by_other_worker(fork, dialog):
+        current = self.call_tracker.dialog_tracker.get_dialog(dialog.key)
+        if self._is_handled_by_other_worker(fork, dialog) or current is None or current.state > STATE_EARLY:
             return True
         return self.call_tracker.peers_may_have_unreplicated_calls() and (
             is_callee_up or self._may_peer_receive_call_messages(dialog)
         )
-
-    def _dialog_subject_to_takeover(self, fork: Fork) -> Dialog | None:
-        """Return the dialog of a fork if its call is of a kind that another worker can take over, or else None.
-
-        Only an initial INVITE can be taken over. In an anycast cluster the result is always None,
-        because a call has no single owner: whichever node receives a response handles it.
-        """
-        return None if fork.is_in_dialog or self.dialog_store.rules.is_anycast_cluster else fork.forwarding.dialog
 
     def _is_handled_by_other_worker(self, fork: Fork, dialog: Dialog) -> bool:
         """Return True if the call of `fork` is no longer this worker's to handle: another worker or
@@ -224,7 +224,7 @@ class CallSetupFailover:
         if fork.final_status or self.call_tracker.has_peer_node_sent_final_response(fork):
             return True
         state = load_pending_invite_state(self.dialog_store.read_record(dialog.key)[0] or dialog.encoded_record)
-        if state is None or state.owner_node_and_pid == self.own_node_and_pid:
+        if state is None or not self._rule_for(state).drops_own_fork:
             return False
         if state.owner_node_and_pid[0] != self.own_node_and_pid[0]:
             self.dialog_keys_to_resume.add(dialog.key)
@@ -260,6 +260,10 @@ class CallSetupFailover:
         if now >= self.next_dialog_scan_at:
             self.next_dialog_scan_at = inf
             self._resume_calls(self._keys_of_unanswered_calls())
+        for key, deadline_ms in list(self.ring_deadline_by_adopted_call.items()):
+            if deadline_ms <= self.worker.wall_ms:
+                del self.ring_deadline_by_adopted_call[key]
+                self._resume_calls([key])
         if self.keys_of_calls_resumed_as_probe and not self._may_responses_miss_this_node():
             self.keys_of_calls_resumed_as_probe.clear()
         if now >= self.peer_resync_deadline and (
@@ -361,11 +365,18 @@ class CallSetupFailover:
                 state = self._stored_invite_if_resumable_here(dialog)
                 if dialog is None or state is None or not self._is_node_responsible(dialog, state):
                     continue
+                if dialog.record().created_ms < Outage(self.dialog_store.table).lost_setups_before_ms:
+                    continue  # only a message can show that it is still ringing
+                deadline_ms = state.branches[-1].ring_deadline_ms
+                # until a callee rings, the INVITE needs retransmissions or a push
+                may_wait = self._rule_for(state).waits_for_ring_timeout and dialog.state == STATE_EARLY
                 if state.owner_node_and_pid == self.own_node_and_pid and self._is_awaiting_peer_resync():
                     self.dialog_keys_to_resume.add(key)
                     self.keys_of_calls_resumed_as_probe.discard(key)
-                else:
+                elif not may_wait or 0 < deadline_ms <= self.worker.wall_ms:
                     self._take_over_call(dialog, state)
+                elif deadline_ms:
+                    self.ring_deadline_by_adopted_call[key] = deadline_ms
             except Exception as error:  # noqa: BLE001 - one bad call must not stop the others
                 self.proxy_core.log_internal_error(error)
 
@@ -386,11 +397,7 @@ class CallSetupFailover:
         if dialog is None or state is None or not _belongs_to_stored_invite(message, state):
             is_unknown = dialog is None or state is not None
             return is_unknown and self.filter_for_unknown_call_messages.should_drop_unmatched_message(message, source)
-        if (
-            self.dialog_store.rules.is_anycast_cluster
-            and not message.is_request
-            and self._may_owner_be_alive(state.owner_node_and_pid)
-        ):
+        if not (message.is_request or self._rule_for(state).resumes_on_response):
             return False  # the owner may receive the next response
         is_transfer_resumed = False
         if dialog.key not in self.invite_replays_by_dialog_key and state.listener == LISTENER_ID_FOR_OWN_REQUESTS:
@@ -402,14 +409,16 @@ class CallSetupFailover:
             replay.defer_until_branches_restored(partial(self.proxy_core.receive, raw_message, source, listener))
         return replay is not None or is_transfer_resumed
 
-    def _may_owner_be_alive(self, owner: tuple[int, int]) -> bool:
-        """Return True if the worker `owner`, a pair of node ID and PID, may still be running.
-
-        The result is False for a former worker of this node, and for a node that is unreachable.
-        """
-        if owner[0] == self.own_node_and_pid[0]:
-            return owner == self.own_node_and_pid
-        return self.dialog_store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
+    def run_with_fork(self, key: bytes, action: Callable[[], None]) -> None:
+        """Run an action that needs the fork of a ringing call, after resuming the call if it is this node's duty."""
+        dialog = self.call_tracker.dialog_tracker.get_dialog(key)
+        state = self._stored_invite_if_resumable_here(dialog)
+        if dialog is not None and state is not None and self._is_node_responsible(dialog, state):
+            self._take_over_call(dialog, state)
+        if replay := self.invite_replays_by_dialog_key.get(key):
+            replay.defer_until_branches_restored(action)
+        else:
+            action()
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
         """Restart a transfer that was interrupted while its INVITE to the transfer target was pending.
@@ -453,7 +462,7 @@ class CallSetupFailover:
             request, dialog, state, partial(self.invite_replays_by_dialog_key.pop, dialog.key, None)
         )
         request.stored_invite_replay = self.invite_replays_by_dialog_key[dialog.key] = replay
-        if not self.dialog_store.rules.is_anycast_cluster:
+        if self._rule_for(state).claims_call:
             take_call_setup_ownership(dialog, *self.own_node_and_pid)
 
     def _take_over_call(self, dialog: Dialog, state: CallSetupState) -> None:
@@ -464,10 +473,7 @@ class CallSetupFailover:
         invite = parse(state.invite)
         server = self.worker.transaction_layer.get_server_transaction(invite)
         if server is not None:
-            is_stale = (
-                state.owner_node_and_pid != self.own_node_and_pid and not self.dialog_store.rules.is_anycast_cluster
-            )
-            if not is_stale or not isinstance(server.transaction_user, ServerRequest):
+            if not self._rule_for(state).drops_own_fork or not isinstance(server.transaction_user, ServerRequest):
                 return
             discard_invite_silently(server.transaction_user)
         self.call_tracker.take_over_orphaned_invite(invite)

@@ -19,6 +19,7 @@ from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor
 from proxy.features.media.stateless_sdp import get_sdp_rewriter
 from proxy.features.topology_hiding.responses import restore_topology_in_response
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
+from proxy.sip.address import parse_hostport_with_uri_params
 from proxy.sip.message import Message
 
 
@@ -64,6 +65,8 @@ class SdpRewritingFork(Fork):
             self.original_request = message  # the policy has replaced the body
             self.rewritten_offers.clear()
         address = branch.address_without_dns_lookup or branch.resolved_addresses[branch.resolved_address_index]
+        if branch.target.remote_binding is not None:  # the phone's transport decides on WebRTC, not its home node's
+            address = parse_hostport_with_uri_params(branch.target.remote_binding.received) or address
         offer_key = self._offer_key(branch)
         offer = self.rewritten_offers.get(offer_key)
         if offer is not None:

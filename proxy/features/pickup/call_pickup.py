@@ -13,11 +13,13 @@ If Replaces cannot work, the server bridges the two calls instead (`b2bua/bridge
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.constants import CALL_PICKUP_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import is_same_tenant
+from proxy.core.request import ServerRequest
 from proxy.core.targets import make_target_behind_nat
 from proxy.core.user import User
 from proxy.dialog.bridge import is_party_still_in_call
@@ -29,6 +31,8 @@ from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import topology_hiding_state_of_leg
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
+from proxy.features.home_nodes.operations import PICK_UP, relay_to_counting_site
 from proxy.features.media.anchored_fork import SdpRewritingFork
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.profiles import MEDIA_PROFILES, profile_of_sdp
@@ -42,6 +46,7 @@ from proxy.shm.table import SharedHashTable
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.sdp import extract_sdp
 from proxy.sip.uri import parse_uri, uri_with
+from proxy.subscriptions.site_calls import RINGING_PROFILE
 from proxy.subscriptions.user_calls import UserCallIndex, normalize_contact
 
 if TYPE_CHECKING:
@@ -66,23 +71,33 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
     pickup_user = await authenticate(request) if needs_authentication(request) else None
     if reject_unauthorized_pickup(request, pickup_user, allow_anyone):
         return True
-    domains = worker.registrar.rules.domains
-    calls = UserCallIndex(worker.dialog_tracker.store.table, worker.registrar.location_table, domains)
-    await _scan_early_dialogs(request, calls, worker.dialog_tracker.store.table)
-    aor = domains.aor_key_for_uri(parse_uri(uri_with(request.uri, user, None, None)))
+    aor = worker.registrar.rules.domains.aor_key_for_uri(parse_uri(uri_with(request.uri, user, None, None)))
+    if await pick_up_local_call(request, aor, pickup_user.aor if pickup_user else b""):
+        return True
+    return relay_to_counting_site(request, PICK_UP, RINGING_PROFILE, aor)
+
+
+async def pick_up_local_call(request: ProxyRequest, aor: bytes, pickup_aor: bytes) -> bool:
+    """Pick up a call of this site that is ringing at `aor`; return False if there is none.
+
+    `pickup_aor` is the authenticated sender of the request, or empty.
+    """
+    worker, table = request.worker, request.worker.features[CallTracker].dialog_tracker.store.table
+    calls = UserCallIndex(table, worker.registrar.location_table, worker.registrar.rules.domains)
+    await _scan_early_dialogs(request, calls, table)
     call_role = next(iter(calls.find_calls_of_user(aor, calls.registered_phones(aor, worker.wall))), None)
     if call_role is None or call_role.callee_leg is None or not call_role.is_ringing:
         return False
     call, caller = call_role.dialog_record, call_role.dialog_record.caller
     phone = (
-        _find_registered_contact(worker, call.from_uri, caller.contact) if is_party_still_in_call(call, True) else None
+        _find_registered_contact(request, call.from_uri, caller.contact) if is_party_still_in_call(call, True) else None
     )
     if _needs_bridge(request, call, is_caller_registered=phone is not None):
-        _send_to_ringing_call(request, call, pickup_user.aor if pickup_user else b"", b"", b"", b"")
+        _send_to_ringing_call(request, call, pickup_aor, b"", b"", b"")
         await worker.features[CallTracker].bridged_calls.retrieve_picked_up_call(request, call.key)
         return True
     if phone is None:
-        await _pick_up_by_forking_invite(request, call, b"sip:" + pickup_user.aor if pickup_user else b"")
+        await _pick_up_by_forking_invite(request, call, b"sip:" + pickup_aor if pickup_aor else b"")
         return True
     replaces = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, call_role.callee_leg.tag)
     hiding_state = topology_hiding_state_of_leg(call, call_role.callee_leg)
@@ -101,7 +116,9 @@ def _needs_bridge(request: ProxyRequest, call: DialogRecord, is_caller_registere
     """
     tracker = request.worker.dialog_tracker
     dialog = None if tracker is None else tracker.get_dialog(call.key)
-    if tracker is None or dialog is None or not tracker.store.is_owned_by_this_node(dialog.encoded_record):
+    if tracker is None or dialog is None:
+        return False
+    if not (tracker.store.rules.is_anycast_cluster or tracker.store.is_owned_by_this_node(dialog.encoded_record)):
         return False
     sdps = load_media_session(dialog).sdp_from(call.caller.tag), extract_sdp(request.message)
     receiver, sender = map(profile_of_sdp, sdps if is_caller_registered else sdps[::-1])
@@ -153,10 +170,13 @@ async def _scan_early_dialogs(request: ProxyRequest, calls: UserCallIndex, table
         await request.pause(_PAUSE_DURING_PICKUP_S)
 
 
-def _find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
-    """Return the user's registered binding that has this Contact, or None."""
-    phones = worker.registrar.lookup_targets(parse_uri(user), "", worker.wall)
-    return next((phone for phone in phones if normalize_contact(phone.uri) == normalize_contact(contact)), None)
+def _find_registered_contact(request: ServerRequest, user: bytes, contact: bytes) -> Target | None:
+    """Return the target through which a request reaches the user's binding with this Contact, or None."""
+    worker, router = request.worker, request.worker.features.get(RegistrarNodeRouter)
+    for phone in worker.registrar.lookup_targets(parse_uri(user), "", worker.wall):
+        if normalize_contact(phone.uri) == normalize_contact(contact):
+            return phone if router is None else router.route_binding(worker, request.message, user, phone)
+    return None
 
 
 async def _pick_up_by_forking_invite(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
@@ -198,6 +218,8 @@ def _send_to_ringing_call(
     fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user]
     fields += [contact, nat_address, replaces_headers]
     data = CALL_PICKUP_IPC_TYPE.to_bytes(1, "little") + b"\r\n".join(fields)
+    if worker.send_to_anycast_peers is not None:  # any node may have the fork
+        worker.send_to_anycast_peers(data)
     if worker.hand_over_to_call_id_owner is None or not worker.hand_over_to_call_id_owner(
         LISTENER_ID_FOR_IPC_MESSAGES, b"", data
     ):
@@ -212,15 +234,24 @@ def add_pickup_branch(worker: WorkerContext, encoded_pickup_request: bytes) -> N
     request.
     """
     socket, _, _, key, user, contact, nat_address, replaces_headers = encoded_pickup_request.split(b"\r\n", 7)
+    add = partial(
+        _add_branch, worker, key, user, make_target_behind_nat(contact, nat_address, socket), replaces_headers
+    )
+    if (takeover := worker.features[CallTracker].call_setup_takeover) is None:
+        add()
+    else:
+        takeover.run_with_fork(key, add)
+
+
+def _add_branch(worker: WorkerContext, key: bytes, user: bytes, sender: Target, replaces_headers: bytes) -> None:
+    """Fork the call `key` to the binding of a pickup request's sender, or else to its source."""
+    sender.uri_source_flags = 0 if sender.received else TARGET_FROM_3XX_OR_REFER_FLAG
     for invite in find_initial_invites_of_dialog(worker, key):
         fork = invite.fork
         if fork is None or not fork.open_branch_count or fork.cancelled or fork.final_status:
             continue
         if replaces_headers:
-            target = _find_registered_contact(worker, user, contact)
-            if target is None:
-                target = make_target_behind_nat(contact, nat_address, socket)
-                target.uri_source_flags = 0 if nat_address else TARGET_FROM_3XX_OR_REFER_FLAG
+            target = _find_registered_contact(invite, user, sender.uri) or sender
             target.headers = replaces_headers
             fork.forward_to_target(target, worker.now)
         elif isinstance(fork, SdpRewritingFork):

@@ -10,6 +10,7 @@ from proxy.core.relay_future import RelayFuture
 from proxy.dialog.decoded import DialogRecord
 from proxy.errors import BadMessage
 from proxy.features.media.anchored_fork import SdpRewritingFork
+from proxy.features.sql_location.sql_only import fetch_bindings_if_sql_only
 from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target
@@ -75,6 +76,7 @@ async def _route_redirected(
     request.fallback_response_status, was_tracked = 0, request.dialog is not None
     try:
         assert request.policy is not None
+        await fetch_bindings_if_sql_only(request)
         await request.policy(request)
         if not was_tracked:  # the policy may have begun to track the call only now
             _record_forwarding_user(request, owner)
@@ -128,7 +130,7 @@ def _next_redirect_uri(
     """
     try:
         contacts = parse_contacts(response.headers(CONTACT))
-        phone_host = parse_uri(phone.uri).host
+        phone_host = parse_uri((phone.remote_binding or phone).uri).host
     except BadMessage:
         return b""
     for contact in sorted(

@@ -1,8 +1,9 @@
 """The sql-only location mode: bindings are stored only in a database shared by several servers.
 
 A REGISTER is passed whole to the storage process, which returns the response. Before a policy runs,
-the Request-URI's record is fetched into a worker-local table for `lookup`. It is fetched again for
-each request and removed soon afterwards.
+the records of the Request-URI's user name, in every domain, are fetched into a worker-local table for
+`lookup`. So are those of an alias's owner and of a redirect's target. They are fetched again for each
+request and removed soon afterwards.
 """
 
 from __future__ import annotations
@@ -67,12 +68,8 @@ class _PendingLocationFetch:
 
         Cache the bindings and start the policy, or reply 503 if the query failed.
         """
-        result = operation.result
-        if not result or result.status != 0:
-            self.location_client.reply_unavailable(self.request)
-            return
-        self.location_client.cache_record(self.aor_key, result.rows[0][0] if result.rows else None)
-        self.request.start(self.policy)
+        if self.location_client.on_bindings_fetched(self.request, self.aor_key, operation.result):
+            self.request.start(self.policy)
 
 
 class SqlOnlyLocationClient(Feature):
@@ -90,6 +87,7 @@ class SqlOnlyLocationClient(Feature):
         self.retry_after_header = retry_after_header
         # expiry time per cached key, earliest first
         self.cache_expiry_by_key: OrderedDict[bytes, float] = OrderedDict()
+        self.cached_keys_by_user: dict[bytes, list[bytes]] = {}
 
     def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
         """Delay the policy until the bindings of the Request-URI have been fetched."""
@@ -124,20 +122,42 @@ class SqlOnlyLocationClient(Feature):
         """
         if request.method == "REGISTER" or request.in_dialog:
             return False
-        try:
-            uri = parse_uri(request.message.request_uri)
-            if not self.worker.server_identity.is_ours(uri):
-                return False
-            key = self.worker.registrar.rules.domains.aor_key_for_uri(uri)
-        except BadMessage:
-            return False
-        if not uri.user:
+        if not (key := self._find_local_aor(request.message.request_uri)):
             return False
         if not request.ensure_transaction():
             return True  # already rejected
         pending = AsyncOperation()
         pending.waiter = _PendingLocationFetch(self, request, policy, key)
         self.storage_request_sender(int(QueryKind.LOOK_UP_BINDINGS), [key], pending)
+        return True
+
+    def _find_local_aor(self, text: bytes) -> bytes:
+        """Return the AoR of a local user's URI; empty for any other URI."""
+        try:
+            uri = parse_uri(text)
+            is_local = uri.user and self.worker.server_identity.is_ours(uri)
+            return self.worker.registrar.rules.domains.aor_key_for_uri(uri) if is_local else b""
+        except BadMessage:
+            return b""
+
+    async def fetch_bindings(self, request: ServerRequest, uri: bytes) -> None:
+        """Fetch the bindings of a request's new Request-URI."""
+        if key := self._find_local_aor(uri):
+            pending = AsyncOperation()
+            self.storage_request_sender(int(QueryKind.LOOK_UP_BINDINGS), [key], pending)
+            self.on_bindings_fetched(request, key, await pending)
+
+    def on_bindings_fetched(self, request: ServerRequest, key: bytes, result: Any) -> bool:
+        """Cache the result of a query for the AoR `key`; reply 503 and return False if the query has failed."""
+        if not result or result.status != 0:
+            self.reply_unavailable(request)
+            return False
+        records = {row[1]: row[0] for row in result.rows[1:]} | {key: result.rows[0][0] if result.rows else None}
+        user = key.rpartition(b"@")[0]
+        for aor in {*self.cached_keys_by_user.pop(user, ()), *records}:
+            self.cache_record(aor, records.get(aor))
+        if cached := [aor for aor in records if aor in self.cache_expiry_by_key and aor.startswith(user + b"@")]:
+            self.cached_keys_by_user[user] = cached
         return True
 
     def cache_record(self, key: bytes, payload: bytes | None) -> None:
@@ -159,6 +179,7 @@ class SqlOnlyLocationClient(Feature):
         table = self.worker.registrar.location_table
         while self.cache_expiry_by_key and next(iter(self.cache_expiry_by_key.values())) <= now:
             key, _ = self.cache_expiry_by_key.popitem(last=False)
+            self.cached_keys_by_user.pop(key.rpartition(b"@")[0], None)
             table.commit(key, table.read_with_cas_token(key)[1], None, 0, 0)
 
     def reply_unavailable(self, request: ServerRequest) -> None:
@@ -166,3 +187,9 @@ class SqlOnlyLocationClient(Feature):
         self.worker.counters.add(DATABASE_WAIT_TIMEOUTS, 1)
         request.failure_cause = causes.DATABASE
         request.send_response(503, reason_phrase(503), self.retry_after_header, b"")
+
+
+async def fetch_bindings_if_sql_only(request: ServerRequest) -> None:
+    """Make `lookup` work for a request whose Request-URI has changed."""
+    if (client := request.worker.features.get(SqlOnlyLocationClient)) is not None:
+        await client.fetch_bindings(request, request.forwarding.request_uri)

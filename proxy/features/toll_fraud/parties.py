@@ -97,12 +97,12 @@ def _find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target |
 
 def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     """Return True if `host` belongs to a registered contact. That is the case if it is the source
-    of the contact's REGISTER, the next hop towards the contact, or the cluster node at which the
-    contact registered.
+    of the contact's REGISTER, the next hop towards the contact, or another site, at which any
+    of its flows may have registered.
     """
     router = worker.features.get(RegistrarNodeRouter)
-    home_address = b"" if router is None else router.peer_addresses.get(binding.origin, b"")
-    if home_address and canonical_uri_host(b"sip:" + home_address) == host:
+    homes = () if router is None else router.peer_addresses.values()
+    if any(canonical_uri_host(b"sip:" + home) == host for home in homes):
         return True
     if host in hosts_traversed_by_register(worker, binding):
         return True

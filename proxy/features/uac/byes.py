@@ -12,8 +12,9 @@ from proxy.dialog import layout
 from proxy.dialog.deadlines import ByeRetries, next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.last_seen import move_end_to_last_seen
+from proxy.dialog.last_seen import is_witness, move_end_to_last_seen
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN, HeadersAndBody
+from proxy.dialog.outage import Outage
 from proxy.dialog.pending_byes import (
     PING_END_REASONS,
     list_pending_byes,
@@ -87,14 +88,14 @@ class ByeSender(DialogClient):
         leg, flag, now = record.find_callee(tag), pending_bye_flag(to_caller), self.worker.wall
         if leg is None or not leg.flags & flag:
             return False
-        if record.is_gateway(leg, to_caller) and not 200 <= status < 300:
-            if status != STATUS_NO_SUCH_DIALOG:
-                if schedule_bye_retry(record, leg, to_caller, status, now):
-                    record.next_check_at = next_dialog_timer_deadline(record, now, self.timer_settings)
-                    return True
-                record.flags |= layout.FLAG_END_UNCONFIRMED
-            if record.is_billing_gateway(leg, to_caller) and self._has_ended_unseen(dialog, record, leg, status):
-                move_end_to_last_seen(record, leg, to_caller)
+        if record.is_gateway(leg, to_caller) and not 200 <= status < 300 and status != STATUS_NO_SUCH_DIALOG:
+            if schedule_bye_retry(record, leg, to_caller, status, now):
+                record.next_check_at = next_dialog_timer_deadline(record, now, self.timer_settings)
+                return True
+            record.flags |= layout.FLAG_END_UNCONFIRMED
+        outage = Outage(dialog.store.table)
+        if is_witness(record, leg, to_caller, outage) and self._has_ended_unseen(dialog, record, leg, status):
+            move_end_to_last_seen(record, leg, to_caller, outage)
         return mark_bye_as_completed(record, tag, flag, now, self.timer_settings, status)
 
     def _has_ended_unseen(self, dialog: Dialog, record: DialogRecord, leg: Leg, bye_status: int) -> bool:

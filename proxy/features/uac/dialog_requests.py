@@ -37,10 +37,11 @@ from proxy.dialog.deadlines import (
 from proxy.dialog.decoded import DialogRecord, Leg, decode_numbers
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import list_profile_keys, read_optional_field_value
-from proxy.dialog.last_seen import store_last_seen
+from proxy.dialog.last_seen import is_witness, store_last_seen
 from proxy.dialog.local_requests import (
     HeadersAndBody,
 )
+from proxy.dialog.outage import Outage
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.dialog.session_timers import active_session_timers, restart_session_timer
@@ -270,7 +271,7 @@ class InDialogSender(ByeSender):
             end_call()
         elif status:
             _store_unreachable_since(dialog, to_caller, 0)
-            if record.is_billing_gateway(leg, to_caller):
+            if is_witness(record, leg, to_caller, Outage(dialog.store.table)):
                 store_last_seen(dialog)
 
     def _has_missed_phone(self, phone: Leg, status: int) -> bool:
@@ -393,10 +394,12 @@ class InDialogSender(ByeSender):
             self.send_in_dialog_request(record, leg, to_caller, "OPTIONS", cseq, report, HeadersAndBody())
 
     def _on_probe_result(self, key: bytes, to_caller: bool, sent_epoch: int, status: int) -> None:
-        if status != STATUS_NO_SUCH_DIALOG:
-            return
         dialog = self.load_owned_dialog(key)
-        if to_caller or (dialog is not None and has_caller_left_call(dialog.record())):
+        if status != STATUS_NO_SUCH_DIALOG:
+            is_up = 200 <= status < 500 and status != STATUS_TIMEOUT
+            if is_up and dialog is not None and Outage(dialog.store.table).is_unverified(dialog.record()):
+                store_last_seen(dialog)
+        elif to_caller or (dialog is not None and has_caller_left_call(dialog.record())):
             self._on_ping_result(key, to_caller, EndReason.PING_TIMEOUT, sent_epoch, status)
         else:
             self.recent_481_responses.add((key, b"0"), self.worker.now)

@@ -24,6 +24,7 @@ from proxy.shm.inbox import InterProcessQueue
 from workers.clusterer import process as clusterer
 from workers.clusterer import tag_watch
 from workers.notifier import process as notifier
+from workers.storage import cold_standby
 from workers.storage import process as storage
 from workers.tables import dialogs as dialog_files
 from workers.tables import persistent, shared_files
@@ -112,7 +113,10 @@ class Machine:
                 "LoadSheddingSocketFilter": lambda *_: SimpleNamespace(update_filters=_do_nothing),
             },
             clusterer: {"ClusterBus": lambda *_: self.node.open_bus(), "STATUS_REPORT_INTERVAL_MS": 1_000},
-            **{x: {"NetlinkAddressWatcher": lambda: self.node.address_watcher} for x in (tag_watch, storage)},
+            **{
+                x: {"NetlinkAddressWatcher": lambda: self.node.address_watcher}
+                for x in (tag_watch, storage, cold_standby)
+            },
             notifier: {"run_periodic_loop": lambda _context, tick, _fd: tick},
             timekeeper: {
                 "run_periodic_loop": lambda _context, tick: tick,

@@ -43,6 +43,12 @@ def invite(call_id: bytes = b"call", route: bytes = b"") -> Message:
     return parse(head + names + more + b"Call-ID: %b\r\nCSeq: 1 INVITE\r\n\r\n" % call_id)
 
 
+def received_invite() -> Any:
+    registrar = SimpleNamespace(location_table=SimpleNamespace(read=lambda _: None))
+    worker = SimpleNamespace(registrar=registrar, wall=1_000)
+    return SimpleNamespace(message=invite(), is_from_peer_node=False, worker=worker)
+
+
 def looked_up(directory: Path, bindings: list[Binding]) -> list[Target]:
     table = LocationTable.create(str(directory / "location"), 64)
     assert table.commit(b"bob", 0, encode_bindings(bindings), 2_000, len(bindings))
@@ -61,13 +67,15 @@ def phones(directory: Path, *registered: tuple[int, int]) -> list[Target]:
     return looked_up(directory, bindings)
 
 
-def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
-    received: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
+def test_each_remote_contact_has_its_own_branch_and_q(tmp_path):
+    received = received_invite()
     targets = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
     router = home_router(BERLIN, {2: MUNICH, 3: MUNICH})
-    remote, local = router.select_contacts(received, CALLED, targets)
+    remote, local, *others = router.select_contacts(received, CALLED, targets)
+    assert [target.q for target in others] == [500, 100]
+    assert len({target.path for target in (remote, *others)}) == 3
     assert (remote.uri, remote.q, remote.response_timeout_s) == (CALLED, 900, 2.0)
-    assert remote.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
+    assert remote.path.startswith(b"<sip:%b;lr;binding=" % MUNICH)
     assert local.uri == b"sip:bob@10.0.0.0"
     local.push_notification_data = PushRecipient._make([b""] * len(PushRecipient._fields))
     assert router.build_target_after_push_wakeup(invite(), CALLED, local) is None, (
@@ -78,7 +86,7 @@ def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
 
 
 def test_remote_contact_keeps_its_lowered_priority(tmp_path):
-    received: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
+    received = received_invite()
     binding = Binding(b"sip:bob@10.0.0.1")
     binding.origin_node, binding.is_unresponsive = 2, True  # it does not respond to pings
     router, (phone,) = home_router(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
@@ -91,7 +99,7 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
 
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
-    received: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
+    received = received_invite()
     (remote,) = home_router(BERLIN, {2: MUNICH}).select_contacts(received, CALLED, phones(tmp_path, (2, 1)))
     munich = home_router(MUNICH, {1: BERLIN})
     assert munich.is_from_peer(invite(route=remote.path))
@@ -205,11 +213,13 @@ def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     assert len({datagram.to for datagram in sent}) == len({datagram.message.branch for datagram in sent}) == 2
 
 
-def test_unresponsive_home_node_times_out_after_two_seconds(tmp_path):
+def test_unresponsive_home_node_and_direct_attempt_get_two_seconds_each(tmp_path):
     berlin, _, _ = two_homes(tmp_path)
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
-    responses = [[datagram.line for datagram in berlin.wait(time) if datagram.to == alice.at] for time in (1.9, 0.2)]
+    bob = address(PHONE_ADDRESSES["bob"])
+    assert [any(datagram.to == bob for datagram in berlin.wait(time)) for time in (1.9, 0.2)] == [False, True]
+    responses = [[datagram.line for datagram in berlin.wait(time) if datagram.to == alice.at] for time in (1.8, 0.3)]
     assert responses == [[], ["408 Request Timeout"]]
 
 

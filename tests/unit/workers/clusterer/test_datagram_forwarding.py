@@ -35,7 +35,8 @@ class Node:
         self.first, self.inbox = (InterProcessQueue.create(None, 4096), InterProcessQueue.create(None, 4096))
         self.slots = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
-        worker_table = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1])
+        worker_table = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1], is_stopping=False)
+        self.worker_table = worker_table
         shards = SimpleNamespace(owning_worker=lambda call: int(call == hash_call_id(b"x")))
         tables = SimpleNamespace(
             process_table=self.slots,
@@ -53,6 +54,8 @@ class Node:
         cluster: Any = SimpleNamespace(
             link_by_peer={peer: self.link}, outbox=self.wire, register_frame_handler=self.handlers.__setitem__
         )
+        cluster.settings, cluster.enabled = settings, True
+        context.config = SimpleNamespace(cluster=SimpleNamespace(id=1))
         self.messenger = AnycastForwarder(context, {1: cluster})
         self.messenger.register_frame_handlers(cluster)
 
@@ -89,6 +92,17 @@ def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
     two.receive_frames(one)
     assert two.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)]
     assert os.eventfd_read(two.eventfd) == 1, "the worker is woken"
+
+
+def test_stopping_node_passes_new_request_to_peer(nodes):
+    one, two = nodes
+    one.link.next_hop_node_id, one.worker_table.is_stopping = 2, True
+    invite = b"INVITE sip:bob@example.com SIP/2.0\r\nCall-ID: x\r\n\r\n"
+    addressed_to_itself = bytes((ANYCAST_DATAGRAM_MESSAGE_TYPE,)) + b"\1\3"
+    one.messenger.relay_to_peers(addressed_to_itself + AnycastDatagram(0, SENDER, invite).encode())
+    two.receive_frames(one)
+    assert one.inbox.is_empty
+    assert two.inbox.pop_batch(9) == [(0, SENDER, 0, invite)]
 
 
 def test_copy_reaches_only_worker_of_other_node(nodes):

@@ -35,6 +35,7 @@ def anycast_router_at(world: World, mailbox: IpcMailbox, number: int = 2) -> Any
     context: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox)
     process_table = SimpleNamespace(counters=lambda _row: world.counters)
     context.tables, context.process_table_row = SimpleNamespace(process_table=process_table), 0
+    context.tables.worker_table = SimpleNamespace(is_stopping=False)
     world.worker.server_identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
     siblings = setup_anycast_router(context, world.worker)
     assert world.worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE] == siblings.on_sip_broadcast_from_peer

@@ -1,0 +1,79 @@
+"""The latest period in which no node attended to this table's calls, so that their BYEs may have been lost.
+
+The times are Unix ms in the header of the dialog table. After a power cut the stored start may be too early, never too
+late.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.dialog.decoded import DialogRecord, decode_numbers
+from proxy.shm import layout
+from proxy.shm.dialog_table import DialogTable
+
+_RUNNING_AT_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 1_536
+_START_OFFSET: Final = _RUNNING_AT_OFFSET + 8
+_END_OFFSET: Final = _RUNNING_AT_OFFSET + 16
+_LOST_SETUPS_OFFSET: Final = _RUNNING_AT_OFFSET + 24
+_MIN_OUTAGE_MS: Final = 10_000  # the parties retransmit through a shorter one
+_TRANSACTION_TIMEOUT_MS: Final = 32_000
+_VERIFICATION_MS: Final = 60_000  # to synchronise, to probe a call, and for the probe to time out
+
+
+class Outage:
+    """A view of the dialog table's header."""
+
+    def __init__(self, table: DialogTable) -> None:
+        self._table, self._arena = table, table.arena
+
+    @property
+    def end_ms(self) -> int:
+        """When the outage ended; 0 if there has been none."""
+        return self._arena.u64(_END_OFFSET)
+
+    def is_recent(self, now_ms: int) -> bool:
+        """Return True while the calls from before the outage are being verified."""
+        return self.end_ms <= now_ms < self.end_ms + _VERIFICATION_MS
+
+    def note_running(self, now_ms: int) -> None:
+        """Record that this node is running. Call this every second."""
+        if self._table.count:  # an idle server does not dirty the page
+            self._arena.put_u64(_RUNNING_AT_OFFSET, now_ms)
+
+    def on_server_start(self, now_ms: int) -> None:
+        """Record the time since this node last ran as an outage."""
+        running_at = self._arena.u64(_RUNNING_AT_OFFSET)
+        if 0 < running_at <= now_ms - _MIN_OUTAGE_MS:
+            self.record(running_at, now_ms)
+        if 0 < running_at <= now_ms - _TRANSACTION_TIMEOUT_MS:
+            self.give_up_setups(now_ms - _TRANSACTION_TIMEOUT_MS)
+
+    def record(self, attended_ms: int, now_ms: int) -> None:
+        """Store that an outage ends now, and that it did not begin before `attended_ms`."""
+        self._arena.put_u64(_START_OFFSET, max(attended_ms, self._arena.u64(_START_OFFSET)))
+        self._arena.put_u64(_END_OFFSET, now_ms)
+
+    def on_peer_running_since(self, started_ms: int) -> None:
+        """Forget the outage if a peer with the same calls ran throughout."""
+        if self.end_ms and started_ms < self._arena.u64(_START_OFFSET) + _MIN_OUTAGE_MS:
+            self._arena.put_u64(_END_OFFSET, 0)
+            self.give_up_setups(0)
+
+    @property
+    def lost_setups_before_ms(self) -> int:
+        """Unanswered calls from before this time have missed their final response or CANCEL."""
+        return self._arena.u64(_LOST_SETUPS_OFFSET)
+
+    def give_up_setups(self, created_before_ms: int) -> None:
+        """Set `lost_setups_before_ms`."""
+        self._arena.put_u64(_LOST_SETUPS_OFFSET, created_before_ms)
+
+    def is_unverified(self, call: DialogRecord) -> bool:
+        """Return True if a call began before the outage and has shown no sign of life since."""
+        seen_at = max(call.created_ms, call.answered_ms + self.seen_after_answer_ms(call))
+        return seen_at + _MIN_OUTAGE_MS <= self.end_ms
+
+    def seen_after_answer_ms(self, call: DialogRecord) -> int:
+        """Return for how long a call is known to have been up: until its last ping, or until an outage began."""
+        return max(decode_numbers(call.last_seen, 1)[0], self._arena.u64(_START_OFFSET) - call.answered_ms)

@@ -1,0 +1,53 @@
+"""What a worker does with a call in setup, by who owns it (rules R22 and R23 in ARCHITECTURE.md)."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from proxy.dialog.store import DialogStore
+from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
+
+
+class Owner(Enum):
+    """The worker that a call's setup state names, as seen from the worker that reads it."""
+
+    THIS_WORKER = auto()
+    OTHER_WORKER = auto()  # of this node: a predecessor or a successor
+    PEER = auto()
+    FAILED_PEER = auto()  # it may still be running behind a broken link
+
+
+class OwnershipRule(NamedTuple):
+    """A row of the table. In every row, a CANCEL or a retransmitted INVITE without a transaction resumes the call."""
+
+    resumes_on_response: bool = False  # otherwise a response without a transaction is forwarded statelessly
+    claims_call: bool = False  # resuming makes this worker the owner
+    drops_own_fork: bool = False  # a fork that this worker still has is outdated
+    waits_for_ring_timeout: bool = False  # without a message, the call is resumed only then
+
+
+_TAKEN_OVER: Final = OwnershipRule(resumes_on_response=True, claims_call=True, drops_own_fork=True)
+_RULES: Final = {
+    # One node receives all messages of a call, so the call follows them.
+    (False, Owner.THIS_WORKER): OwnershipRule(resumes_on_response=True, claims_call=True),
+    (False, Owner.OTHER_WORKER): _TAKEN_OVER,
+    (False, Owner.PEER): _TAKEN_OVER,
+    (False, Owner.FAILED_PEER): _TAKEN_OVER,
+    # Anycast: responses follow their Via to the node that sent the INVITE whenever that node is running.
+    (True, Owner.THIS_WORKER): OwnershipRule(),
+    (True, Owner.OTHER_WORKER): OwnershipRule(resumes_on_response=True),
+    (True, Owner.PEER): OwnershipRule(),
+    (True, Owner.FAILED_PEER): OwnershipRule(resumes_on_response=True, waits_for_ring_timeout=True),
+}
+
+
+def find_ownership_rule(store: DialogStore, own_pid: int, owner_node: int, owner_pid: int) -> OwnershipRule:
+    """Return the rule by which the worker `own_pid` treats a call with this owner."""
+    if owner_node == store.rules.node_id:
+        owner = Owner.THIS_WORKER if owner_pid == own_pid else Owner.OTHER_WORKER
+    else:
+        is_adopted = store.cluster is not None and store.cluster.has_adopted(owner_node)
+        is_in_sync = store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
+        owner = Owner.PEER if is_in_sync and not is_adopted else Owner.FAILED_PEER
+    return _RULES[store.rules.is_anycast_cluster, owner]

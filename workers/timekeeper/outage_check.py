@@ -1,0 +1,74 @@
+"""Finds out which calls have ended during an outage (rule R32 in ARCHITECTURE.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import orjson
+
+from proxy.dialog.outage import Outage
+from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.sweep import STATUS_REQUEST_TIMEOUT
+from proxy.dialog.tracker import DialogTracker
+from proxy.shm.batch_scan import iter_batches
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
+
+_CALLS_PER_TICK: Final = 2_000
+_MAX_DATABASE_WAIT_S: Final = 15.0
+_MAX_CHECK_MS: Final = 600_000  # longer than the wait for a peer
+
+
+class OutageCheck:
+    """Has each established call from before an outage probed, and ends the calls that were ringing."""
+
+    def __init__(self, process_context: ChildProcessContext, tracker: DialogTracker) -> None:
+        self._process_context, self._tracker = process_context, tracker
+        self._outage = Outage(tracker.store.table)
+        self._checked_outage = (0, 0)
+        self._keys: list[bytes] = []
+        self._database_deadline = 0.0
+
+    def is_waiting_for_database(self, now: float) -> bool:
+        """Return True until the database has shown whether a cold standby finished this table's calls."""
+        context = self._process_context
+        self._database_deadline = self._database_deadline or now + _MAX_DATABASE_WAIT_S
+        is_possible = context.config.dialog.is_stored_in_database and not self._tracker.store.rules.replicated
+        if not is_possible or now >= self._database_deadline:
+            return False
+        status = orjson.loads(context.tables.storage_status.read() or b"{}")
+        return not (status.get("loaded") or status.get("away"))
+
+    def tick(self, wall_ms: int) -> None:
+        """Check the next calls. Call this every second."""
+        outage, store = self._outage, self._tracker.store
+        outage.note_running(wall_ms)
+        current = outage.end_ms, outage.lost_setups_before_ms
+        if not 0 <= wall_ms - max(current) < _MAX_CHECK_MS:
+            self._keys = []
+            return
+        if store.cluster is not None and not store.cluster.is_synced(self._process_context.config.cluster.id):
+            return
+        if current != self._checked_outage:
+            self._checked_outage = current
+            self._keys = [key for rows in iter_batches(store.table.scan, _CALLS_PER_TICK) for key, _ in rows]
+        self._keys = self._keys[_CALLS_PER_TICK:] + [x for x in self._keys[:_CALLS_PER_TICK] if not self._check(x)]
+
+    def _check(self, key: bytes) -> bool:
+        """Probe or end one call if necessary; return False if that has to be tried again."""
+        dialog, store = self._tracker.get_dialog(key), self._tracker.store
+        if dialog is None or not dialog.is_live:
+            return True
+        call, is_ringing = dialog.record(), dialog.state <= DialogState.EARLY
+        if not (
+            call.created_ms < self._outage.lost_setups_before_ms if is_ringing else self._outage.is_unverified(call)
+        ):
+            return True
+        if not store.is_owned_by_this_node(dialog.encoded_record):
+            return False
+        if not is_ringing:
+            return send_to_worker_owning_call(self._process_context, dialog.call_id, InternalMessage.PING_DIALOG, key)
+        if store.peer_replication_state() != PEERS_IN_SYNC:
+            return False
+        return dialog.end(DialogEvent.INVITE_ABANDONED, EndReason.SETUP_TIMEOUT, STATUS_REQUEST_TIMEOUT)
