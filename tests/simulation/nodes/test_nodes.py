@@ -13,11 +13,13 @@ import sys
 import pytest
 
 from loadtests.nodes.servers import PROJECT_ROOT
+from loadtests.reliability.layouts.definitions import LAYOUTS
+from loadtests.reliability.layouts.table import PAGE, format_table
 
 
-def simulate(*arguments: str, before: str = "") -> subprocess.CompletedProcess[str]:
+def simulate(*arguments: str, before: str = "", module: str = "__main__") -> subprocess.CompletedProcess[str]:
     """Run the simulation's command, after the Python statements in `before`."""
-    code = f"from tests.simulation.nodes.__main__ import main\n{before}\nraise SystemExit(main())"
+    code = f"from tests.simulation.nodes.{module} import main\n{before}\nraise SystemExit(main())"
     return subprocess.run(
         [sys.executable, "-c", code, *arguments],
         cwd=PROJECT_ROOT,
@@ -35,6 +37,22 @@ def test_ledger_agrees_with_the_nodes(seeds):
     totals = json.loads(result.stdout)
     assert totals["calls"] >= 4 * totals["seeds"]
     assert totals["excused_calls"] < totals["calls"] / 20
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_every_feature_works_in_layout(layout):
+    faults = ["power cut", "none"] if len(LAYOUTS[layout].places) > 1 else ["power cut"]
+    result = simulate("--quick", "--layouts", layout, "--faults", *faults, module="layouts")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_outage_is_not_billed():
+    result = simulate("--quick", "--layouts=sites", "--scenarios=unseen-end", "--faults=blackout", module="layouts")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_manual_has_current_feature_table():
+    assert format_table() in PAGE.read_text(), "run python -m loadtests.reliability.layouts.table"
 
 
 def test_seed_gives_same_trace_regardless_of_earlier_seeds():

@@ -1,0 +1,193 @@
+"""The nodes of a layout as real servers in network namespaces. The phones' namespace is their router."""
+
+from __future__ import annotations
+
+import selectors
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+from loadtests.databases.mariadb import MariaDb
+from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, NamespaceNetwork, node_static_address
+from loadtests.nodes.api_client import ApiClient, build_control_section_toml
+from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, Sipherd
+from loadtests.phones.push_service import FakePushService
+from loadtests.reliability.layouts.definitions import Layout, build_policy, format_toml, merge_settings
+from loadtests.reliability.layouts.deployment import PHONE_IPS, Deployment, expect
+from loadtests.reliability.layouts.parties import Party
+from loadtests.reliability.ledger import setup
+from loadtests.reliability.ledger.agent import Address
+from loadtests.reliability.ledger.scheduler import Scheduler
+from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE
+from workers.clusterer.keys import generate_key_pair
+from workers.control.health import HealthStatus, check_health
+from workers.storage.setup import create_tables
+
+_API_PORT: Final = 8888
+_FIRST_ROUTING_TABLE: Final = 100  # one per place, from which its parties' datagrams are routed
+_SMALL_TABLES: Final = {"location": {"capacity": 10_000}, "dialog": {"capacity": 2_000}, "workers": {"udp": 2}}
+
+
+class _Node(Sipherd):
+    def __init__(self, network: NamespaceNetwork, directory: Path, number: int) -> None:
+        directory.mkdir()
+        super().__init__(directory, port=5060)
+        self._network, self._number = network, number
+        self.public_key = generate_key_pair(directory / "cluster.key")
+
+    def server_command_line(self) -> list[str]:
+        return self._network.command_in_namespace(self._number, super().server_command_line())
+
+
+class ProcessDeployment(Deployment):
+    """Real nodes, with SQLite for a node's own database and MariaDB for a shared one. `stack` releases them."""
+
+    has_real_processes = True
+
+    def __init__(self, layout: Layout, directory: Path, stack: ExitStack) -> None:
+        super().__init__(layout, directory, Scheduler())
+        self.network = stack.enter_context(NamespaceNetwork(len(layout.nodes)))
+        stack.enter_context(self.network.enter_namespace(PHONES_NAMESPACE))
+        self._set_up_routing()
+        self._selector = stack.enter_context(selectors.DefaultSelector())
+        self._threads = stack.enter_context(ThreadPoolExecutor())
+        self._push_service = stack.enter_context(FakePushService(PHONES_IP))
+        self._sockets: dict[Party, socket.socket] = {}
+        self._running: set[int] = set()
+        shared_url = self._create_shared_database(stack) if layout.has_shared_database else ""
+        self.nodes = {number: _Node(self.network, directory / str(number), number) for number in layout.nodes}
+        for number, node in self.nodes.items():
+            stack.callback(node.kill_all_processes)
+            self._configure(number, shared_url or f"sqlite:///{node.runtime_dir}/sipherd.db")
+        self.scheduler.now = time.monotonic()
+
+    def _ip(self, namespace: int | str, command: str) -> None:
+        self.network.run_ip_command(namespace, *command.split())
+
+    def _set_up_routing(self) -> None:
+        options = {
+            f"conf/{device}/{name}": "0" for device in ("all", "br0") for name in ("send_redirects", "rp_filter")
+        }
+        for name, value in (options | {"ip_forward": "1"}).items():
+            Path("/proc/sys/net/ipv4", name).write_text(value)
+        for host in (*PHONE_IPS, *GATEWAY_IP_BY_ROLE.values()):
+            self._ip(PHONES_NAMESPACE, f"addr add {host}/32 dev lo")
+        for node, host in enumerate(self.layout.node_ips, 1):
+            self._ip(node, f"addr add {host}/32 dev eth0")
+            self._ip(node, f"route add default via {PHONES_IP} src {host}")
+            self._ip(PHONES_NAMESPACE, f"route add {host} via {node_static_address(node)}")
+        for place in range(len(self.serving)):
+            self._ip(PHONES_NAMESPACE, f"rule add fwmark {place + 1} pref 10 lookup {_FIRST_ROUTING_TABLE + place}")
+
+    def _create_shared_database(self, stack: ExitStack) -> str:
+        (self.directory / "db").mkdir()
+        self._database = MariaDb(self.directory / "db")
+        self._database.start()
+        stack.callback(self._database.stop)
+        self._database.create_database("sipherd")
+        return f"mysql://root@localhost/sipherd?unix_socket={self._database.socket}"
+
+    def _configure(self, number: int, database_url: str) -> None:
+        node, push = self.nodes[number], {"push": {"url": self._push_service.url}}
+        settings = merge_settings(self.layout.build_settings(number, node.directory, database_url), _SMALL_TABLES, push)
+        if "cluster" in settings:
+            settings["cluster"]["peer_keys"] = {x: peer.public_key for x, peer in self.nodes.items() if x != number}
+        node.config_path.write_text(
+            format_toml(settings) + build_control_section_toml(_API_PORT) + NO_LOAD_SHEDDING_TOML
+        )
+        (node.directory / "routing.py").write_text(build_policy())
+        if number == 1 or not self.layout.has_shared_database:
+            create_tables(database_url)
+            setup.add_users(database_url, self.user_count)
+
+    def run_until(self, is_done: Callable[[], bool]) -> None:
+        """Exchange datagrams and run the scheduler."""
+        while not is_done():
+            for key, _ in self._selector.select(min(self.scheduler.next_due_time - time.monotonic(), 0.1)):
+                with suppress(BlockingIOError):
+                    while True:
+                        data, (host, _) = self._sockets[key.data].recvfrom(65_535)
+                        self.trace(f"{host} > {key.data.address}", data)
+                        key.data.receive_from(host, data)
+            self.scheduler.run_until(time.monotonic())
+
+    def add_party(self, role: str, user: str, address: Address, place: int) -> Party:
+        party = super().add_party(role, user, address, place)
+        sock = self._sockets[party] = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, place + 1)
+        sock.bind(address)
+        self._selector.register(sock, selectors.EVENT_READ, party)
+        return party
+
+    def remove_party(self, party: Party) -> None:
+        super().remove_party(party)
+        with self._sockets.pop(party) as sock:
+            self._selector.unregister(sock)
+
+    def transmit(self, party: Party, host: str, data: bytes) -> None:
+        self.trace(f"{party.address} > {host}", data)
+        with suppress(OSError):
+            self._sockets[party].sendto(data, (host, 5060))
+
+    def route(self, place: int, node: int) -> None:
+        super().route(place, node)
+        table = _FIRST_ROUTING_TABLE + place if self.layout.is_anycast else "main"
+        self._ip(
+            PHONES_NAMESPACE,
+            f"route replace {self.layout.sip_ips[place]} via {node_static_address(node)} table {table}",
+        )
+
+    def start(self, node: int) -> None:
+        self._running.add(node)
+        self.nodes[node].spawn()
+
+    async def stop(self, node: int) -> None:
+        self._running.discard(node)
+        await expect(f"node {node} to stop", self._threads.submit(self.nodes[node].stop, 60).done, 90)
+
+    def power_off(self, node: int) -> None:
+        self._running.discard(node)
+        self.nodes[node].suspend_all_processes()
+        self.nodes[node].kill_all_processes()
+
+    def is_serving(self, node: int) -> bool:
+        return node in self._running and check_health(self.nodes[node].runtime_dir).status is HealthStatus.SERVING
+
+    def set_address(self, node: int, has_address: bool) -> None:
+        with suppress(subprocess.CalledProcessError):  # it is so already
+            self._ip(node, f"addr {'add' if has_address else 'del'} {self.layout.sip_ip_of(node)}/32 dev eth0")
+
+    def set_site_link(self, is_up: bool) -> None:
+        for source, destination in (self.layout.sip_ips, self.layout.sip_ips[::-1]):
+            rule = f"from {source}/24 to {destination}/24 pref 5 blackhole"
+            self._ip(PHONES_NAMESPACE, f"rule {'del' if is_up else 'add'} {rule}")
+
+    def set_database(self, is_up: bool) -> None:
+        if is_up:
+            self._database.resume_or_restart()
+        else:
+            self._database.signal(signal.SIGKILL)
+
+    async def call_api(self, node: int, method: str, path: str, body: object = None) -> int:
+        def send() -> int:
+            with self.network.enter_namespace(node):
+                return ApiClient(_API_PORT).request(method, path, body).status
+
+        future = self._threads.submit(send)
+        await expect("a response from the REST API", future.done, 60)
+        return future.result()
+
+    def was_pushed(self, token: str) -> bool:
+        return any(push["prid"] == token for push in list(self._push_service.received_pushes.queue))
+
+    def count_dialogs(self, node: int) -> int:
+        return sum(dialog["state"] < 5 for dialog in self.nodes[node].ctl("dlg_list")["Dialogs"])
+
+    def list_errors(self) -> list[str]:
+        return [f"node {number} has logged a bug:\n{x.log}" for number, x in self.nodes.items() if x.count_tracebacks()]
