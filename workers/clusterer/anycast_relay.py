@@ -94,7 +94,7 @@ class AnycastForwarder:
         if not starts_transaction(datagram.data) or attempts >= _MAX_PASSES_PER_PEER * len(peers):
             return False
         self._requests_passed_on.append(hash(datagram))
-        cluster, link = peers[attempts % len(peers)]
+        cluster, link = list(peers)[attempts % len(peers)]
         cluster.outbox.send_frame(link, FrameKind.ANYCAST_HANDOVER, 0, datagram.encode())
         return True
 
