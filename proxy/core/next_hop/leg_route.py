@@ -70,6 +70,9 @@ def route_to_party(worker: WorkerContext, record: DialogRecord, callee: Leg, to_
     """Return the way to the caller or a callee of a call. Raise BadMessage if its remote target is unknown."""
     encoded, leg = encode_dialog_record(record), record.caller if to_caller else callee
     peer = read_peer(encoded, find_leg_offset(encoded, callee.tag), to_caller)
+    address = parse_hostport_with_uri_params(callee.destination) if peer.trunk == Trunk() and not to_caller else None
+    if address is not None and address.transport:  # a late answer whose call's record has gone
+        peer = peer._replace(trunk=find_trunk(worker.features.hooks_for_find_trunk, address, b"") or peer.trunk)
     if not leg.contact and peer.trunk is not None:  # a gateway that sent no usable Contact must still get its BYE
         leg.contact = b"sip:" + (record.source if to_caller else callee.destination).partition(b";flow=")[0]
     return LegRoute(worker, leg, peer)
@@ -89,10 +92,10 @@ class LegRoute:
         self.destination = in_dialog_destination_of(leg)
 
     def _trunk_at(self, address: Address) -> Trunk | None:
-        """Return the peer's trunk. If no dialog record describes it, that is the one configured for `address`."""
-        if self.peer.host and self.peer.trunk != Trunk():
-            return self.peer.trunk
-        return find_trunk(self.worker.features.hooks_for_find_trunk, address, b"") or self.peer.trunk
+        """Return the peer's trunk. Without a dialog record, that is the one configured for `address`."""
+        return (
+            self.peer.trunk if self.peer.host else find_trunk(self.worker.features.hooks_for_find_trunk, address, b"")
+        )
 
     def _replace_closed_flow(self, flow: Address) -> bytes:
         """Return the phone's new address, empty bytes to connect to the Contact, or else the closed flow."""

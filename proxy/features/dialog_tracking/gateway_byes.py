@@ -7,7 +7,7 @@ accepting it. Otherwise this server sends it a BYE of its own.
 from __future__ import annotations
 
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.bridge import is_party_still_in_call
+from proxy.dialog.bridge import is_party_still_in_call, read_transfer_state
 from proxy.dialog.deadlines import BYE_RECHECK_INTERVAL_S
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
@@ -61,7 +61,10 @@ def confirm_end(dialog: Dialog, is_caller: bool) -> None:
 def is_hang_up(bye: ForwardingState, dialog: Dialog) -> bool:
     """Return True if a BYE that cannot be forwarded comes from a party without which the call cannot continue."""
     record = dialog.record()
-    if [leg.tag for leg in record.callees if leg.is_confirmed] != [_callee_tag(dialog)] or record.transfer_state:
+    if [leg.tag for leg in record.callees if leg.is_confirmed] != [_callee_tag(dialog)]:
+        return False
+    transfer = read_transfer_state(dialog.encoded_record)
+    if transfer is not None and bool(transfer.transferor_is_caller) == dialog.from_caller:
         return False
     is_in_call = is_party_still_in_call(record, dialog.from_caller)
     return is_in_call and is_party_at(bye.worker, dialog, dialog.from_caller, bye.source)
