@@ -7,7 +7,7 @@ from sqlalchemy import text
 from tests.support.storage.sharing import LOG
 from workers.storage.database import Database
 from workers.storage.subscriber_preload import (
-    _SELECT_ROW_BEYOND_CACHE_CAPACITY,
+    _COUNT_SUBSCRIBERS,
     _SELECT_SUBSCRIBER_BATCH,
     ROWS_PER_PAGE,
 )
@@ -18,9 +18,7 @@ def test_subscribers_are_paged_in_row_order(url, engine):
         insert = text("INSERT INTO subscriber (username, domain) VALUES (:name, 'example.com')")
         connection.execute(insert, [{"name": f"u{number}"} for number in range(ROWS_PER_PAGE + 1)])
     database = Database(url, LOG)
-    assert [
-        len(database.fetch_rows(_SELECT_ROW_BEYOND_CACHE_CAPACITY, room=ROWS_PER_PAGE + more)) for more in (0, 1)
-    ] == [1, 0]
+    assert database.fetch_rows(_COUNT_SUBSCRIBERS) == [(ROWS_PER_PAGE + 1,)]
     first = database.fetch_rows(_SELECT_SUBSCRIBER_BATCH, after=0)
     assert [row.username for row in database.fetch_rows(_SELECT_SUBSCRIBER_BATCH, after=first[-1].id)] == [
         f"u{ROWS_PER_PAGE}"

@@ -21,7 +21,7 @@ from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_PENDING
 from proxy.features.auth.user_queries import SubscriberQuery
-from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
+from proxy.limits.counters import AUTH_ACCEPTED, IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage.queries import (
     FieldValues,
@@ -52,6 +52,7 @@ from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import StorageQueryHandler, encode_result_messages
 from workers.storage.setup import create_tables
 from workers.storage.subscriber_preload import LOOKUP_COUNT_TRIGGERING_PRELOAD, ROWS_PER_PAGE, SubscriberPreloader
+from workers.storage.subscribers import add_user, remove_user
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import build_query_cache
 
@@ -429,7 +430,8 @@ USERS = ROWS_PER_PAGE + 1
         ({"calculate_ha1": True}, RESULT_FOUND),
         ({"enabled": False}, RESULT_PENDING),
         ({"use_domain": False}, RESULT_PENDING),
-        ({"cache": USERS}, RESULT_PENDING),  # the cache must hold other entries as well
+        ({"cache": USERS - 1}, RESULT_PENDING),
+        ({"realm": "office"}, RESULT_FOUND),
     ],
 )
 def test_query_burst_preloads_all_subscribers_if_realms_are_known(context, log, tmp_path, auth, state):
@@ -449,7 +451,7 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(context, log, 
     for at in (80.0, 90.0):
         groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
     assert groups.last_row_id < 0, "lookups spread over a long time are no burst"
-    for at in (91.0, 165.0, 167.0):
+    for at in (91.0, 150.0, 152.0):
         groups.count_lookups_and_preload_on_burst(1, at)
         groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
         preloads.append(groups.last_row_id == 0)
@@ -458,14 +460,14 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(context, log, 
     is_read = state == RESULT_FOUND
     assert preloads == [is_read, False, is_read], "no second preload soon after a successful one"
     realm = {"use_domain": True, "calculate_ha1": context.config.auth.calculate_ha1}
-    query = SubscriberQuery(b"alice", b"example.com", **realm)
+    query = SubscriberQuery(b"alice", auth.get("realm", "example.com").encode(), b"example.com", **realm)
     entry = build_query_cache(context.config.auth, context.tables.access_control_tables).get_result(query.cache_key)
     record = query.encode_result_rows([[*(value.encode() for value in last), b"", b""]])
     assert (entry.lookup_status, entry.encoded_rows) == (state, record if is_read else b"")
     if is_read:
         cache = build_query_cache(context.config.auth, context.tables.access_control_tables)
-        # only entries about to expire are fetched again
-        for later, fetched in ((74, now), (75, now + 75)):
+        # an entry that has just been fetched is not written again
+        for later, fetched in ((9, now), (10, now + 10)):
             groups.last_row_id = ROWS_PER_PAGE
             assert (groups.preload_next_batch(now + later), cache.get_result(query.cache_key).result_received_at) == (
                 False,
@@ -483,3 +485,42 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(context, log, 
         assert groups.last_row_id < 0
     databases.close()
     context.tables.close(is_clean_shutdown=True)
+
+
+def test_busy_server_renews_users_but_no_deleted_or_changed_one(context):
+    url, now = context.config.storage.urls[0], int(time.time())
+    create_tables(url)
+    context.config = context.config.model_copy(
+        update={"auth": context.config.auth.model_copy(update={"enabled": True})}
+    )
+    for name in ("kept", "changed", "deleted", "raced"):
+        add_user(url, name, "a", "a", "old")
+    databases, cache = (
+        DatabaseSet(context),
+        build_query_cache(context.config.auth, context.tables.access_control_tables),
+    )
+    preloader, read_rows = SubscriberPreloader(context, databases), databases.fetch_rows
+
+    def cached_after(seconds: int, authentications: int = LOOKUP_COUNT_TRIGGERING_PRELOAD) -> dict[str, bytes]:
+        context.tables.process_table.counters(0).add(AUTH_ACCEPTED, authentications)
+        while preloader.preload_next_batch(now + seconds):
+            pass
+        results = {name: cache.get_result(f"sa\0{name}".encode()) for name in ("kept", "changed", "deleted", "raced")}
+        return {name: item.encoded_rows for name, item in results.items() if cache.is_fresh(item, now + seconds)}
+
+    def read_and_remove(statement: Executable, **values: Any) -> Sequence[Any]:
+        rows = read_rows(statement, **values)
+        remove_user(url, "raced", "a")
+        return rows
+
+    assert cached_after(0) == {}, "without lookups, the passwords come from the policy"
+    preloader.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD, 100.0)
+    databases.fetch_rows = read_and_remove
+    first = cached_after(0)
+    assert (list(first), cached_after(360)) == (["kept", "changed", "deleted"], first)
+    add_user(url, "changed", "a", "a", "new")
+    remove_user(url, "deleted", "a")
+    assert cached_after(720)["changed"] != first["changed"]
+    assert list(cached_after(360 + 600, 0)) == ["kept", "changed"]
+    assert cached_after(720 + 600, 0) == {}, "an idle server reads nothing"
+    databases.close()
