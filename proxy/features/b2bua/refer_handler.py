@@ -69,6 +69,7 @@ from proxy.features.b2bua.stored_transfer import find_transferee
 from proxy.features.b2bua.transfer import SDP_ANSWER_TIMEOUT_S, Transfer
 from proxy.features.caller_id.evidence import verified_party_uri
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.gateway_legs import poses_as_gateway
 from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
 from proxy.features.gateways.failover import find_source_gateway
 from proxy.features.toll_fraud.parties import find_dialog_party, find_sender_and_receiver, local_aor
@@ -231,6 +232,8 @@ async def accept_refer(
         user = decode_billed_user(previous_state.billed_user)
     else:
         user = await billed_user(request)
+        if user is not None and poses_as_gateway(request.forwarding, request.dialog):
+            reject_refer(request, b"the sender uses the tag of a gateway")
         if request.final_status:
             return None
     if not request.ensure_transaction():

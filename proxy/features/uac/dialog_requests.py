@@ -206,7 +206,10 @@ class InDialogSender(ByeSender):
             return
         dialog_pings = [DialogKeepalivePing(not transfer_state.transferor_is_caller, "UPDATE")]
         transferor_is_caller = bool(transfer_state.transferor_is_caller)
-        timer = active_session_timers(dialog.record()).get(transferor_is_caller)
+        record = dialog.record()
+        if record.is_billing_gateway(record.find_callee(transfer_state.callee_tag) or Leg(), not transferor_is_caller):
+            dialog_pings.append(DialogKeepalivePing(not transferor_is_caller, "OPTIONS"))  # the evidence for rule R32
+        timer = active_session_timers(record).get(transferor_is_caller)
         if (
             timer is not None
             and transfer_state.has_transferor_and_transferee
