@@ -60,7 +60,7 @@ from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallToWorkerDispatcher, DrainingWorker
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
-from workers.udp.garbage import CycleCollector, MemoryGuard
+from workers.udp.garbage import CycleCollector, MemoryGuard, run_with_memory_reserve
 from workers.udp.gateways import GatewayConfigUpdater
 from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.loop_io import Poller
@@ -649,4 +649,4 @@ def run(process_context: ChildProcessContext) -> int:
     worker = UdpWorker(process_context, SystemPoller)
     worker.schedule_garbage_collection(collector)
     wait_for_storage_ready(process_context)
-    return worker.serve()
+    return run_with_memory_reserve(worker.serve, process_context.config.workers.memory_mb)
