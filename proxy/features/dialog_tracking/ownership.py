@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import Enum, auto
+from enum import Enum
 from typing import Final, NamedTuple
 
 from proxy.dialog.store import DialogStore
@@ -12,10 +12,10 @@ from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
 class Owner(Enum):
     """The worker that a call's setup state names, as seen from the worker that reads it."""
 
-    THIS_WORKER = auto()
-    OTHER_WORKER = auto()  # of this node: a predecessor or a successor
-    PEER = auto()
-    FAILED_PEER = auto()  # it may still be running behind a broken link
+    THIS_WORKER = 1
+    OTHER_WORKER = 2  # of this node: a predecessor or a successor
+    PEER = 3
+    FAILED_PEER = 4  # it may still be running behind a broken link
 
 
 class OwnershipRule(NamedTuple):

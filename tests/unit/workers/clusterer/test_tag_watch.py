@@ -46,7 +46,7 @@ class Node:
 
     def start(self, clusters: dict[int, Cluster] | None = None) -> None:
         """Start the clusterer's tag watch on the existing cluster page."""
-        self.location = SimpleNamespace(total_item_count=0, capacity=1_000, count=0)
+        self.location = SimpleNamespace(total_item_count=0, usable_capacity=1_000, count=0)
         tables = SimpleNamespace(cluster_state=self.page, location=self.location, dialogs=self.dialogs)
         context = SimpleNamespace(tables=tables, config=self.config, log=self.log)
         self.clusters = {1: self.trio.clusters[self.number]} if clusters is None else clusters
