@@ -17,7 +17,6 @@ from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.parking import answer_retrieving_call
 from proxy.features.media.anchored_fork import SdpRewritingFork
 from proxy.registrar.lookup import target_for
-from proxy.registrar.methods import ALL_METHODS_MASK
 from proxy.sip.message import parse
 from proxy.sip.sdp import extract_sdp
 
@@ -31,17 +30,16 @@ _UNRETRIEVED_CALL_TIMEOUT_S: Final = 10
 
 def answer_ringing_call(bridged_calls: BridgedCalls, fork: SdpRewritingFork, user: bytes) -> None:
     """Add a branch to a ringing INVITE that this server answers on behalf of the AoR `user`."""
-    identity, listener = bridged_calls.worker.server_identity, fork.forwarding.listener
-    target = target_for(b"sip:" + identity.contact_address(listener, b""))
-    target.methods, target.aor = ALL_METHODS_MASK, user  # for the CDR, a phone of that user
-    branch = fork.add_branch(target, 1)
-    branch.address_without_dns_lookup = identity.listeners[0]
-    branch.callback_instead_of_resending = partial(_answer_branch, bridged_calls, fork)
+    branch = fork.add_branch(target_for(fork.forwarding.message.request_uri), 1)
+    branch.address_without_dns_lookup = bridged_calls.worker.server_identity.listeners[0]
+    branch.callback_instead_of_resending = partial(_answer_branch, bridged_calls, fork, user)
     fork.open_branch_count += 1
     fork.send_branch(branch, bridged_calls.worker.now)  # this gets the branch's offer from the media relay
 
 
-def _answer_branch(bridged_calls: BridgedCalls, fork: SdpRewritingFork, branch: Branch, now: float) -> None:
+def _answer_branch(
+    bridged_calls: BridgedCalls, fork: SdpRewritingFork, user: bytes, branch: Branch, now: float
+) -> None:
     """Give a branch a client transaction without sending its INVITE, and pass a 200 to that transaction."""
     worker, uas, forwarding = bridged_calls.worker, bridged_calls.uas_for_call_parking, fork.forwarding
     dialog, address, layer = forwarding.dialog, worker.server_identity.listeners[0], worker.transaction_layer
@@ -50,6 +48,7 @@ def _answer_branch(bridged_calls: BridgedCalls, fork: SdpRewritingFork, branch: 
         fork.close_branch(branch, 487, None, now)  # a callee or another pickup was faster
         return
     uas.become_callee(dialog, ParkingState(expires_at=worker.wall + _UNRETRIEVED_CALL_TIMEOUT_S))
+    dialog.set_optional_field(b"answered_by", user)
     branch.state, branch.via_branch = PROCEEDING, forwarding.make_via_branch(branch.target, 0)
     branch.destination, branch.listener = address, forwarding.listener
     invite = parse(forwarding.build_branch_request(branch.target, branch.via_branch, branch.listener, 1))

@@ -31,7 +31,7 @@ from proxy.features.b2bua.offer_answer import is_new_sdp_usable_without_reinvite
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, noop_sdp_callback
 from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
 from proxy.features.media.anchoring import load_media_session
-from proxy.features.media.music_on_hold import start_music
+from proxy.features.media.music_on_hold import mute_replaced_party, start_music
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 from proxy.sip.sdp_streams import without_direction
@@ -263,14 +263,15 @@ class MusicOnHold(TimerOwner):
         target is no longer being called.
         """
         dialog, transfer_state = self.transfer.load_dialog_and_state()
-        if dialog is None or (has_media_relay(dialog) and not self.is_bridged):
-            return  # the relay has disconnected the transferor's audio
         if (
             transfer_state is not None
             and transfer_state.step == STEP_CALLING_TARGET
             and transfer_state.has_transferor_and_transferee
         ):
             call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
+            if dialog is not None and has_media_relay(dialog) and not self.is_bridged:
+                self.transfer.control_music_on_hold(call_party, mute_replaced_party)
+                return
             hold_sdp = self.bridged_calls.hold_sdp(self.transferee_sdp)
             self.transfer.is_hold_reinvite_pending = True
             Reinvite(
@@ -283,9 +284,10 @@ class MusicOnHold(TimerOwner):
 
     def reconnect_transferor(self, transfer_state: TransferState) -> None:
         """Reconnect transferee and transferor after the transfer has failed."""
+        call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
+        self.transfer.control_music_on_hold(call_party, partial(mute_replaced_party, is_muted=False))
         if transfer_state.transferor_offer_cseq and self._offer_sdp_to_transferor():
             return
-        call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
         self.transferor_reinvite = Reinvite(
             self.transfer, call_party, "transferor_reinvite_cseq", b"", self._on_transferor_offer, self.is_bridged
         )

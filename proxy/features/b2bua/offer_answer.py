@@ -65,6 +65,8 @@ def is_new_sdp_usable_without_reinvite(
     `may_move`, the addresses may differ.
     """
     streams = [parse_sdp(item).streams for item in (new_sdp, previously_offered_sdp, peer_answer)]
+    common_count = len(streams[1])  # either party's session may have further, rejected streams
+    streams = [item[:common_count] + [extra for extra in item[common_count:] if extra.port] for item in streams]
     if len({len(item) for item in streams}) > 1:
         return False
     for current, previous, other_stream in zip(*streams, strict=True):

@@ -165,7 +165,12 @@ class Reinvite(TimerOwner):
             bridged_calls.worker.features.get(MediaAnchor),
             bridged_calls.load_dialog(self.recipient.dialog_key),
         )
-        if response.status >= 300 and response.status not in _STATUSES_UNRELATED_TO_SDP and media and dialog:
+        if (
+            response.status >= 300
+            and response.status not in (*_STATUSES_UNRELATED_TO_SDP, *GLARE_STATUSES)
+            and media
+            and dialog
+        ):
             media.roll_back_offer(dialog, response)
 
     def answer_offer(self, sdp: bytes, on_done: Callable[[], object]) -> None:

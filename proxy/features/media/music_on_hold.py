@@ -36,6 +36,15 @@ def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
         media.relay_client.send_command(session.relay_name, command, ignore_response, True)
 
 
+def mute_replaced_party(media: MediaAnchor, dialog: Dialog, tag: bytes, is_muted: bool = True) -> None:
+    """Mute or unmute a party that a separate link has replaced. rtpengine 10.5 still forwards its RTP."""
+    session = load_media_session(dialog)
+    if session.separate_link_tag == tag:
+        command = _playback_command(dialog, tag, "block media" if is_muted else "unblock media")
+        command["from-tag"] = tag
+        media.relay_client.send_command(session.relay_name, command, ignore_response)
+
+
 def _playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:
     """Build a media playback command for one party of a call."""
     session = load_media_session(dialog)

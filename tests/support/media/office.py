@@ -37,6 +37,7 @@ class Office:
         self._to_server: deque[tuple[Endpoint, bytes]] = deque()
         self._to_relay: deque[bytes] = deque()
         self._is_running = False
+        self.muted_count = 0  # parties whose RTP the relay drops
         for call_id in relay.active_call_ids():  # left by a failed test
             relay.ng_command("delete", **{"call-id": call_id})
         worker, table = self.world.worker, GatewayTable.create(None, 16)
@@ -102,6 +103,7 @@ class Office:
         self._is_running = False
 
     def _ask_relay(self, command: bytes) -> bytes:
+        self.muted_count += (b":block media" in command) - (b":unblock media" in command)
         with socket.socket(type=socket.SOCK_DGRAM) as sock:
             sock.settimeout(30)
             sock.sendto(command, (self.relay.host, self.relay.port))

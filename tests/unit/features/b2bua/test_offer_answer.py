@@ -229,7 +229,8 @@ def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
         (build_sdp(4000, "0", "a=sendonly"), False),
         (build_sdp(4002, "0"), False),
         (build_sdp(4000, "0", host="198.51.100.8"), False),
-        (build_sdp(4000, "0") + "m=video 0 RTP/AVP 34\r\n", False),
+        (build_sdp(4000, "0") + "m=video 4002 RTP/AVP 34\r\n", False),
+        (build_sdp(4000, "0") + "m=video 0 RTP/AVP 34\r\n", True),  # each leg keeps its own m= lines
         (build_sdp(4000, "0").replace("AVP", "AVPF"), False),
     ],
 )

@@ -106,7 +106,9 @@ def transfers_with_music(office, alice, bob, carol):
         transferor.call.transfer(target.user)
         office.wait(2)
         office.assert_connected(alice.call, music.call)
+        assert office.muted_count == 1
         target.call.respond(status)
+        assert office.muted_count == ((transferor, status) != (bob, 486))
     return alice.call, bob.call
 
 
