@@ -106,7 +106,8 @@ class ByeSender(DialogClient):
             or self.worker.features[CallTracker].has_pending_bye(dialog)
         ):
             return False
-        if record.end_reason in PING_END_REASONS:
+        is_lost_in_outage = record.end_reason in _CUT_OFF_REASONS and Outage(dialog.store.table).is_unverified(record)
+        if record.end_reason in PING_END_REASONS or is_lost_in_outage:
             return bye_status in (STATUS_NO_SUCH_DIALOG, STATUS_TIMEOUT)
         # A repeated BYE also gets 481 if only the response to the first was lost.
         return record.end_reason in _CUT_OFF_REASONS and bye_status == STATUS_NO_SUCH_DIALOG and not record.bye_retries
