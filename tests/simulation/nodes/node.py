@@ -130,6 +130,7 @@ class SimulatedNode:
             fd=_shared_resources()[2][4],
             read_pending_messages=lambda: None,
             read_until_all_addresses_known=lambda: None,
+            close=lambda: None,
             table=SimpleNamespace(is_initial_netlink_dump_complete=True, has_address=lambda _: self.has_address),
         )
         self._next_pid = count(number * 100_000)
