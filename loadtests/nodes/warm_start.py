@@ -34,6 +34,7 @@ from loadtests.machine import processes, syscall_faults
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import send_command
+from workers.system.descriptors import open_pidfd
 from workers.system.pure_python import use_pure_python_unless_fully_compiled
 
 WAIT_TIMEOUT_S = 30.0  # generous, because the machine may be busy
@@ -131,7 +132,7 @@ class ForkServerProcess:
         self.pid = pid
         self.returncode: int | None = None
         self._fork_server = fork_server
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = open_pidfd(pid)
 
     def poll(self) -> int | None:
         """Return the exit status, or None while the process is running."""

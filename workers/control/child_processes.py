@@ -12,6 +12,7 @@ from typing import Final, NoReturn
 
 from workers.control.connections import ServerWithConnectionLimit
 from workers.runtime.child import ChildProcessContext
+from workers.system.descriptors import create_memory_file, open_pidfd
 
 MAX_FORKED_PROCESSES: Final = 4  # further commands wait for a free slot
 FORKED_PROCESS_TIMEOUT_S: Final = 60.0
@@ -35,7 +36,7 @@ class ForkedProcessRunner:
         Raise OSError if the child crashes and TimeoutError if it takes too long.
         """
         async with self._child_process_semaphore:
-            output_fd = os.memfd_create("answer")
+            output_fd = create_memory_file("answer")
             try:
                 pid = os.fork()
                 if pid == 0:
@@ -70,7 +71,7 @@ async def _wait_for_exit(pid: int) -> int:
     loop, exited = asyncio.get_running_loop(), asyncio.Event()
     pidfd = -1
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = open_pidfd(pid)
         loop.add_reader(pidfd, exited.set)
         async with asyncio.timeout(FORKED_PROCESS_TIMEOUT_S):
             await exited.wait()

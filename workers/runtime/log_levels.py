@@ -11,6 +11,7 @@ import os
 from typing import Final
 
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
+from workers.system.descriptors import create_memory_file
 
 # row of worker 0; earlier rows belong to the other processes
 FIRST_WORKER_PROCESS_TABLE_ROW: Final = 16
@@ -46,7 +47,7 @@ class SharedLogLevels:
 
 def create_memfd(size: int) -> int:
     """Create anonymous shared memory (memfd) that children or a new program can map."""
-    fd = os.memfd_create("sipherd", os.MFD_CLOEXEC)
+    fd = create_memory_file("sipherd")
     os.truncate(fd, size)
     return fd
 

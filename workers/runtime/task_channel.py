@@ -18,6 +18,7 @@ from typing import Any, Final
 from proxy.shm.task_statistics import TaskStatistics
 from workers.runtime.logs import Log
 from workers.settings.routing import TaskSettings
+from workers.system.descriptors import create_memory_file
 
 # To a task process: (call ID, monotonic deadline, arguments).
 # To a worker: (call ID, "", result), (call ID, failure reason, text), or one of the two below.
@@ -105,7 +106,12 @@ def open_descriptor_queue() -> tuple[int, int]:
 def request_connection(request_fd: int, spec: TaskSpec) -> socket.socket:
     """Return a socket that the task's process will serve. Raise OSError if the request cannot be queued."""
     ours, theirs = socket.socketpair()
-    with ours, theirs, socket.socket(fileno=os.dup(request_fd)) as queue, open(os.memfd_create("task"), "wb") as file:
+    with (
+        ours,
+        theirs,
+        socket.socket(fileno=os.dup(request_fd)) as queue,
+        open(create_memory_file("task"), "wb") as file,
+    ):
         pickle.dump(spec, file)  # in a file, because a policy may be larger than a socket's buffer
         file.flush()
         socket.send_fds(queue, [b"."], [theirs.fileno(), file.fileno()])

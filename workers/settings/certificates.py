@@ -19,6 +19,7 @@ from json import detect_encoding
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.errors import SipherdError
+from workers.system.descriptors import create_memory_file
 from workers.system.tls_client import create_client_context
 
 if TYPE_CHECKING:
@@ -220,7 +221,7 @@ def _describe_ssl_error(error: ssl.SSLError) -> str:
 @contextmanager
 def _in_memory_file(data: bytes) -> Iterator[str]:
     """Yield a path to an in-memory file with `data`, for OpenSSL calls that need a path."""
-    fd = os.memfd_create("pem", os.MFD_CLOEXEC)
+    fd = create_memory_file("pem")
     try:
         os.write(fd, data)
         yield f"/proc/self/fd/{fd}"

@@ -36,6 +36,7 @@ from workers.streams.open_connections import (
     OpenConnections,
 )
 from workers.streams.socket_calls import accept_connection, connect_error, receive, send_quick_ack, transmit, wait_epoll
+from workers.system.descriptors import EPOLLEXCLUSIVE
 
 if TYPE_CHECKING:
     from proxy.shm.flows import FlowTable
@@ -101,7 +102,7 @@ class ConnectionEventLoop(OpenConnections):
         self.is_accepting = is_accepting
         for fd in self.listeners:
             if is_accepting:
-                self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
+                self.poller.register(fd, select.EPOLLIN | EPOLLEXCLUSIVE)
             else:
                 self.poller.unregister(fd)
 

@@ -20,6 +20,7 @@ from proxy.limits import counters
 from workers.supervisor.slots import WorkerGenerationState
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.system import priority
+from workers.system.descriptors import create_memory_file
 from workers.system.version import VERSION
 
 UPGRADE_STATE_FORMAT_VERSION: Final = 1
@@ -218,7 +219,7 @@ def _fd_link_target(fd: int) -> str:
 
 def write_upgrade_state(upgrade_state: UpgradeState) -> int:
     """Write the upgrade state to a memfd and return its descriptor."""
-    fd = os.memfd_create("sipherd-handover", os.MFD_CLOEXEC)
+    fd = create_memory_file("sipherd-handover")
     with os.fdopen(os.dup(fd), "wb") as file:
         file.write(upgrade_state.to_json().encode())
     return fd

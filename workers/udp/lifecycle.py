@@ -21,6 +21,7 @@ from proxy.features.sql_location.delayed_responses import DelayedRegisterRespons
 from proxy.limits.counters import REJECTED_DURING_SHUTDOWN
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.transaction.states import TransactionState
+from workers.system.descriptors import EPOLLEXCLUSIVE
 from workers.udp.draining import DrainingCallRegistry
 
 if TYPE_CHECKING:
@@ -150,7 +151,7 @@ class WorkerLifecycle:
             self.poller.unregister(fd)
         for fd in wanted_fds - current_fds:
             # the kernel wakes only one of the sleeping readers (neighbours.py)
-            self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
+            self.poller.register(fd, select.EPOLLIN | EPOLLEXCLUSIVE)
         self.event_loop.sockets_being_read = sockets
 
     def _drain(self) -> None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.limits.counters import EVENT_LOOP_ITERATIONS, RECEIVED_DATAGRAMS
 from proxy.limits.measures import BASE_COLUMN_OF_REQUESTS_RECEIVED, COUNTED_SIP_METHODS
+from workers.system.descriptors import EPOLLEXCLUSIVE
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
@@ -69,7 +70,7 @@ class SocketWorkStealer:
             for fd, sock in self.sockets.items():
                 sock.flood_guard = self.loop.flood_guard
                 sock.anycast_router = self.loop.sockets[0].anycast_router
-                self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
+                self.poller.register(fd, select.EPOLLIN | EPOLLEXCLUSIVE)
             self.loop.other_worker_sockets_by_fd = self.sockets
         elif not should_watch and self.loop.other_worker_sockets_by_fd:
             for fd in self.sockets:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import os
 from functools import partial
 from http import HTTPStatus
 from typing import Final
@@ -37,6 +36,7 @@ from workers.provisioning.resources import API_RESOURCES_BY_NAME
 from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
 from workers.storage.database import Database, make_engine
+from workers.system.descriptors import create_memory_file
 
 _OPENAPI_DOCUMENT_PATH: Final = f"{BASE_PATH}/openapi.json"
 _BEARER_CHALLENGE: Final = 'Bearer realm="sipherd"'
@@ -63,7 +63,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         self._reader: RecordReader | None = None
         self._reader_config = process_context.config
         self._read_databases: list[Database] = []  # opened only in forks
-        self._write_lock_fd = os.memfd_create("api-write-lock")
+        self._write_lock_fd = create_memory_file("api-write-lock")
         # Build the models and import the database drivers once, instead of in every fork.
         self._openapi_document = orjson.dumps(build_document(API_RESOURCES_BY_NAME.values()))
         for url in process_context.config.storage.sql_urls:

@@ -1,17 +1,32 @@
-"""Tests for the number of connections that the descriptor limit allows."""
+"""Descriptors that some builds of Python cannot create themselves."""
 
-import resource
+import os
+import select
+import subprocess
 
-from workers.settings.streams import max_connections_by_rlimit
-from workers.system.descriptors import raise_open_file_limit
+import pytest
+
+from workers.system.descriptors import create_memory_file, open_pidfd
 
 
-def test_soft_descriptor_limit_does_not_limit_connections():
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 1_024), hard))
-    try:
-        assert max_connections_by_rlimit() == max(hard - 1_000, 100)
-        raise_open_file_limit()
-        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard)
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+@pytest.fixture(autouse=True, params=[(), ("memfd_create", "pidfd_open")], ids=["native", "through libc"])
+def _python_build(request, monkeypatch):
+    for name in request.param:
+        monkeypatch.delattr(os, name, raising=False)
+
+
+def test_memory_file_stores_data_and_is_closed_on_exec():
+    with open(create_memory_file("test"), "wb", buffering=0) as file:
+        file.write(b"data")
+        assert (os.pread(file.fileno(), 9, 0), os.get_inheritable(file.fileno())) == (b"data", False)
+
+
+def test_pidfd_becomes_readable_at_exit():
+    poller = select.poll()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        poller.register(fd := open_pidfd(process.pid), select.POLLIN)
+        assert not poller.poll(0)
+    assert poller.poll(0)
+    os.close(fd)
+    with pytest.raises(ProcessLookupError):
+        open_pidfd(process.pid)
