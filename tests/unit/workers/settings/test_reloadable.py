@@ -63,6 +63,7 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
     ),
     ("dialog", "options_ping_interval", 41): (
         lambda w: w.dialog_tracker.store.rules.timer_settings.options_ping_interval_s, 41),
+    ("dialog", "reconnect_grace", 17): (lambda w: w.dialog_tracker.store.rules.timer_settings.reconnect_grace_s, 17),
     ("dialog", "reinvite_ping_interval", 301): (
         lambda w: w.dialog_tracker.store.rules.timer_settings.reinvite_ping_interval_s, 301),
     ("dialog", "when_full", "refuse"): (
