@@ -12,7 +12,7 @@ data:
     runtime_dir = "/var/lib/sipherd"
     protected_mode = true  # only local clients are served until [auth] is enabled
     [listen]
-    udp = ["192.0.2.10:5060"]
+    udp = ["NODE_IP:5060"]  # replaced on each node; write "[NODE_IP]:5060" for IPv6
     [metrics]
     listen = "0.0.0.0:9090"
 ---
@@ -30,6 +30,7 @@ spec:
       labels: { app: sipherd }
     spec:
       hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet  # otherwise the names of services do not resolve
       nodeSelector: { sipherd: "yes" }
       # Draining after SIGTERM takes a few seconds; the final database writes may take ten.
       terminationGracePeriodSeconds: 20
@@ -40,6 +41,14 @@ spec:
           securityContext: { runAsUser: 0 }
           volumeMounts:
             - { name: state, mountPath: /var/lib/sipherd }
+        - name: set-the-address
+          image: sipherd
+          command: [sh, -ec, 'cp -L /template/* /etc/sipherd/; sed -i "s/NODE_IP/$NODE_IP/g" /etc/sipherd/sipherd.toml']
+          env:
+            - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+          volumeMounts:
+            - { name: template, mountPath: /template }
+            - { name: configuration, mountPath: /etc/sipherd }
       containers:
         - name: sipherd
           image: sipherd
@@ -61,8 +70,10 @@ spec:
             - { name: configuration, mountPath: /etc/sipherd }
             - { name: state, mountPath: /var/lib/sipherd }
       volumes:
-        - name: configuration
+        - name: template
           configMap: { name: sipherd }
+        - name: configuration
+          emptyDir: {}
         # Registrations survive a new pod on the same node.
         - name: state
           hostPath: { path: /var/lib/sipherd, type: DirectoryOrCreate }
