@@ -187,7 +187,7 @@ def _der_blocks(data: bytes, label: str, description: str) -> list[bytes]:
     if not parts:
         return [data]
     labels = parts[::2]
-    blocks = []
+    blocks: list[bytes] = []
     for name, rest in zip(labels, parts[1::2], strict=True):
         if not name.endswith(label):
             continue
