@@ -21,6 +21,7 @@ _AUTOMATIC_THRESHOLDS: Final = (100_000, 1 << 30, 1 << 30)
 _SLICE_CPU_SHARE: Final = 0.005  # while slices find little garbage
 _REWARDING_GARBAGE_SHARE: Final = 0.05  # of a slice; above it, the next slice follows at once
 _MAX_SLICE_TIME_S: Final = 0.003  # per tick
+_SEARCHES_PER_FULL_COLLECTION: Final = 10  # without slices
 
 _MAX_TRANSACTIONS_WHEN_QUIET: Final = 1_000
 _GROWTH_BETWEEN_FULL_COLLECTIONS: Final = 1.25
@@ -37,6 +38,7 @@ class CycleCollector:
     def __init__(self, cpu_time: Callable[[], float] = time.thread_time) -> None:
         self._cpu_time = cpu_time
         self._next_slice_at = 0.0  # in CPU time
+        self._search_count = 0
         gc.freeze()
         self.is_incremental = heap_slices.locate_old_generation()
         gc.set_threshold(*_AUTOMATIC_THRESHOLDS)
@@ -56,6 +58,21 @@ class CycleCollector:
                 self._next_slice_at = now + (now - slice_started_at) / _SLICE_CPU_SHARE
                 return
             slice_started_at = now
+
+    def search_old_objects(self, transaction_count: int) -> None:
+        """Examine old objects ahead of schedule. Call this once a second while a replaced policy is still referenced.
+
+        A finished request in a cycle, such as that of a saved exception, keeps its whole policy loaded. The slices of
+        `tick` are paced by CPU time, so a quiet worker would reach that cycle only late.
+        """
+        if self.is_incremental:
+            deadline = self._cpu_time() + _MAX_SLICE_TIME_S
+            while self._cpu_time() < deadline and heap_slices.rejuvenate_oldest_objects():
+                gc.collect(1)
+        elif transaction_count <= _MAX_TRANSACTIONS_WHEN_QUIET:
+            self._search_count += 1
+            if self._search_count % _SEARCHES_PER_FULL_COLLECTION == 0:
+                gc.collect()
 
 
 class MemoryGuard:

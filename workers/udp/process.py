@@ -315,10 +315,14 @@ class UdpWorker:
         gc.collect()  # so that the first tick does not examine everything that the policy has loaded
         guard = MemoryGuard(self.process_context.config.workers.memory_mb, collector.is_incremental)
         layer, errors = self.transaction_layer, self.worker_context.policy_error_counter
+
+        def check_memory() -> None:
+            if self.policies.replaced:
+                collector.search_old_objects(layer.capacity_slots_used)
+            guard.check(layer.capacity_slots_used, errors.memory_error_count, self.policies.unloaded_count)
+
         self.loop.timeout_check_callbacks.append(collector.tick)
-        self.loop.once_per_second_tasks.append(
-            lambda: guard.check(layer.capacity_slots_used, errors.memory_error_count, self.policies.unloaded_count)
-        )
+        self.loop.once_per_second_tasks.append(check_memory)
 
     def serve(self) -> int:
         """Run the main loop until told to exit; return the exit code 0."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import os
 import select
 import socket
 import time
+import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -32,6 +34,7 @@ from proxy.tracing.traces import STATUS_PAGE_AS_TRACE_DESTINATION, Trace, encode
 from proxy.transaction.layer import TransactionUser
 from tests.support.calls.call_messages import invite, response
 from tests.support.calls.scripted_phone import ScriptedPhone
+from tests.support.shm import processes
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.forked_process import forked_process
 from tests.support.workers.udp_worker import Harness
@@ -46,6 +49,7 @@ from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamListenersAndQueues
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
+from workers.udp.garbage import CycleCollector
 from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S, wrap_policy_to_reject_new_requests
 from workers.udp.process import UdpWorker, run
 from workers.udp.socket_filter import attach_socket_filter, build_shedding_filter
@@ -58,6 +62,21 @@ BYE = (
 BATCH = 64
 SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
 REJECTING_POLICY = b"async def on_request(request): request.reply(499)"
+POLICY_WITH_CYCLES = b"""
+import gc, sipherd
+
+class Rates:
+    by_prefix = {str(prefix): [prefix] for prefix in range(10_000)}
+
+@sipherd.on_request("REGISTER")
+async def register(request):
+    try:
+        int("busy")
+    except ValueError as error:
+        saved_error = error
+    gc.collect(1)  # the cycle grows old, as it does while a call rings
+    request.reply(499)
+"""
 LOGGING_POLICY = b"""
 async def on_request(request): request.hide(), request.park(), request.change_from()
 async def find_password(user): return None
@@ -387,6 +406,34 @@ def test_old_policies_are_released_after_their_last_request(harness):
         assert [*map(bool, names)] == left
         if calls:
             calls.pop()
+
+
+def test_old_policy_is_freed_although_garbage_refers_to_it(harness, tmp_path):
+    worker, context = harness.worker, harness.context
+    (file := tmp_path / "policy.py").write_bytes(POLICY_WITH_CYCLES)
+    context.policy_bytecode = compile_script(file)
+    context.config = with_setting(context.config, "workers", "memory_mb", 16_000)
+    harness.command(WorkerCommand.SERVE)
+
+    def wait(seconds: int) -> None:
+        start = worker.worker_context.now
+        for second in range(1, seconds + 1):
+            worker.worker_context.set_time(start + second, worker.worker_context.wall_ms)
+            worker.loop.run_timers(start + second)
+
+    def action() -> None:
+        collector = CycleCollector(itertools.count(step=0.0005).__next__)
+        context.reload_prepare_callback(context)()
+        worker.policies.tick()
+        worker.policies.unloaded_count = 0  # so that no full collection is due
+        worker.schedule_garbage_collection(collector)
+        rates = weakref.ref(worker.policy_script.namespace["Rates"])
+        assert [response.status for response in harness.send()] == [499]
+        context.reload_prepare_callback(context)()
+        wait(15)
+        assert (worker.policies.replaced, rates()) == ([], None)
+
+    assert processes.run(action) == 0
 
 
 def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
