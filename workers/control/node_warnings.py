@@ -10,8 +10,9 @@ from proxy.features.gateways.registration import (
     STATE_REGISTER_TIMEOUT,
     STATE_WRONG_CREDENTIALS,
 )
-from proxy.shm.gateway_table import REGISTRATION_STATE_FIELD
+from proxy.shm.gateway_table import IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
+from workers.runtime.media_relays import build_media_relay_sets, iter_media_relays
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
@@ -44,6 +45,16 @@ def trunk_registration_warnings(context: ChildProcessContext, definitions: Gatew
         if (state := table.read_u32(row, REGISTRATION_STATE_FIELD)) in FAILED_REGISTRATION_STATES:
             remedy = _REMEDY_BY_REGISTRATION_STATE.get(state, 'see "registration at gateway failed" in the log')
             yield f"the registration with gateway {entry.name} fails, so its incoming calls are lost: {remedy}"
+
+
+def media_relay_warnings(context: ChildProcessContext, definitions: GatewayDefinitionSource) -> Iterator[str]:
+    """Yield a warning for each media relay that is down, unless the operator has disabled it."""
+    table = context.tables.gateways
+    definitions.reload_if_changed(context.config.gateways)
+    for relay in iter_media_relays(build_media_relay_sets(context.config.media, definitions.data_from_database)):
+        row = table.find_row(relay.name.encode())
+        if row >= 0 and table.read_u32(row, IS_DOWN_FIELD) and not table.is_disabled(row):
+            yield f"media relay {relay.uri} is down: check that rtpengine runs, its listen-ng address and the firewall"
 
 
 def outdated_streams_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:

@@ -15,6 +15,7 @@ import orjson
 from proxy.errors import ConfigError
 from proxy.limits import counters
 from workers.control.node_warnings import (
+    media_relay_warnings,
     outdated_streams_warnings,
     rejected_reload_warnings,
     trunk_registration_warnings,
@@ -90,8 +91,9 @@ class WarningMonitor:
     def check(self, now: float) -> None:
         """Update all warnings except those about the policy, at the Unix time `now`."""
         trunk_warnings = trunk_registration_warnings(self._context, self._gateways)
+        relay_warnings = media_relay_warnings(self._context, self._gateways)
         self._node_warnings = _collect(
-            chain(find_node_warnings(self._context, now), trunk_warnings, self._changed_file_warnings())
+            chain(find_node_warnings(self._context, now), trunk_warnings, relay_warnings, self._changed_file_warnings())
         )
         self._publish(now)
 

@@ -6,9 +6,10 @@ import time
 
 from proxy.features.gateways.registration import STATE_WRONG_CREDENTIALS
 from proxy.limits.counters import CURRENT_WARNINGS
-from proxy.shm.gateway_table import REGISTRATION_STATE_FIELD
+from proxy.shm.gateway_table import IS_DISABLED_FIELD, IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
 from tests.support.streams.pki import certificate
 from workers.control.warning_monitor import WarningMonitor
+from workers.runtime.media_relays import build_media_relay_sets, wrap_media_relays_as_gateways
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.settings.certificates import DAY_S
 from workers.settings.file import load_config
@@ -59,3 +60,17 @@ def test_lasting_conditions_are_reported_until_resolved_or_ignored(context, tmp_
     context.config = load_config(path)
     monitor.on_reload()
     assert current() == []
+
+
+def test_media_relay_is_reported_while_down_and_enabled(context, tmp_path):
+    (path := tmp_path / "media.toml").write_text(
+        '[dialog]\nenabled = true\n[media]\nrtpengine = ["127.0.0.7:2223", "127.0.0.8:2223=2"]'
+    )
+    context.config, table = load_config(path), context.tables.gateways
+    monitor = WarningMonitor(context)
+    _, relay = wrap_media_relays_as_gateways(build_media_relay_sets(context.config.media, {}), table)[0]
+    for is_down, is_disabled, expected in [(1, 0, ["media relay 127.0.0.8:2223 is down"]), (1, 1, []), (0, 0, [])]:
+        table.write_u32(relay.state_table_row, IS_DOWN_FIELD, is_down)
+        table.write_u32(relay.state_table_row, IS_DISABLED_FIELD, is_disabled)
+        monitor.check(0)
+        assert [text.partition(": ")[0] for text in monitor.warnings] == expected
