@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -22,7 +22,7 @@ CommandSender = Callable[[Config, str, dict[str, str]], None]
 
 
 def add_user(config: Config, send: CommandSender, user: str, read_password: Callable[[], str]) -> None:
-    """Add a user to every database, or change the password."""
+    """Add a user to every database, or change the password. Warn if the domain is not served."""
     name, domain = subscribers.parse_user_at_domain(user, subscribers.local_domains(config))
     password, auth = read_password(), config.auth
     with _changing(config, send) as changes:
@@ -32,6 +32,9 @@ def add_user(config: Config, send: CommandSender, user: str, read_password: Call
             )
             changes.changed_users_and_aliases.add((name, domain))
             print(f"{outcome}.")
+    with suppress(SipherdError):  # the user is stored, even if this account may not read the table `domain`
+        if not subscribers.read_served_domains(config, config.storage.sql_urls[0]).is_local_host(domain.encode()):
+            _warn(f"domain {domain} is not served; {subscribers.UNSERVED_DOMAIN_REMEDY}")
 
 
 def remove_user(config: Config, send: CommandSender, user: str) -> None:
@@ -56,7 +59,7 @@ def import_csv(config: Config, send: CommandSender, file: str, parse: Callable[[
     except SipherdError as error:
         raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
     for warning in records.warnings():
-        print(f"sipherd: warning: {warning}.", file=sys.stderr)
+        _warn(warning)
     with _changing(config, send) as changes:
         for url in filter_writable_database_urls(config.storage.sql_urls):
             database = f"database {config.storage.urls.index(url)}"
@@ -65,6 +68,10 @@ def import_csv(config: Config, send: CommandSender, file: str, parse: Callable[[
             except SipherdError as error:
                 raise SipherdError(f"nothing was imported into {database}: {error}") from None
             print(f"{database}: {', '.join(f'{counts[item]} {item.value}' for item in SubscriberWriteResult)}.")
+
+
+def _warn(warning: str) -> None:
+    print(f"sipherd: warning: {warning}.", file=sys.stderr)
 
 
 @contextmanager

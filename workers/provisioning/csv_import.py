@@ -10,10 +10,10 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from typing import Final
 
-from sqlalchemy import Connection, inspect, select
+from sqlalchemy import Connection, select
 
 from proxy.errors import SipherdError
-from proxy.registrar.domains import Domains, normalize_domain
+from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.damaged_cells import check_name, without_null
 from workers.provisioning.models import HOST_REGEX
@@ -22,7 +22,6 @@ from workers.provisioning.store import ChangedRecords
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.aliases import UserAddress
-from workers.storage.query_handlers import build_domains_query, row_to_fields
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import (
     MAX_NAME_CHARS,
@@ -68,12 +67,12 @@ class CsvImport(ABC):
         self._csv_sheet = sheet
         self._config, self._progress = config, _TerminalProgressLine()
         self._configured_domains = subscribers.local_domains(config)
-        self._served_domains = Domains(own_domain.encode() for own_domain in self._configured_domains)
+        self._served_domains = subscribers.read_served_domains(config, config.storage.sql_urls[0])
         self._users_without_domain: set[str] = set()  # existing users whose row has an empty domain
         # the lines that each warning applies to
         self._line_numbers_by_warning: dict[str, list[int]] = {}
         self._line_number_by_address: dict[UserAddress, int] = {}
-        run_in_db_transaction(config.storage.sql_urls[0], self._read_domains_and_domainless_users)
+        run_in_db_transaction(config.storage.sql_urls[0], self._read_domainless_users)
         try:
             self._parse_all_csv_records()
         finally:
@@ -90,8 +89,7 @@ class CsvImport(ABC):
         counts = Counter(domain for _, domain in self._line_number_by_address if domain)
         unserved = [item for item in counts if not self._served_domains.is_local_host(item.encode())]
         warnings += [
-            f"domain {item} is not served ({self.record_kind}: {counts[item]:,}); "
-            "add it to [node] domains or to the table domain"
+            f"domain {item} is not served ({self.record_kind}: {counts[item]:,}); {subscribers.UNSERVED_DOMAIN_REMEDY}"
             for item in unserved[:_MAX_REPORTED_PROBLEMS]
         ]
         if omitted := len(unserved[_MAX_REPORTED_PROBLEMS:]):
@@ -109,15 +107,8 @@ class CsvImport(ABC):
     def _add_record(self, record: CsvRow) -> UserAddress:
         """Parse a row and return its address, or raise SipherdError."""
 
-    def _read_domains_and_domainless_users(self, connection: Connection) -> list[str]:
-        """Load the database contents that are needed to interpret the CSV rows.
-
-        These are the server's SIP domains and the names of the users that are stored without a
-        domain. Both are saved in this object; the returned list of messages is always empty.
-        """
-        if inspect(connection).has_table(schema.domain_table.name):
-            rows = [row_to_fields(row) for row in connection.execute(build_domains_query([]))]
-            self._served_domains.load_rows(rows)
+    def _read_domainless_users(self, connection: Connection) -> list[str]:
+        """Load the names of the users that are stored without a domain. The returned list of messages is empty."""
         user = schema.subscriber_table.c
         names = connection.scalars(select(user.username).where(user.domain == ""))
         self._users_without_domain = set(names)

@@ -39,7 +39,12 @@ from workers.storage.aliases import (
     is_same_address,
     read_rows_by_name,
 )
-from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition
+from workers.storage.query_handlers import (
+    ALL_SUBSCRIBERS_QUERY,
+    build_domains_query,
+    domain_sql_condition,
+    row_to_fields,
+)
 from workers.storage.row_writer import dialect_family, split_into_write_chunks
 from workers.storage.setup import open_database, report_database_errors, run_in_db_transaction
 
@@ -47,6 +52,7 @@ from workers.storage.setup import open_database, report_database_errors, run_in_
 DIGEST_HEX_LENGTH_BY_COLUMN: Final = {"ha1": 32, "ha1_sha256": 64, "ha1_sha512t256": 64, "ha1b": 32}
 MAX_NAME_CHARS: Final = 64  # the width of the columns `username` and `domain`
 ROWS_PER_STATEMENT: Final = 2_000  # per statement
+UNSERVED_DOMAIN_REMEDY: Final = "add it to [node] domains or to the table domain"
 
 _subscriber_columns = schema.subscriber_table.c
 
@@ -87,6 +93,15 @@ class InvalidSubscriberError(SipherdError):
 def local_domains(config: Config) -> tuple[str, ...]:
     """Return the local domains; the first is the default for users given without a domain."""
     return config.node.domains or (config.listen.udp[0].host,)
+
+
+def read_served_domains(config: Config, url: str) -> Domains:
+    """Return the configured domains together with those in a database's `domain` table, if it has one."""
+    domains = Domains(domain.encode() for domain in local_domains(config))
+    with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
+        if inspect(connection).has_table(schema.domain_table.name):
+            domains.load_rows([row_to_fields(row) for row in connection.execute(build_domains_query([]))])
+    return domains
 
 
 def parse_user_at_domain(user: str, domains: Sequence[str]) -> tuple[str, str]:
