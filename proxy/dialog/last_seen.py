@@ -11,13 +11,19 @@ from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import read_time_without_clock_jumps_ms
 from proxy.dialog.outage import Outage
+from proxy.dialog.states import DialogState
 
+_ACK_OVERDUE_MS = 1_000  # a single lost packet is not worth a write
 _CALLER_PING_FLAGS = layout.FLAG_OPTIONS_PING_CALLER | layout.FLAG_REINVITE_PING_CALLER
 _CALLEE_PING_FLAGS = layout.FLAG_OPTIONS_PING_CALLEE | layout.FLAG_REINVITE_PING_CALLEE
 
 
 def _read_answer_ms(record: bytes) -> int:
     return read_time_without_clock_jumps_ms(record, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
+
+
+def _ms_since_answer(dialog: Dialog) -> int:
+    return max(dialog.store.wall_ms - dialog.store.clock_step_ms() - _read_answer_ms(dialog.encoded_record), 0)
 
 
 def is_witness(record: DialogRecord, leg: Leg, is_caller: bool, outage: Outage) -> bool:
@@ -29,12 +35,17 @@ def is_witness(record: DialogRecord, leg: Leg, is_caller: bool, outage: Outage) 
 
 def store_last_seen(dialog: Dialog) -> None:
     """Record that the gateway still has the call."""
-    now_ms = dialog.store.wall_ms - dialog.store.clock_step_ms()
-    dialog.set_optional_field(b"seen", b"%d" % max(now_ms - _read_answer_ms(dialog.encoded_record), 0))
+    dialog.set_optional_field(b"seen", b"%d" % _ms_since_answer(dialog))
+
+
+def on_answer_retransmitted(dialog: Dialog) -> None:
+    """Record a gateway's repeated 2xx as a sign of life, because a call is not pinged before its ACK."""
+    if dialog.state == DialogState.CONFIRMED_NA and _ms_since_answer(dialog) >= _ACK_OVERDUE_MS:
+        store_last_seen(dialog)
 
 
 def move_end_to_last_seen(record: DialogRecord, leg: Leg, is_caller: bool, outage: Outage) -> None:
-    """Mark a call's end as inferred, and move it back to the last ping to which the gateway responded.
+    """Mark a call's end as inferred, and move it back to the gateway's last sign of life.
 
     Without pings the end stays, because a caller could otherwise erase a whole call with a BYE that bypasses us. But a
     call that ended during an outage ends when that began.

@@ -45,6 +45,7 @@ from proxy.dialog.layout import (
     LEG_ENDED_MS_OFFSET,
     LEG_FLAG_2XX_MISSED,
     LEG_FLAG_BYE_SEEN,
+    LEG_FLAG_GATEWAY,
     LEG_FLAG_STORE_SDP,
     LEG_FLAGS_OFFSET,
     LEG_HEADER_BYTES,
@@ -255,8 +256,8 @@ def apply_2xx_to_dialog(
     put_u64(draft, leg + LEG_ANSWERED_MS_OFFSET, store.wall_ms)
     if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
         _mark_answered(draft, store, response.status, is_cancelled)
-    if event == EVENT_INVITE_2XX_AFTER_BYE and store.rules.replicated:
-        # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
+    if event == EVENT_INVITE_2XX_AFTER_BYE and (store.rules.replicated or callee.dialog_leg_flags & LEG_FLAG_GATEWAY):
+        # The 2xx may be delayed, or a peer has seen it before. If not, the caller or this server sends BYE again.
         return apply_bye_response_to_dialog(
             immutable_copy(draft), store, leg, True, 0, STATUS_OK, store.wall_ms, is_cancelled
         )

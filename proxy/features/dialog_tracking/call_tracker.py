@@ -26,6 +26,7 @@ from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import extract_user_at_host
+from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     END_REASON_OFFSET,
@@ -601,6 +602,8 @@ class CallTracker(DialogObserver):
                 dialog, message.to_tag
             ):
                 self._send_pending_byes(dialog)
+        elif branch.is_gateway and message.status >= 200:
+            on_answer_retransmitted(dialog)
 
     def _remember_pending_bye(self, dialog: Dialog) -> None:
         if len(self._pending_byes) >= _MAX_PENDING_BYES:

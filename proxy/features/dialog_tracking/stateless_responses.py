@@ -8,6 +8,7 @@ from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
 from proxy.dialog.deferred_messages import CalleeRoutingInfo, MessageAwaitingDialog, update_dialog_or_defer_message
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
     CALLER_NAT_ADDRESS_INDEX,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
@@ -23,6 +24,7 @@ from proxy.dialog.store import DialogStore
 from proxy.dialog.validation import contact_of_request_recipient
 from proxy.features.dialog_tracking.callee_fields import is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import store_cseq_offset_of_initial_invite
+from proxy.features.dialog_tracking.gateway_byes import require_bye_after_answer
 from proxy.features.dialog_tracking.gateway_legs import is_party_at, leads_to_gateway
 from proxy.features.dialog_tracking.setup_state import (
     StoredBranch,
@@ -80,7 +82,13 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
         dialog.on_provisional(response, socket, destination, EMPTY_BYTES, nat_address)
     else:
         remove_pending_invite_on_next_write(dialog)
+        leg = dialog.record().find_callee(response.to_tag)
         dialog.on_answer(response, socket, destination, EMPTY_BYTES, nat_address, flags)
+        if leg is not None and leg.answered_at_ms:
+            if leg.flags & LEG_FLAG_GATEWAY:
+                on_answer_retransmitted(dialog)
+        elif flags & LEG_FLAG_GATEWAY and not dialog.is_live and require_bye_after_answer(dialog, response.to_tag):
+            call_tracker.bridged_calls.in_dialog_sender.send_pending_byes(dialog.record())
     cseq = response.cseq
     sent_cseq = cseq + cseq_offset_from_record_route(response) if stored is None else stored.cseq
     if sent_cseq > cseq:

@@ -52,14 +52,17 @@ class ByeSender(DialogClient):
             if record.bridge_state or record.transfer_state:
                 self.bridged_calls.on_call_ended(dialog, reason)
 
-    def send_pending_byes(self, record: DialogRecord) -> None:
-        """Send the BYEs that a dialog record marks as pending, except those that await a response or their time."""
+    def send_pending_byes(self, record: DialogRecord, may_be_duplicate: bool = False) -> None:
+        """Send the BYEs that a dialog record marks as pending, except those that await a response or their time.
+
+        With `may_be_duplicate`, a 481 shows that the call had already ended, and the record is removed without a CDR.
+        """
         headers = record.variables.get(DIALOG_VARIABLE_FOR_BYE_HEADERS, b"")
         content = HeadersAndBody(headers if HEADER_LINES_PATTERN.fullmatch(headers) else b"")  # it may come from a peer
         retries = ByeRetries.decode(record.bye_retries)
         for leg, to_caller in list_pending_byes(record):
             cseq = leg.proxy_cseq_to_caller if to_caller else leg.proxy_cseq_to_callee
-            report = partial(self._on_bye_result, record.key, leg.tag, to_caller)
+            report = partial(self._on_bye_result, record.key, leg.tag, to_caller, may_be_duplicate)
             request = DialogRequest(record, leg, to_caller, "BYE", cseq, report, content)
             if not record.is_gateway(leg, to_caller):
                 request.on_undeliverable = lambda: None  # it stays pending, because the phone may reconnect
@@ -69,10 +72,13 @@ class ByeSender(DialogClient):
                 continue
             self.send(request)
 
-    def _on_bye_result(self, key: bytes, tag: bytes, to_caller: bool, status: int) -> None:
+    def _on_bye_result(self, key: bytes, tag: bytes, to_caller: bool, may_be_duplicate: bool, status: int) -> None:
         """Record the final status of a BYE to the caller, or to the callee with this tag."""
         dialog = self.load_owned_dialog(key)
         if dialog is None:
+            return
+        if may_be_duplicate and status == STATUS_NO_SUCH_DIALOG:
+            dialog.store.remove_ended_dialog(key, dialog.cas_token, dialog.encoded_record)
             return
         was_unconfirmed = dialog.record().flags & layout.FLAG_END_UNCONFIRMED
         dialog.modify_record(partial(self._apply_bye_result, dialog, tag, to_caller, status))
@@ -109,8 +115,11 @@ class ByeSender(DialogClient):
         is_lost_in_outage = record.end_reason in _CUT_OFF_REASONS and Outage(dialog.store.table).is_unverified(record)
         if record.end_reason in PING_END_REASONS or is_lost_in_outage:
             return bye_status in (STATUS_NO_SUCH_DIALOG, STATUS_TIMEOUT)
+        # Without a repeated 2xx, the ACK may only have bypassed dialog tracking, and the call was up without pings.
+        is_unacknowledged = record.end_reason == EndReason.SETUP_TIMEOUT and bool(record.last_seen)
+        is_cut_off = is_unacknowledged or record.end_reason in _CUT_OFF_REASONS
         # A repeated BYE also gets 481 if only the response to the first was lost.
-        return record.end_reason in _CUT_OFF_REASONS and bye_status == STATUS_NO_SUCH_DIALOG and not record.bye_retries
+        return is_cut_off and bye_status == STATUS_NO_SUCH_DIALOG and not record.bye_retries
 
 
 def find_initial_invites_of_dialog(worker: WorkerContext, dialog_key: bytes) -> list[ServerRequest]:

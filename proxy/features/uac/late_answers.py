@@ -188,7 +188,15 @@ class LateAnswers:
         worker.counters.add(LATE_ANSWERS, 1)
         payer = record.forwarded_by or record.caller_account or record.source
         worker.log.warning("late answer hung up", gateway=address.hostport, call_id=record.call_id, user=payer)
-        self._sender.send_pending_byes(record)
+        self._sender.send_pending_byes(record, self._may_be_billed_already(attempt, response))
+
+    def _may_be_billed_already(self, attempt: Attempt, response: Message) -> bool:
+        """Return True if nothing is known of a 2xx's call, so that it may have been accepted before a restart.
+
+        A cluster recognises such a call by its tombstone.
+        """
+        is_known = attempt.encoded_call or self._find_first_answer(response)[0] or self._load_call(attempt)
+        return not is_known and not self._tracker.store.rules.replicated
 
     def _build_leg(self, attempt: Attempt, response: Message, address: Address, listener: int) -> Leg:
         contact, now_ms = remote_target(response), self._worker.wall_ms

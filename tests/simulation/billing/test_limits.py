@@ -70,6 +70,13 @@ def test_call_of_a_vanished_trunk_is_billed_until_its_last_ping_response(call) -
     assert (round(cdr["duration"]), cdr["inferred"], cdr["unconfirmed"]) == (60, ["end"], True)
 
 
+def test_lost_call_without_ack_is_billed_until_its_last_2xx(tmp_path: Path) -> None:
+    simulation = Simulation(Scenario.from_seed(12435), tmp_path)
+    simulation.run()
+    (cdr,) = (cdr for cdr in simulation.node.cdrs if cdr["reason"] == "Setup Timeout")
+    assert (cdr["duration"], cdr["inferred"]) == (31.5, ["end"])
+
+
 def test_one_account_cannot_fill_the_dialog_table(call) -> None:
     call.bob.register(lambda *_: None)
     call.wait(1)

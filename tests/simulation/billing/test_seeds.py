@@ -21,7 +21,7 @@ def choose_scenarios() -> Iterator[Scenario]:
         covered |= pairs
 
 
-REGRESSION_SEEDS = (382, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 5805, 6815, 13585, 14524)
+REGRESSION_SEEDS = (382, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815, 12435, 13585, 14524, 15127)
 SCENARIOS = [*choose_scenarios(), *map(Scenario.from_seed, REGRESSION_SEEDS)]
 PARTS = 6
 
