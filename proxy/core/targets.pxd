@@ -31,6 +31,7 @@ cpdef Target target_for_request_uri(ForwardingState forwarding_state)
 cdef _set_nat_address(ForwardingState forwarding_state, Target target)
 @cython.locals(dialog=Dialog, routes=list, record=bytes, leg=Py_ssize_t, to_caller=bint, hop=bytes)
 cdef bint _needs_leg_route(ForwardingState forwarding_state, Target target) except -1
+cdef _set_leg_route(ForwardingState forwarding_state, Target target)
 cpdef retarget_if_flow_closed(ForwardingState forwarding_state, Target target)
 @cython.locals(uri=Uri, caller=Uri, contact_uri=Uri, key=bytes, phone=Target)
 cpdef Target _out_of_dialog_target(WorkerContext worker, Message request, bytes request_uri)
