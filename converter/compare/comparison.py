@@ -92,7 +92,11 @@ def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool
     with tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name, ThreadPoolExecutor() as pool:
         directory = Path(name)
         lines = adapt_original_script_for_test(directory, preprocessor, conversion, plan, program)
-        jobs = ((_run_on_original_server, lines, program), (_run_on_sipherd, conversion.output_text_by_file_name))
+        has_relay = any(RELAY_ADDRESS in line.text for line in lines)  # not with rtpproxy, which is not simulated
+        jobs = (
+            (_run_on_original_server, lines, program),
+            (_run_on_sipherd, conversion.output_text_by_file_name, has_relay),
+        )
         old, new = pool.map(lambda job: run_isolated(*job, directory, plan, timeout_s=_COMPARISON_TIMEOUT_S), jobs)
     differing = 0
     for scenario, theirs, ours in zip(plan.scenarios, old, new, strict=True):
@@ -239,16 +243,19 @@ def _run_on_original_server(
     return _run_scenarios_on_server([program, *words], directory / f"{program}.log", plan)
 
 
-def _run_on_sipherd(files: dict[str, str], directory: Path, plan: ComparisonTestSetup) -> list[list[ScenarioStep]]:
+def _run_on_sipherd(
+    files: dict[str, str], has_relay: bool, directory: Path, plan: ComparisonTestSetup
+) -> list[list[ScenarioStep]]:
     """Play the comparison scenarios against sipherd with the converted policy. The configuration is
-    changed to use the listen address of `plan`, the test users and the simulated media relay.
+    changed to use the listen address of `plan`, the test users and, if `has_relay`, the simulated media relay.
     """
     settings = tomllib.loads(files["sipherd.toml"])
     for section in ("tls", "trace", "push", "log"):
         settings.pop(section, None)
     settings["listen"] = {kind: [f"{plan.server_address[0]}:{plan.server_address[1]}"] for kind in ("udp", "tcp")}
-    if "media" in settings:
-        sets = {"".join(item.rpartition(RELAY_SET_SEPARATOR)[:2]) for item in settings["media"].get("rtpengine", ())}
+    media = settings.pop("media", {})
+    if has_relay:
+        sets = {"".join(item.rpartition(RELAY_SET_SEPARATOR)[:2]) for item in media.get("rtpengine", ())}
         settings["media"] = {"rtpengine": [name + RELAY_ADDRESS for name in sorted(sets) or [""]]}
     settings["workers"] = {"udp": 1}
     settings.setdefault("node", {})["runtime_dir"] = str(directory / "var")
