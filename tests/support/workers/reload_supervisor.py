@@ -139,5 +139,5 @@ class Process:
 
 
 def slot(row: int) -> ChildProcessSlot:
-    spec = SimpleNamespace(process_title=lambda index: f"process {row}")
+    spec = SimpleNamespace(role="udp worker", process_title=lambda index: f"process {row}")
     return ChildProcessSlot(spec, 0, row, program_number=1, pid=row)  # type: ignore[arg-type]

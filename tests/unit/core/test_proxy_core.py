@@ -214,6 +214,7 @@ def test_counters_of_a_complete_call(tmp_path):
         "tm:received_replies": 3,
         "tm:relayed_replies": 3,
         "dialog:processed_dialogs": 1,
+        "sipherd:answered_dialogs": 1,
         "sipherd:refusals_no_phone": 1,
         "sipherd:retransmissions_absorbed": 1,
         "sipherd:stateless_requests": 1,

@@ -185,8 +185,9 @@ def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> No
     for _ in range(4):
         assert call(kit).to.host == b"192.0.2.48"
         sent = kit.answer(second(), 407, headers=challenge())
-        assert [request.to.host for request in requests(sent)] == [b"192.0.2.48"]
-        sent = kit.answer(second(), 486)
+        (with_credentials,) = requests(sent)
+        assert with_credentials.to.host == b"192.0.2.49", "the address that sent the challenge"
+        sent = kit.answer(with_credentials, 486)
         assert [datagram.line for datagram in sent if not datagram.line.startswith("ACK")] == ["486 Answer"]
     assert kit.log == []
 

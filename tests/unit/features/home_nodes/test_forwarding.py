@@ -43,9 +43,8 @@ def invite(call_id: bytes = b"call", route: bytes = b"") -> Message:
     return parse(head + names + more + b"Call-ID: %b\r\nCSeq: 1 INVITE\r\n\r\n" % call_id)
 
 
-def received_invite() -> Any:
-    registrar = SimpleNamespace(location_table=SimpleNamespace(read=lambda _: None))
-    worker = SimpleNamespace(registrar=registrar, wall=1_000)
+def received_invite(directory: Path) -> Any:
+    worker = World(directory).worker
     return SimpleNamespace(message=invite(), is_from_peer_node=False, worker=worker)
 
 
@@ -68,7 +67,7 @@ def phones(directory: Path, *registered: tuple[int, int]) -> list[Target]:
 
 
 def test_each_remote_contact_has_its_own_branch_and_q(tmp_path):
-    received = received_invite()
+    received = received_invite(tmp_path)
     targets = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
     router = home_router(BERLIN, {2: MUNICH, 3: MUNICH})
     remote, local, *others = router.select_contacts(received, CALLED, targets)
@@ -86,7 +85,7 @@ def test_each_remote_contact_has_its_own_branch_and_q(tmp_path):
 
 
 def test_remote_contact_keeps_its_lowered_priority(tmp_path):
-    received = received_invite()
+    received = received_invite(tmp_path)
     binding = Binding(b"sip:bob@10.0.0.1")
     binding.origin_node, binding.is_unresponsive = 2, True  # it does not respond to pings
     router, (phone,) = home_router(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
@@ -99,7 +98,7 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
 
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
-    received = received_invite()
+    received = received_invite(tmp_path)
     (remote,) = home_router(BERLIN, {2: MUNICH}).select_contacts(received, CALLED, phones(tmp_path, (2, 1)))
     munich = home_router(MUNICH, {1: BERLIN})
     assert munich.is_from_peer(invite(route=remote.path))

@@ -79,6 +79,7 @@ from workers.runtime.dialogs import create_subscription_store
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
 from workers.runtime.mailbox import IpcMailbox
+from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 from workers.storage.database import Database
 from workers.storage.gateway_tables import GatewayTableLoader, configured_gateway_tables
@@ -505,7 +506,9 @@ def hang_other_processes(context: ChildProcessContext, monkeypatch: pytest.Monke
 def format_result(reply: Any) -> Iterator[str]:
     """Yield the result as JSON with unquoted keys, each list item on its own lines."""
     text = reply if isinstance(reply, str) else json.dumps(reply, ensure_ascii=False)
-    text = re.sub(r'"([\w -]+)": ', r"\1: ", text.replace(VERSION, "VERSION"))
+    text = re.sub(
+        r'"([\w -]+)": ', r"\1: ", text.replace(VERSION, "VERSION").replace(str(DEFAULT_SCRIPT), "routing.py")
+    )
     for row in (text if len(text) <= WIDTH else text.replace("}, {", "},\n {")).splitlines():
         yield from wrap(row, WIDTH, subsequent_indent="    ", break_on_hyphens=False)
 

@@ -79,6 +79,7 @@ def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_pa
         "runs.state",
         "shards.table",
         "storage.state",
+        "tasks.state",
         "trace-off.state",
         "traced.ring",
         "traces.state",

@@ -94,11 +94,11 @@ def test_batch_is_counted_and_its_latency_recorded(counters):
     assert counters.get(measures.BASE_COLUMN_OF_QUEUE_TIMES + measures.HISTOGRAM_BUCKET_COUNT) == 6_000
 
 
-def test_last_histogram_ends_at_last_column(counters):
+def test_last_histogram_ends_at_its_last_column(counters):
     traffic = TrafficStats(counters)
     traffic.count_received([(0, b"", 0, b"SIP/2.0 699 No\r\n"), (0, b"", 0, b"SIP/2.0 200 ")])
     traffic.record_latency(10**13, 0)
-    assert counters.get(measures.SHM_COLUMNS_FOR_ALL_METRICS - 1) == 2 * 10**10
+    assert counters.get(measures.SHM_COLUMN_AFTER_HISTOGRAMS - 1) == 2 * 10**10
 
 
 # -- Counts of a worker's components are added to its counters

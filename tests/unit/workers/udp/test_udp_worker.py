@@ -227,6 +227,7 @@ def run_initial_wait(
         ),
         database_lists=lists[0],
         gateways=lists[1],
+        _wait_for_task_processes=lambda *_: None,
         worker_context=SimpleNamespace(set_time=lambda *_: None),
         policy_tasks=SimpleNamespace(run_start_handlers=lambda: None),
         loop=SimpleNamespace(
