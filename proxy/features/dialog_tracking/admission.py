@@ -17,6 +17,7 @@ _RECORDS_PER_SHARE: Final = 1_000  # an account's share of the reserve, per work
 _MAX_SHARE: Final = 64
 _MAX_ACCOUNTS: Final = 10_000  # beyond this, the oldest gets a new share
 _FREE_RECORDS_PER_UNCHECKED_CALL: Final = 256  # allows for other workers, and for records of many times the usual size
+_UNCHECKED_CALLS_IN_SMALL_TABLE: Final = 16  # at most, because a check costs 3 % of a call's instructions
 
 
 class DialogTableReserve:
@@ -30,7 +31,10 @@ class DialogTableReserve:
         """Return how many calls may be tracked before the fill level must be checked again; 0 within the reserve."""
         table = self._store.table
         free_records = (_RESERVE_FROM_FILL_LEVEL - table.fill_level) * table.capacity
-        return 1 + int(free_records) // _FREE_RECORDS_PER_UNCHECKED_CALL if free_records > 0 else 0
+        if free_records <= 0:
+            return 0
+        in_small_table = min(free_records / _UNCHECKED_CALLS_IN_SMALL_TABLE, _UNCHECKED_CALLS_IN_SMALL_TABLE)
+        return 1 + int(max(free_records / _FREE_RECORDS_PER_UNCHECKED_CALL, in_small_table))
 
     def has_share(self, forwarding: ForwardingState) -> bool:
         """Return True if the caller may have another record from the reserve."""

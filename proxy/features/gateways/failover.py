@@ -237,9 +237,8 @@ class GatewayFailover:
                 postpone_next_probe_call(self.gateways.state_table, gateway.state_table_row, request.worker.wall_ms)
                 return self._start_attempt(gateway)
         if not tried:
-            has_route = self.members.members or isinstance(
-                self.gateway_set, str
-            )  # only LCR knows that a number has none
+            # Only LCR knows that a number has no route.
+            has_route = self.members.members or isinstance(self.gateway_set, str)
             request.fallback_response_status = STATUS_UNAVAILABLE if has_route else STATUS_NOT_FOUND
             request.rejected_by = REJECTED_NO_GATEWAY
         return None
