@@ -24,7 +24,7 @@ USED_ELSEWHERE = {
         "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
         "__call__", "create_module", "exec_module", "has_location", "persistent_id", "persistent_load",
-        "reducer_override", "submodule_search_locations",
+        "mtime", "reducer_override", "submodule_search_locations",
     },
     "references that only keep an object alive": {
         "_reference_keeping_policy_loaded",
@@ -34,14 +34,14 @@ USED_ELSEWHERE = {
     },
     "dialog fields that are read in place, or only by tests": {
         "end_reason_text", "ended_at_ms", "identity_headers",
-        "media_relay_state", "outgoing_called_number",
+        "media_relay_state", "unreachable_since",
     },
     "fields of the CDR type": {
         "billed_to", "hung_up", "setup_time",
     },
     "fields that are set by their names": {
         "last_reinvite", "transferee_reconnect_cseq", "sdp_origins",
-        "target_reinvite_cseq", "timerec", "transferor_hold_cseq",
+        "timerec",
     },
     "fields of a tuple that is unpacked or only built": {
         "all_processes_percent", "argparse_options", "expected_version", "is_preconfigured",
@@ -53,7 +53,7 @@ USED_ELSEWHERE = {
         "rejected_lookup_count",
         "COUNTER_COUNT", "check_hash_table_consistency", "sum_over_all_nodes", "corruption_count",
         "counter_totals", "data_and_tombstone_checksums",
-        "from_sockaddr", "get_used_nonce_counts", "highest_nonce_count",
+        "from_sockaddr", "SHM_COLUMN_AFTER_HISTOGRAMS", "highest_nonce_count",
         "json_text", "outstanding_query_count", "limiter_count", "read_aor",
         "reclaimed_leaked_slot_count", "sql_parameters_per_refresh", "transaction_and_timer_counts",
         "retransmission_count", "start_time", "times_opened",

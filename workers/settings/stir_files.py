@@ -103,7 +103,7 @@ def verify_crl_signature(crl: x509.CertificateRevocationList, signers: list[Cert
         with suppress(*CRYPTOGRAPHY_PARSE_EXCEPTIONS):
             if _comparable_name(signer.fields.subject) == _comparable_name(crl.issuer):
                 result = result or crl.is_signature_valid(
-                    cast("CertificateIssuerPublicKeyTypes", signer.fields.public_key())
+                    cast(CertificateIssuerPublicKeyTypes, signer.fields.public_key())
                 )
     return result
 
