@@ -340,6 +340,8 @@ EXPECTED_ERRORS = {
     "dlg_cluster_sync": "No other node can be reached",
     "dp_translate": "No translation",
     "pike_rm": "Match not found",
+    "stir_cache": "No calls are verified",
+    "stir_cache_clear": "No calls are verified",
     "streams_close": "no such connection",
     "ul_cluster_sync": "No other node can be reached",
 }

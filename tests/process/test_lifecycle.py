@@ -195,6 +195,7 @@ def test_stop_leaves_only_expected_runtime_files(server):
         "refusals.state",
         "figures.state",
         "runs.state",
+        "tasks.state",
         "reloads.state",
         "traces.state",
         "traced.ring",

@@ -99,7 +99,7 @@ def test_remove_user_does_not_wait_for_row_replication(pair, tmp_path):
 def test_old_password_is_rejected_on_all_nodes(pair, shared_url):
     one, other = start_cluster(pair, [shared_url] * 2)
     run_db_command(one, "add-user", "new")
-    wait_for(lambda: not is_cached(other))
+    wait_for(lambda: attempts(other) == CHALLENGED)  # the cache may already hold the new password, for outages
     for node in (one, other):
         assert attempts(node) == CHALLENGED
         assert attempts(node, "new") == ACCEPTED

@@ -157,6 +157,8 @@ def test_only_clustered_nodes_load_each_others_dialogs(url, rows, make_node, sid
     call = Call(caller, callee, 1)
     wait_for(lambda: len(rows("SELECT dlg_id FROM dialog WHERE state = 4")) == 1)
     standalone = node.config_path.read_text().replace("[node]\n", "[node]\nid = 2\n")
+    # A node with the same SIP address would adopt the call as a cold standby.
+    standalone = standalone.replace(f'"127.0.0.1:{node.port}"', f'"127.0.0.2:{node.port}"')
     together = standalone.replace("[node]\n", '[node]\nsecret = "0123456789abcdef0123"\n')
     for settings, expected in ((standalone, 0), (together + cluster.format(find_free_port(2), 1), 1)):
         kill_and_delete_tables(node)
