@@ -115,10 +115,7 @@ def test_relay_switches_transferee_to_music_and_back(tmp_path):
         update_remote_media(three, media.expect(method="ACK"))
         assert wait_until(lambda: has_two_way_audio(one, three), 20)
 
-        hold_invite = bob.expect(method="INVITE")
-        assert "a=inactive" in hold_invite.body
-        bob.respond(hold_invite, 200, "OK", body=two.sdp.replace("sendrecv", "inactive"))
-        bob.expect(method="ACK")
+        assert wait_until(lambda: not one.receives_from(two), 20), "the relay mutes Bob"
         carol.respond(carol.expect(method="INVITE"), 486, "Busy Here")
         bob.respond(bob.expect(method="NOTIFY"), 200, "OK")
         packet = bob.expect(method="INVITE")
