@@ -144,3 +144,15 @@ def test_each_fault_has_its_cause_everywhere(tmp_path):
                 r'sipherd_failures_total\{cause="(\w+)"\} ([1-9]\d*)', client.getresponse().read().decode()
             )
         assert dict(samples) == dict.fromkeys(FAULTS, "1")
+
+
+def test_wrong_password_is_not_also_reported_as_missing(tmp_path):
+    """An idle worker reads its neighbour's socket, so the two REGISTERs of a phone may reach different workers."""
+    with ExitStack() as stack:
+        provider = Provider(tmp_path, stack)
+        for number in range(8):
+            provider.register(provider.phone(f"user{number}"), "typo")
+        time.sleep(1.1)  # so that the next challenge is the last to time out
+        register_with(provider.phone("last"), FOREIGN_CREDENTIALS)
+        wait_for(lambda: "cause=unusable_credentials" in provider.server.log)
+        assert "cause=no_credentials" not in provider.server.log

@@ -62,6 +62,7 @@ class InternalMessage(enum.IntEnum):
     APPLY_AND_CONFIRM_CACHED_TABLES = 40
     APPLY_AND_CONFIRM_GATEWAYS = 41  # apply the latest gateways and routes now, and confirm it
     DROP_STIR_CERTIFICATE = 42  # remove the certificate with this URL from the cache; all if it is empty
+    CREDENTIALS_REJECTED = 43  # the address and port of a sender that has failed authentication
     TRACES_CHANGED = 25  # tracing was started or stopped: reread the tracer's shared page
     POLICY_EVENT = POLICY_EVENT_MESSAGE_TYPE  # for an `on_event` handler, in the webhook's JSON
     DIALOG_TIMER_EXPIRED = 5  # a timer is due in the dialog with this key

@@ -20,7 +20,7 @@ from proxy.core.context import WorkerContext
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
-from proxy.features.auth.challenge_watch import ChallengeWatch
+from proxy.features.auth.challenge_watch import ChallengeWatch, RejectionAnnouncer
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.required_tables import DatabaseReadinessGate, mark_table_as_loaded
 from proxy.features.auth.user_lookup import UserLookup
@@ -36,7 +36,7 @@ from proxy.shm.database_table_cache import DatabaseRow, pack_row_chunk, unpack_r
 from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage, send_internal_message
+from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers, send_internal_message
 from workers.runtime.worker_sync import acknowledge_cache_refresh
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import build_auth_rules
@@ -388,9 +388,14 @@ def setup_database_access(
     if tables.nonces is not None:
         rules = auth_rules_from_config(process_context)
         nonces = create_nonce_issuer(process_context, settings)
+        watch = ChallengeWatch(worker, tables.nonces)
         worker.features[Authentication] = Authentication(
-            rules, nonces, tables.nonces, worker.features[UserLookup], ChallengeWatch(worker, tables.nonces)
+            rules, nonces, tables.nonces, worker.features[UserLookup], watch
         )
+        worker.features[RejectionAnnouncer] = RejectionAnnouncer(
+            partial(broadcast_to_workers, process_context, InternalMessage.CREDENTIALS_REJECTED)
+        )
+        worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_REJECTED)] = watch.on_rejection
     loader = AuthDataLoader(process_context, tables, worker, send_query)
     worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
         UserLookup

@@ -18,7 +18,7 @@ from proxy.core.user import User
 from proxy.dialog.rejection_sources import REJECTED_AS_WRONG_USER, REJECTED_BY_AUTHENTICATION, REJECTED_DATABASE_FAILURE
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.anonymous import anonymous_caller_uri, is_domain_guessed, remove_number_from_anonymous_from
-from proxy.features.auth.challenge_watch import ChallengeWatch
+from proxy.features.auth.challenge_watch import ChallengeWatch, RejectionAnnouncer
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import build_subscriber_from_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
@@ -587,6 +587,7 @@ async def authorize(
     else:
         user = _verify_policy_password(request, auth, credentials, domain, password)
     if user is None:
+        _announce_rejection(request)
         if not _is_replied_or_passed_to_other_worker(request):
             worker.counters.add(AUTH_WRONG_CREDENTIALS, 1)
             auth.rechallenge(request, credentials, as_registrar, expected_realm)
@@ -604,6 +605,13 @@ async def authorize(
     if check_user and not as_registrar:
         remove_number_from_anonymous_from(request, user)
     return user
+
+
+def _announce_rejection(request: ServerRequest) -> None:
+    """Inform the worker that sent the challenge. For a REGISTER, that need not be this one."""
+    announcer = request.worker.features.get(RejectionAnnouncer)
+    if announcer is not None:
+        announcer.announce(request.source.hostport, request.worker.wall)
 
 
 def _accept_nonce_use(

@@ -1,12 +1,14 @@
 """Reports a REGISTER or INVITE whose digest challenge is not followed by usable credentials.
 
 A challenge keeps no state, so such a sender would leave no trace. The credentials may reach another worker, so success
-is read from the shared nonce table. One user per source address and port is watched at a time.
+is read from the shared nonce table, and failure is announced to all workers.
+One user per source address and port is watched at a time.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
@@ -22,6 +24,7 @@ from proxy.sip.message import Message
 from proxy.transaction.timers import TimerOwner
 
 _MAX_WATCHED_SOURCES = 128
+_MAX_ANNOUNCEMENTS_PER_S = 32  # password guessing must not fill the inboxes
 _CHECK_INTERVAL_S = 1.0  # short, because a busy nonce table forgets
 _CREDENTIALS_TIMEOUT_S = 5.0  # allows for three retransmissions
 _MAX_CHALLENGE_BYTES = 4_096
@@ -35,6 +38,22 @@ class OpenChallenge:
         self.message = message
         self.deadline = deadline
         self.header_lines = b""
+
+
+class RejectionAnnouncer:
+    """Tells all workers about rejected credentials, which leave no entry in the nonce table."""
+
+    def __init__(self, broadcast: Callable[[bytes], None]) -> None:
+        self._broadcast = broadcast
+        self._second = self._count = 0
+
+    def announce(self, source: bytes, wall_s: int) -> None:
+        """Broadcast the sender's address and port, unless this second's limit is reached."""
+        if wall_s != self._second:
+            self._second, self._count = wall_s, 0
+        self._count += 1
+        if self._count <= _MAX_ANNOUNCEMENTS_PER_S:
+            self._broadcast(source)
 
 
 class ChallengeWatch(TimerOwner):
@@ -66,6 +85,10 @@ class ChallengeWatch(TimerOwner):
     def on_credentials(self, request: ServerRequest) -> None:
         """Stop watching a source that has sent usable credentials, even if its password is wrong."""
         self._open_challenges.pop(request.source.hostport, None)
+
+    def on_rejection(self, source: bytes) -> None:
+        """Stop watching a source whose credentials any worker has rejected."""
+        self._open_challenges.pop(source, None)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Forget the challenges whose nonce has been used, and report those that are overdue."""
