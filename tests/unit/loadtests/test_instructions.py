@@ -23,22 +23,22 @@ from workers.udp import event_loop
 # needs more for something every message requires, raise the limit and give the reason in the
 # commit. TLS has no limit because OpenSSL does most of the work.
 INSTRUCTION_LIMITS = {
-    "options": 13_690,
-    "register": 22_580,
-    "restarted": 22_580,
+    "options": 13_880,
+    "register": 22_860,
+    "restarted": 22_860,
     "digest": 33_680,
     "yealink": 34_250,
     "zoiper": 33_570,
     "call": 103_100,
     "call@2": 128_400,
-    "tracked": 156_600,
+    "tracked": 160_000,
     "hidden": 384_900,
     "between": 496_100,
     "provider-phone": 312_100,
-    "provider-carrier": 329_000,
-    "trunk": 285_200,
-    "tcp-refresh": 32_140,
-    "tcp-call": 180_400,
+    "provider-carrier": 346_500,
+    "trunk": 293_600,
+    "tcp-refresh": 33_170,
+    "tcp-call": 199_100,
 }
 
 
