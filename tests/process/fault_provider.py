@@ -34,6 +34,8 @@ async def register(request):
 @sipherd.on_request("INVITE")
 async def call(request):
     number = request.uri.user
+    if number == "private" and not await request.authorize():
+        return
     request.create_dialog("B", timeout=1 if number == "prepaid" else 0)
     if number == "bug":
         raise KeyError(number)

@@ -147,11 +147,16 @@ def test_each_fault_has_its_cause_everywhere(tmp_path):
 
 
 def test_wrong_password_is_not_also_reported_as_missing(tmp_path):
-    """An idle worker reads its neighbour's socket, so the two REGISTERs of a phone may reach different workers."""
+    """Credentials may reach another worker than the challenged request. A new Call-ID forces that here."""
     with ExitStack() as stack:
         provider = Provider(tmp_path, stack)
         for number in range(8):
-            provider.register(provider.phone(f"user{number}"), "typo")
+            phone, credentials = provider.phone(f"user{number}"), Credentials(f"user{number}", "typo")
+            provider.add_user(phone.user)
+            phone.send(invite := phone.build_invite("private"))
+            phone.send_ack_for_failure(invite, challenge := phone.receive_final_response())
+            credentials.store_challenge(challenge)
+            assert phone.send_request_with_digest_auth("INVITE", "private", credentials).status == 407
         time.sleep(1.1)  # so that the next challenge is the last to time out
         register_with(provider.phone("last"), FOREIGN_CREDENTIALS)
         wait_for(lambda: "cause=unusable_credentials" in provider.server.log)
