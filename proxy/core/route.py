@@ -81,7 +81,7 @@ def try_remove_own_route_fast(forwarding_state: ForwardingState) -> bool:
     """
     message = forwarding_state.message
     index = message.first_header_index(ROUTE)
-    if message.next_header_index(index) >= 0 or contains_text(forwarding_state.request_uri, b";k="):
+    if index < 0 or message.next_header_index(index) >= 0 or contains_text(forwarding_state.request_uri, b";k="):
         return False
     data = message.data
     route = forwarding_state.worker.server_identity.record_route_prefixes[forwarding_state.listener]

@@ -87,6 +87,7 @@ def test_mutated_messages_leak_no_memory(flood):
 
 
 @pytest.mark.compiled
+@pytest.mark.optimised
 def test_leak_check_detects_retained_objects(flood):
     retained: list[bytes] = []
     before = flood.round()
