@@ -85,6 +85,7 @@ def test_http_health_endpoint_returns_200_or_503(make_server):
             client.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
             return b"".join(iter(lambda: client.recv(4_096), b""))
 
+    wait_for(lambda: not get_health().endswith(b"the server is starting\n"))
     assert get_health().startswith(b"HTTP/1.1 200 OK\r\n")
     with frozen(*server.workers()):
         wait_for(lambda: get_health().startswith(b"HTTP/1.1 503 Service Unavailable\r\n"))
