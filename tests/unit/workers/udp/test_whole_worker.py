@@ -247,6 +247,7 @@ def test_worker_has_handler_for_every_internal_message(harness):
     # it has no database, connections or anycast peers
     by_databases = {
         "DATABASE_WRITES_COMMITTED",
+        "CREDENTIALS_REJECTED",
         "CREDENTIALS_RESULT",
         "RELOAD_CACHED_TABLE",
         "APPLY_AND_CONFIRM_CACHED_TABLES",
