@@ -36,7 +36,8 @@ cdef class Fork(ResponseContext):
     cdef public ForkResultHandler owner
     cdef public list untried_q_value_groups
     cdef public int q_groups_sharing_max_breadth
-    cdef public int open_branch_count
+    cdef readonly int open_branch_count
+    cdef bint needs_settling, is_starting_group
     cdef public double response_timeout_s
     cdef public bint continues_after_6xx
     cdef init_fork(
@@ -100,8 +101,9 @@ cdef class Fork(ResponseContext):
     )
     cpdef discard_without_sending(self)
     cpdef bint discard_if_owned_by_another_worker(self) except -1
-    @cython.locals(owner=ForkResultHandler)
-    cpdef on_no_open_branches(self, double now)
+    @cython.locals(observer=DialogObserver, owner=ForkResultHandler)
+    cpdef settle(self, double now)
+    cdef void _count_branch_ended(self) noexcept
     cpdef abandon_branch(self, Branch branch, double now)
     @cython.locals(branch=Branch, is_any_pending=bint, cancel=bytes)
     cpdef _cancel_open_branches(self, double now)

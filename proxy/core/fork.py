@@ -3,6 +3,9 @@
 Targets with equal q are forked in parallel, and groups of descending q serially. Every 1xx and 2xx
 is forwarded upstream at once. The best failure is forwarded when all branches are final and the
 request's policy takes no other action.
+
+A branch is open from `add_branch` until `_count_branch_ended`. Every event that can end one finishes with `settle`,
+which alone decides how a fork without open branches continues.
 """
 
 from __future__ import annotations
@@ -106,6 +109,8 @@ class Fork(ResponseContext):
         self.untried_q_value_groups: list[list[Target]] | None = None
         self.q_groups_sharing_max_breadth = 1  # number of serial groups that share Max-Breadth
         self.open_branch_count = 0
+        self.needs_settling = False  # a branch has ended since the fork last continued
+        self.is_starting_group = False
         self.status_not_counted_as_ringing = 0
         self.first_branch_index_for_best_response = 0  # earlier failures are ignored
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
@@ -135,12 +140,12 @@ class Fork(ResponseContext):
         if len(groups) > 1 and spiral_count(self.forwarding):
             self.q_groups_sharing_max_breadth = len(groups)
         self._start_next_q_value_group(now)
+        self.settle(now)
 
     def forward_to_target(self, target: Target, now: float) -> None:
         """Forward the request to a single target; a fast path for `start`."""
         breadth = self.forwarding.max_breadth()
-        self.open_branch_count += 1
-        if breadth < self.open_branch_count:
+        if breadth <= self.open_branch_count:
             self._fail_max_breadth_exceeded(target, now)
         else:
             self.start_branch(target, breadth, now)
@@ -160,12 +165,14 @@ class Fork(ResponseContext):
         group = self.untried_q_value_groups.pop()
         if breadth < self.open_branch_count + len(group):
             self.untried_q_value_groups = None
-            self.open_branch_count += 1
             self._fail_max_breadth_exceeded(group[0], now)
             return
-        self.open_branch_count += len(group)
-        for target in group:
-            self.start_branch(target, breadth // len(group), now)
+        self.is_starting_group = True  # the first target may fail at once
+        try:
+            for target in group:
+                self.start_branch(target, breadth // len(group), now)
+        finally:
+            self.is_starting_group = False
 
     def _fail_max_breadth_exceeded(self, target: Target, now: float) -> None:
         """Fail a target with 440 because Max-Breadth allows no further branch (RFC 5393 §5.3.3.3)."""
@@ -173,11 +180,18 @@ class Fork(ResponseContext):
         self.close_branch(branch, 440, None, now)
 
     def add_branch(self, target: Target, max_breadth: int) -> Branch:
-        """Create a branch for a target and add it to the fork, without sending it."""
+        """Create an open branch for a target and add it to the fork, without sending it."""
         branch = Branch.__new__(Branch)
         branch.init_branch(self, target, max_breadth)
         self.branches.append(branch)
+        self.open_branch_count += 1
         return branch
+
+    def restore_branch_failure(self, branch: Branch, status: int) -> None:
+        """End a branch that has failed on another worker. Call `settle` once all branches are restored."""
+        branch.state, branch.fork = FINAL_RESPONSE_RECEIVED, None
+        branch.status = branch.failure_status = status
+        self._count_branch_ended()
 
     def count_earlier_branches_to_target(self, branch: Branch) -> int:
         """Return how many earlier branches of this fork went to the same target as `branch`.
@@ -412,7 +426,7 @@ class Fork(ResponseContext):
             branch.state = FINAL_RESPONSE_RECEIVED
             branch.status = status
             if not branch.is_timed_out:
-                self.open_branch_count -= 1
+                self._count_branch_ended()
         if is_first:
             self.untried_q_value_groups = None
             if self.open_branch_count:
@@ -456,7 +470,6 @@ class Fork(ResponseContext):
         if next_flow is not None and not self.final_status:
             next_flow.headers = branch.target.headers
             next_flow.removed_headers = branch.target.removed_headers
-            self.open_branch_count += 1
             self.start_branch(next_flow, branch.max_breadth, now)
 
     def close_branch(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
@@ -479,41 +492,43 @@ class Fork(ResponseContext):
             elif branch.target.push_notification_data is not None:
                 for feature in self.worker.features.hooks_for_on_branch_unreachable:
                     feature.on_branch_unreachable(branch, status, now)
-        self.open_branch_count -= 1
+        self._count_branch_ended()
         if status >= 600 and not self.continues_after_6xx and not self.final_status:
             self.untried_q_value_groups = None
             if self.open_branch_count > 0:
                 self.cancel_reason_headers = _CANCEL_REASON_AFTER_6XX_FORMAT % (status, reason_phrase(status))
                 self._cancel_open_branches(now)
-        if self.open_branch_count == 0 and not self.final_status:
-            if self.dialog_observer is not None and self.dialog_observer.has_peer_node_sent_final_response(self):
-                self.discard_without_sending()
-                return
-            if self._branches_without_response():
-                # before `_end_if_other_worker_has_call`, which stops dialog updates
-                self._report_branch_ended(branch, message)
-                if self._end_if_other_worker_has_call(now):
-                    return
-            self.on_no_open_branches(now)
+        if self.open_branch_count == 0 and self._branches_without_response():
+            self._report_branch_ended(branch, message)  # settling may leave the dialog record to an anycast peer
+        self.settle(now)
         self._report_branch_ended(branch, message)
+
+    def _count_branch_ended(self) -> None:
+        self.open_branch_count -= 1
+        self.needs_settling = True
 
     def _report_branch_ended(self, branch: Branch, message: Message | None) -> None:
         """Tell dialog tracking that an INVITE branch has ended before the others. BLF uses this."""
         if self.dialog_observer is not None and self.is_invite and not self.final_status:
             self.dialog_observer.on_branch_ended(self, branch, message)
 
-    def on_no_open_branches(self, now: float) -> None:
-        """Continue the fork after all branches started so far have failed.
+    def settle(self, now: float) -> None:
+        """Continue the fork if its last open branch has failed. Calling this again has no effect.
 
-        The targets with the next lower q value are tried. If there are none, the fork's owner is
-        notified that all branches have failed.
+        The call is left to a peer that handles it, or else the targets with the next lower q value are tried. If there
+        are none, the fork's owner is notified, which may run the policy.
         """
-        if self.untried_q_value_groups and not self.cancelled:
-            self._start_next_q_value_group(now)
-            return
-        owner = self.owner
-        if owner is not None:
-            owner.on_all_branches_failed(self, now)
+        while self.needs_settling and not (self.open_branch_count or self.final_status or self.is_starting_group):
+            self.needs_settling = False
+            observer, owner = self.dialog_observer, self.owner
+            if observer is not None and observer.has_peer_node_sent_final_response(self):
+                self.discard_without_sending()
+            elif self._branches_without_response() and self._end_if_other_worker_has_call(now):
+                return
+            elif self.untried_q_value_groups and not self.cancelled:
+                self._start_next_q_value_group(now)
+            elif owner is not None:
+                owner.on_all_branches_failed(self, now)
 
     # -- upstream ---------------------------------------------------------------------------
 
@@ -694,8 +709,7 @@ class Fork(ResponseContext):
                 self._cancel_branch(branch, now)
             elif branch.state != FINAL_RESPONSE_RECEIVED and not branch.is_timed_out:
                 self._expire_branch(branch, now)
-        if self.open_branch_count == 0:
-            self.on_no_open_branches(now)
+        self.settle(now)
 
     def on_response_timeout(self, branch: Branch, now: float) -> None:
         """Handle a branch that got no response in time by trying its next address or flow.
@@ -715,15 +729,13 @@ class Fork(ResponseContext):
                 branch.state = FINAL_RESPONSE_RECEIVED
                 # otherwise both addresses would get the request once this one is up again
                 self.worker.transaction_layer.abandon_transaction(client)
-            self.open_branch_count += 1
             successor = self.add_branch(branch.target, branch.max_breadth)
             successor.resolved_addresses = branch.resolved_addresses
             successor.resolved_address_index = branch.resolved_address_index + 1
             self.send_branch(successor, now)
         elif may_fail_over:
             self._try_next_outbound_flow(branch, now)
-        if self.open_branch_count == 0:
-            self.on_no_open_branches(now)
+        self.settle(now)
 
     def _expire_branch(self, branch: Branch, now: float) -> None:
         """Treat a branch as failed with 408, and send CANCEL if it is an INVITE. A 2xx that still
@@ -731,7 +743,7 @@ class Fork(ResponseContext):
         """
         branch.is_timed_out = branch.is_failover_stopped = True
         branch.status = branch.failure_status = 408
-        self.open_branch_count -= 1
+        self._count_branch_ended()
         if self.is_invite or branch.state == RESOLVING_DNS:
             self._cancel_branch(branch, now)
 

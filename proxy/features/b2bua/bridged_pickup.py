@@ -33,7 +33,6 @@ def answer_ringing_call(bridged_calls: BridgedCalls, fork: SdpRewritingFork, use
     branch = fork.add_branch(target_for(fork.forwarding.message.request_uri), 1)
     branch.address_without_dns_lookup = bridged_calls.worker.server_identity.listeners[0]
     branch.callback_instead_of_resending = partial(_answer_branch, bridged_calls, fork, user)
-    fork.open_branch_count += 1
     fork.send_branch(branch, bridged_calls.worker.now)  # this gets the branch's offer from the media relay
 
 

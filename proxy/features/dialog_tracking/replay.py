@@ -18,7 +18,7 @@ from itertools import groupby
 from typing import Final
 
 from proxy.core.branch import Branch, group_by_q
-from proxy.core.branch_states import CALLING, FINAL_RESPONSE_RECEIVED, PROCEEDING
+from proxy.core.branch_states import CALLING, PROCEEDING
 from proxy.core.cseq import increase_cseq
 from proxy.core.default_target import find_default_target
 from proxy.core.fork import Fork
@@ -185,8 +185,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         fork.final_response_deadline_ms = deadline_ms
         if not (request.stored_invite_replay or self.cancel_reason is None or self._waits_for_media()):
             request.cancel(self.cancel_reason, worker.now)
-        elif not fork.open_branch_count:
-            fork.on_no_open_branches(worker.now)
+        else:
+            fork.settle(worker.now)
 
     def _needs_487_to_confirm_timeout(self, deadline_ms: int) -> bool:
         """Return True if the ring timeout at `deadline_ms` has expired, but an unreachable peer may
@@ -227,7 +227,6 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         if stored_branch.failure_status:
             _restore_branch_failure(fork, branch, stored_branch)
             return
-        fork.open_branch_count += 1
         branch.callback_instead_of_resending = partial(self._restore_transaction, fork)
         fork.send_branch(branch, fork.worker.now)  # this may query the media relay first
 
@@ -272,8 +271,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
 
 def _restore_branch_failure(fork: Fork, branch: Branch, stored_branch: StoredBranch) -> None:
     """Set a restored branch's stored failure status and response, so that it can be forwarded."""
-    branch.state, branch.fork = FINAL_RESPONSE_RECEIVED, None
-    branch.status = branch.failure_status = stored_branch.failure_status
+    fork.restore_branch_failure(branch, stored_branch.failure_status)
     branch.failure_response = stored_branch.failure_response
     if stored_branch.failure_response:
         response = branch.response = parse(stored_branch.failure_response)

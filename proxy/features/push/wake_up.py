@@ -142,7 +142,6 @@ class PushNotifier(Feature):
         ):
             return
         target.push_notification_data = push_client._replace(is_unreachable=True)
-        fork.open_branch_count += 1
         fork.start_branch(target, branch.max_breadth, now)
 
     def _store_and_push(self, waiting_branch: BranchAwaitingPush, now: float) -> bool:
@@ -285,7 +284,6 @@ class PushNotifier(Feature):
         fork = cast("Fork", branch.fork)
         phone.push_notification_data = None  # no second push
         phone.headers = old_target.headers
-        fork.open_branch_count += 1
         fork.start_branch(phone, branch.max_breadth, now)
         if client is None:
             self._close_waiting_branch(waiting_branch, now)
