@@ -35,6 +35,11 @@ class BenchmarkCase:
         return self.server_setup_variant == "streams"
 
     @property
+    def uses_python_phones(self) -> bool:
+        """True if the load comes from `run_tcp_tls_benchmark` instead of generator.c."""
+        return self.uses_tcp_or_tls and self.server_setup == "minimal"
+
+    @property
     def needs_registrations(self) -> bool:
         """True if the phones must register before the measurement starts. They need not for
         OPTIONS, or for unauthenticated calls to a gateway.
@@ -144,4 +149,14 @@ STREAM_TRANSPORT_CASES: Final = {
         ("tls return", "TLS 1.2 session resumption", 1.0),
     )
 }
-ALL_CASES: Final = {**VOIP_PROVIDER_BENCHMARKS, **MINIMAL_CONFIG_CASES, **STREAM_TRANSPORT_CASES}
+PROVIDER_TLS_CASES: Final = {
+    f"provider-tls-{name}": BenchmarkCase(
+        f"Provider over TLS: {title}", "provider", "streams", mode, (*load, *_SUBSCRIBER_GENERATOR_OPTIONS, "-C"), ratio
+    )
+    for name, title, mode, load, ratio in (
+        ("register", "REGISTER", "refresh", _REGISTER_GENERATOR_OPTIONS, 0.7),
+        ("call", "call to a phone", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.7),
+        ("storm", "reconnection storm", "storm", ("-w", 1_000), 1.0),
+    )
+}
+ALL_CASES: Final = {**VOIP_PROVIDER_BENCHMARKS, **PROVIDER_TLS_CASES, **MINIMAL_CONFIG_CASES, **STREAM_TRANSPORT_CASES}

@@ -36,7 +36,7 @@ from loadtests.nodes.servers import (
 )
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX, replace_once
-from loadtests.phones.load_generator import run_load_generator
+from loadtests.phones.load_generator import TlsLoadGenerator, run_load_generator
 from loadtests.phones.tcp_tls_phones import run_tcp_tls_benchmark
 from workers.storage.setup import create_tables
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
@@ -46,9 +46,10 @@ DIALOG_CAPACITY: Final = 100_000  # ended calls stay in the table for some secon
 _TRANSACTION_LIMIT_TOML: Final = "[limits]\ntransactions = 2_000_000\n"
 # their cost depends on the phones, not on the load
 _NO_KEEPALIVES_TOML: Final = "[nat]\nping = 0\n"
+_TLS_TOML: Final = '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
 _MINIMAL_SETTINGS: Final = {
     "dialogs": "[dialog]\nenabled = true\ncapacity = 200_000\n",
-    "streams": '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n[streams]\ntrusted = ["127.0.0.0/8"]\n',
+    "streams": _TLS_TOML + '[streams]\ntrusted = ["127.0.0.0/8"]\n',
 }
 
 
@@ -127,6 +128,7 @@ class Deployment:
     ) -> None:
         self.benchmark_case, self.helper_services, self.directory = (benchmark_case, helper_services, directory)
         self.nodes: list[Server] = []
+        self._tls_generator: TlsLoadGenerator | None = None
         directory.mkdir()
 
     def create_nodes(self) -> list[Server]:
@@ -146,9 +148,15 @@ class Deployment:
             cleanup.callback(node.kill_all_processes)
             node.start()
         self.wait_until_ready()
-        if self.benchmark_case.needs_registrations and not self.benchmark_case.uses_tcp_or_tls:
-            options = ("-u", self.benchmark_case.phone_count, *self.benchmark_case.generator_options, "-d", 0)
-            run_load_generator(self.nodes[0], self.benchmark_case.load_generator_mode, *options)
+        case = self.benchmark_case
+        if case.uses_python_phones or not case.needs_registrations:
+            return
+        options = ("-u", case.phone_count, *case.generator_options)
+        if case.uses_tcp_or_tls:
+            self._tls_generator = TlsLoadGenerator(self.nodes[0], case.load_generator_mode, *options)
+            cleanup.callback(self._tls_generator.stop)
+        else:
+            run_load_generator(self.nodes[0], case.load_generator_mode, *options, "-d", 0)
 
     def wait_until_ready(self) -> None:
         """Wait for start-up work that may continue after the server first responds to OPTIONS."""
@@ -156,7 +164,9 @@ class Deployment:
     def run_load(self, seconds: float, *options: object) -> dict[str, Any]:
         """Run the load generator and return its result, whether or not calls failed."""
         node, case = self.nodes[0], self.benchmark_case
-        if not case.uses_tcp_or_tls:
+        if self._tls_generator is not None:
+            return self._tls_generator.run(seconds)
+        if not case.uses_python_phones:
             arguments = ("-K", "-u", case.phone_count, *case.generator_options, "-d", seconds, *options)
             return run_load_generator(node, case.load_generator_mode, *arguments, strict=False)
         try:
@@ -250,6 +260,8 @@ class SipherdDeployment(Deployment):
             return sections + settings.trunk_settings(services.gateway_address, DIALOG_CAPACITY)
         if case.server_setup_variant == "media":
             sections += f'[media]\nrtpengine = ["{services.media_relay_address}"]\n'
+        if case.uses_tcp_or_tls:
+            sections += _TLS_TOML
         if case.server_setup_variant == "lcr":
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
             sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * case.phone_count}\n"

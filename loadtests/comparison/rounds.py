@@ -20,6 +20,7 @@ from loadtests.comparison.deployment import Deployment
 WARMUP_S: Final = 0.5
 # the lowest sample counts, so that deferred work is not mistaken for idle load
 _IDLE_CPU_SAMPLE_COUNT: Final = 3
+_MAX_STORM_ROUNDS: Final = 3  # each lasts until all phones have reconnected
 _MAX_TIMED_OUT_OPERATION_FRACTION: Final = 0.001  # share of operations
 
 
@@ -51,7 +52,7 @@ class CpuCostMeter:
         self._last_round_ended_at = time.monotonic()
         self._seconds_under_load += self._last_round_ended_at - started_at
         self._cpu_seconds_under_load += cpu_s
-        if not deployment.benchmark_case.uses_tcp_or_tls:  # that benchmark leaves out its own set-up
+        if not deployment.benchmark_case.uses_python_phones:  # that benchmark leaves out its own set-up
             raise_if_load_run_failed(deployment, run)
             run["server_cpu_us"] = 1e6 * cpu_s / run["done"]
         self.load_results.append(run)
@@ -59,7 +60,7 @@ class CpuCostMeter:
     def add_cleanup_cpu_time(self) -> None:
         """Wait until the server is idle, record the CPU time used outside its load rounds, and stop it."""
         deployment = self.deployment
-        if not deployment.benchmark_case.uses_tcp_or_tls:
+        if not deployment.benchmark_case.uses_python_phones:
             time.sleep(max(0.0, self._last_round_ended_at + deployment.state_cleanup_wait_s - time.monotonic()))
             self.idle_cpu_fraction = min(self._sample_cpu_fraction() for _ in range(_IDLE_CPU_SAMPLE_COUNT))
             ended_at, cpu_s = time.monotonic(), deployment.cpu_seconds()
@@ -134,6 +135,8 @@ def run_alternating_rounds(deployments: Sequence[Deployment], rounds: int, secon
         meter.run_round(WARMUP_S)
     if deployments[0].benchmark_case.load_generator_mode == "tls memory":
         rounds, seconds = 1, 1.0  # later rounds would reuse the memory that the first has freed
+    elif deployments[0].benchmark_case.load_generator_mode == "storm":
+        rounds = min(rounds, _MAX_STORM_ROUNDS)
     for round_number in range(rounds):
         for meter in meters if round_number % 2 == 0 else reversed(meters):
             meter.run_round(seconds)

@@ -1,6 +1,6 @@
 /* A SIP load generator that measures the server's cost per operation.
  *
- *   cc -O2 -Wall -Wextra -Werror -o generator generator.c
+ *   cc -O2 -Wall -Wextra -Werror -o generator generator.c -lssl -lcrypto
  *   generator options  -t 127.0.0.1:5060 -d 5 -w 128 -p PID     OPTIONS answered by the server
  *   generator fill     -t ... -u 100000                         each user registers once
  *   generator refresh  -t ... -u 10000 -d 5                     fill, then the same bindings again
@@ -8,6 +8,7 @@
  *                                                               BYE 200 between two sockets
  *   generator mix      -t ... -u 1000 -d 60 -r 20000 -c 5 -H 2  fill, then one call in five operations,
  *                                                               hung up after two seconds, and refreshes
+ *   generator storm    -t ... -u 10000 -w 1000 -T               fill, then each user connects and registers again
  *
  * Closed loop (-w N): N operations are in flight all the time. Open loop (-r N): N operations start
  * per second whatever the server does, and latency counts from the moment an operation was due,
@@ -25,18 +26,21 @@
  * -A RATE: ten more seconds at this rate; `calm_after_s` is the time of the last rejection in them.
  * -c N: in a mix every N-th operation is a call.  -H SECONDS: how long a call lasts.
  * -i: phones register with a +sip.instance.  -f: first local port (two are used).  -D: domain.
- * Prints one JSON object. Exit status 0: every operation succeeded.
+ * -T: phones use TLS, from behind NAT. They stay connected after the first measurement, and each line of
+ *     standard input starts another one and gives its duration.
+ * Prints one JSON object per measurement. Exit status 0: every operation succeeded.
  */
 #include "sip_load.h"
+#include "tls_connections.h"
 
 #include <ctype.h>
 #include <dirent.h>
 #include <sys/resource.h>
 
 enum { OPERATIONS = 131072, GIVE_UP_MS = 8000, MIX_GIVE_UP_MS = 3000, FIRST_RETRY_MS = 500 };
-enum mode { OPTIONS_MODE, FILL_MODE, REFRESH_MODE, CALL_MODE, MIX_MODE };
+enum mode { OPTIONS_MODE, FILL_MODE, REFRESH_MODE, CALL_MODE, MIX_MODE, STORM_MODE };
 enum state { FREE, PENDING, ESTABLISHED, HANGING_UP };
-static const char *mode_names[] = {"options", "fill", "refresh", "call", "mix"};
+static const char *mode_names[] = {"options", "fill", "refresh", "call", "mix", "storm"};
 enum { MODES = sizeof mode_names / sizeof *mode_names };
 
 static struct {
@@ -44,7 +48,7 @@ static struct {
     struct sockaddr_in server;
     const char *domain, *password, *user_prefix, *dialled_prefix;
     int users, window, first_port, root_pid, with_instance, call_every;
-    int never_reuses_nonces, behind_nat, skips_fill, leaves_calls_up;
+    int never_reuses_nonces, behind_nat, skips_fill, leaves_calls_up, uses_tls;
     double seconds, rate, hold, rate_after;
 } config = {.domain = "example.com", .users = 1000, .window = 128, .first_port = 23000, .seconds = 5, .call_every = 5};
 
@@ -96,6 +100,14 @@ static struct channel caller, callee;
 static struct channel *registrant; /* the socket that sends REGISTERs */
 static const char *caller_address, *callee_address; /* in Via and Contact */
 
+/* Send the message that was written to `next_buffer(c)`: from that socket, or over the phone's connection. */
+static void send_message(struct channel *c, int phone, int length, const struct sockaddr_in *to) {
+    if (config.uses_tls) tls_send(phone, next_buffer(c), length);
+    else queue(c, length, to);
+}
+
+static const char *contact_parameters(void) { return config.uses_tls ? ";transport=tls" : ""; }
+
 /* ---- operations ---- */
 
 struct operation {
@@ -122,7 +134,8 @@ static const char SDP[] =
     "a=rtpmap:101 telephone-event/8000\r\na=fmtp:101 0-15\r\na=sendrecv\r\n";
 
 static int write_via(char *b, int slot, char kind) {
-    return sprintf(b, "Via: SIP/2.0/UDP %s;branch=z9hG4bK%x.%x.%x.%c;rport\r\nMax-Forwards: 70\r\n",
+    return sprintf(b, "Via: SIP/2.0/%s %s;branch=z9hG4bK%x.%x.%x.%c;rport\r\nMax-Forwards: 70\r\n",
+                   config.uses_tls ? "TLS" : "UDP",
                    kind == 'r' && registrant == &callee ? callee_address : caller_address,
                    run_id, slot, operations[slot].serial, kind);
 }
@@ -140,6 +153,9 @@ static int write_options(char *b, int slot) {
 static struct credentials *credentials;
 static char *registering; /* by user: a refresh REGISTER is waiting for its response */
 
+/* The phone that sends an operation's requests. A call's `user` is the callee. */
+static int sender_of(const struct operation *o) { return (o->user + o->is_call) % config.users; }
+
 /* The results of these three functions are valid until the next call of the same function. */
 
 static const char *name_of(int user) {
@@ -151,7 +167,7 @@ static const char *name_of(int user) {
 static const char *caller_of(const struct operation *o) {
     static char name[64];
     if (!config.user_prefix) return "caller";
-    snprintf(name, sizeof name, "%s%d", prefix, (o->user + 1) % config.users);
+    snprintf(name, sizeof name, "%s%d", prefix, sender_of(o));
     return name;
 }
 
@@ -170,9 +186,9 @@ static int write_register(char *b, int slot) {
     int n = sprintf(b, "REGISTER sip:%s SIP/2.0\r\n", config.domain);
     n += write_via(b + n, slot, 'r');
     n += sprintf(b + n, "From: \"Phone %d\" <sip:%s@%s>;tag=r%x\r\nTo: \"Phone %d\" <sip:%s@%s>\r\n"
-                 "Call-ID: r%x-%d@%s\r\nCSeq: %u REGISTER\r\nContact: <sip:%s@%s;transport=udp>",
+                 "Call-ID: r%x-%d@%s\r\nCSeq: %u REGISTER\r\nContact: <sip:%s@%s;transport=%s>",
                  o->user, name, config.domain, o->serial, o->user, name, config.domain, run_id,
-                 o->user, caller.name, first_cseq + o->serial, name, contact);
+                 o->user, caller.name, first_cseq + o->serial, name, contact, config.uses_tls ? "tls" : "udp");
     if (config.with_instance)
         n += sprintf(b + n, ";+sip.instance=\"<urn:uuid:5a0bd0e6-11a5-4b2c-8c55-%012x>\"", o->user);
     n += sprintf(b + n, ";expires=3600\r\n");
@@ -196,8 +212,8 @@ static int write_invite(char *b, int slot) {
     int n = sprintf(b, "INVITE sip:%s SIP/2.0\r\n", dialled);
     n += write_via(b + n, slot, invite_kind(o));
     n += write_from_and_call_id(b + n, o);
-    n += sprintf(b + n, "To: <sip:%s>\r\nCSeq: %d INVITE\r\nContact: <sip:%s@%s>\r\n", dialled,
-                 1 + o->challenged, caller_of(o), caller_address);
+    n += sprintf(b + n, "To: <sip:%s>\r\nCSeq: %d INVITE\r\nContact: <sip:%s@%s%s>\r\n", dialled,
+                 1 + o->challenged, caller_of(o), caller_address, contact_parameters());
     if (o->challenged) {
         struct credentials unchanged = credentials[o->user]; /* a retransmission keeps its nonce count */
         n += write_authorization(b + n, &unchanged, caller_of(o), "INVITE", dialled, run_id);
@@ -227,7 +243,7 @@ static int write_response(char *b, const char *request, const char *status, int 
     n += sprintf(b + n, "To: %.*s%s\r\n", to.length, to.at ? to.at : "", tagged ? "" : ";tag=callee");
     n += copy_headers(b + n, request, "Call-ID");
     n += copy_headers(b + n, request, "CSeq");
-    n += sprintf(b + n, "Contact: <sip:callee@%s>\r\n", callee_address);
+    n += sprintf(b + n, "Contact: <sip:callee@%s%s>\r\n", callee_address, contact_parameters());
     if (with_sdp) n += sprintf(b + n, "Content-Type: application/sdp\r\n");
     return n + sprintf(b + n, "Content-Length: %d\r\n\r\n%s", with_sdp ? (int)sizeof SDP - 1 : 0,
                        with_sdp ? SDP : "");
@@ -243,7 +259,7 @@ static void send_request(int slot) {
     if (o->state == HANGING_UP) n = write_in_dialog(b, slot, "BYE", 2);
     else if (o->is_call) n = write_invite(b, slot);
     else n = is_register ? write_register(b, slot) : write_options(b, slot);
-    queue(sender, n, &config.server);
+    send_message(sender, sender_of(o), n, &config.server);
 }
 
 static void start(double due, int user) {
@@ -348,7 +364,7 @@ static void acknowledge_failure(int slot, const char *response, char kind) {
     n += write_from_and_call_id(b + n, o);
     n += sprintf(b + n, "To: %.*s\r\nCSeq: %d ACK\r\nContent-Length: 0\r\n\r\n", to.length,
                  to.at ? to.at : "", kind == 'j' ? 2 : 1);
-    queue(&caller, n, &config.server);
+    send_message(&caller, sender_of(o), n, &config.server);
 }
 
 /* The 407 to a call's first INVITE: ACK each copy, and send credentials after the first. */
@@ -370,7 +386,7 @@ static void on_answer(int slot, const char *answer, double t) {
     int first = o->state == PENDING;
     if (first && !store_dialog(o, answer)) { counters.refused++; finish(slot); return; }
     char *b = next_buffer(&caller);
-    queue(&caller, write_in_dialog(b, slot, "ACK", 1), &config.server);
+    send_message(&caller, sender_of(o), write_in_dialog(b, slot, "ACK", 1), &config.server);
     if (!first) return;
     record(&setup, t - o->due);
     o->sent = t;
@@ -419,16 +435,18 @@ static void handle_caller(const char *message, double t) {
     }
 }
 
-static void handle_callee(const char *message, const struct sockaddr_in *from) {
+static void handle_callee(int phone, const char *message, const struct sockaddr_in *from) {
     if (!strncmp(message, "INVITE ", 7)) {
-        queue(&callee, write_response(next_buffer(&callee), message, "180 Ringing", 0), from);
-        queue(&callee, write_response(next_buffer(&callee), message, "200 OK", 1), from);
+        send_message(&callee, phone, write_response(next_buffer(&callee), message, "180 Ringing", 0), from);
+        send_message(&callee, phone, write_response(next_buffer(&callee), message, "200 OK", 1), from);
     } else if (!strncmp(message, "BYE ", 4)) {
-        queue(&callee, write_response(next_buffer(&callee), message, "200 OK", 0), from);
-    } else if (registrant == &callee) {
+        send_message(&callee, phone, write_response(next_buffer(&callee), message, "200 OK", 0), from);
+    } else if (registrant == &callee || config.uses_tls) {
         handle_caller(message, now());
     }
 }
+
+static void on_tls_message(int phone, const char *message) { handle_callee(phone, message, NULL); }
 
 static void retry(double t) {
     /* A mix gives up sooner, because unanswered operations would use up the slots.
@@ -438,6 +456,7 @@ static void retry(double t) {
         struct operation *o = &operations[slot];
         if (o->state == FREE || o->state == ESTABLISHED || t < o->sent + o->timeout) continue;
         if (t > (o->state == HANGING_UP ? o->hung_up + GIVE_UP_MS * 1e-3 : o->due + timeout)) { counters.gave_up++; finish(slot); continue; }
+        if (config.uses_tls) continue;
         o->sent = t;
         o->timeout *= 2;
         counters.resent++;
@@ -451,20 +470,27 @@ static void retry(double t) {
 
 static int in_flight(void) { return OPERATIONS - free_count; }
 
-static void run_iteration(double wait, double *last_retry) {
+static void exchange_datagrams(const struct timespec *timeout) {
     struct pollfd sockets[2] = {{caller.fd, POLLIN, 0}, {callee.fd, POLLIN, 0}};
-    double next_bye = hang_up_due_calls(now());
-    if (next_bye < wait) wait = next_bye;
-    long ns = wait < 0 ? 0 : (long)(wait * 1e9);
     flush(&caller);
     flush(&callee);
-    ppoll(sockets, 2, &(struct timespec){0, ns > 5000000 ? 5000000 : ns}, NULL);
+    ppoll(sockets, 2, timeout, NULL);
     int n = receive(&callee);
-    for (int i = 0; i < n; i++) handle_callee(callee.in[i], &callee.from[i]);
+    for (int i = 0; i < n; i++) handle_callee(0, callee.in[i], &callee.from[i]);
     flush(&callee);
     n = receive(&caller);
     double t = now();
     for (int i = 0; i < n; i++) handle_caller(caller.in[i], t);
+}
+
+static void run_iteration(double wait, double *last_retry) {
+    double next_bye = hang_up_due_calls(now());
+    if (next_bye < wait) wait = next_bye;
+    long ns = wait < 0 ? 0 : (long)(wait * 1e9);
+    struct timespec timeout = {0, ns > 5000000 ? 5000000 : ns};
+    if (!config.uses_tls) exchange_datagrams(&timeout);
+    else if (ppoll(&(struct pollfd){tls.epoll_fd, POLLIN, 0}, 1, &timeout, NULL) > 0) tls_receive(on_tls_message);
+    double t = now();
     if (t > *last_retry + 0.05) { *last_retry = t; retry(t); }
 }
 
@@ -479,7 +505,13 @@ static void run_once_per_user(int registers) {
     filling = 0;
 }
 
-static void measure(void) {
+/* Make all phones lose their connections and register again, as after a failover. */
+static void run_storm(void) {
+    for (int phone = 0; phone < config.users; phone++) tls_reset(phone);
+    run_once_per_user(1);
+}
+
+static void run_timed_load(void) {
     double started_at = now(), end = started_at + config.seconds, last_retry = started_at;
     long started = 0, paced = 0;
     double rate = config.rate, base = started_at, stop = config.rate_after > 0 ? end + RECOVERY_S : end;
@@ -534,17 +566,18 @@ static void report(double elapsed, double server_cpu, double own_cpu) {
     for (int i = 0; i < 700; i++)
         if (counters.errors[i]) { printf("%s\"%d\": %ld", comma, i, counters.errors[i]); comma = ", "; }
     printf("}}\n");
+    fflush(stdout);
 }
 
 static void read_options(int argc, char **argv) {
     int mode_index = -1, option;
     for (int i = 0; i < MODES && argc > 1; i++) if (!strcmp(argv[1], mode_names[i])) mode_index = i;
-    if (mode_index < 0) fail("the first argument must be options, fill, refresh, call or mix");
+    if (mode_index < 0) fail("the first argument must be options, fill, refresh, call, mix or storm");
     config.mode = (enum mode)mode_index;
     config.server = (struct sockaddr_in){.sin_family = AF_INET, .sin_port = htons(5060)};
     config.server.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
     optind = 2;
-    while ((option = getopt(argc, argv, "t:u:d:w:r:p:f:D:a:ic:H:A:CU:n:NKL")) > 0) switch (option) {
+    while ((option = getopt(argc, argv, "t:u:d:w:r:p:f:D:a:ic:H:A:CU:n:NKLT")) > 0) switch (option) {
         case 't': config.server = parse_server(optarg); break;
         case 'u': config.users = atoi(optarg); break;
         case 'd': config.seconds = atof(optarg); break;
@@ -564,11 +597,14 @@ static void read_options(int argc, char **argv) {
         case 'N': config.behind_nat = 1; break;
         case 'K': config.skips_fill = 1; break;
         case 'L': config.leaves_calls_up = 1; break;
+        case 'T': config.uses_tls = config.behind_nat = 1; break;
         default: exit(2);
     }
     prefix = config.user_prefix ? config.user_prefix : makes_calls() ? "b" : "u";
     if (config.mode == REFRESH_MODE && config.rate <= 0 && config.users < config.window)
         fail("refresh: -w must not exceed -u");
+    if (config.mode == STORM_MODE && !config.uses_tls) fail("storm needs -T");
+    if (config.uses_tls && config.dialled_prefix) fail("-T has no gateway for -n");
     if (config.users < 1 || config.window < 1 || config.window > OPERATIONS) fail("-u or -w out of range");
 }
 
@@ -577,6 +613,34 @@ static double own_cpu(void) {
     getrusage(RUSAGE_SELF, &u);
     return (double)(u.ru_utime.tv_sec + u.ru_stime.tv_sec) +
            (double)(u.ru_utime.tv_usec + u.ru_stime.tv_usec) * 1e-6;
+}
+
+/* Register the phones before a measurement, which would be meaningless if that failed. */
+static void fill(void) {
+    run_once_per_user(1);
+    if (counters.gave_up || counters.refused) {
+        fprintf(stderr, "filling failed: %ld gave up, %ld refused:", counters.gave_up, counters.refused);
+        for (int status = 0; status < 700; status++)
+            if (counters.errors[status]) fprintf(stderr, " %ld x %d", counters.errors[status], status);
+        fprintf(stderr, "\n");
+        exit(2);
+    }
+    usleep(300000); /* let the server finish the work left from the fill */
+}
+
+/* Run the load of the mode and print its results. Return 1 if an operation failed. */
+static int measure(void) {
+    memset(&counters, 0, sizeof counters);
+    memset(&mix, 0, sizeof mix);
+    latency = setup = refreshes = byes = (struct histogram){0};
+    load_ended_at = 0;
+    double before = tree_cpu(config.root_pid), own_before = own_cpu(), started_at = now();
+    if (config.mode == FILL_MODE || config.leaves_calls_up) run_once_per_user(config.mode == FILL_MODE);
+    else if (config.mode != STORM_MODE) run_timed_load();
+    else if (config.seconds > 0) run_storm();
+    double elapsed = now() - started_at;
+    report(elapsed, tree_cpu(config.root_pid) - before, own_cpu() - own_before);
+    return counters.gave_up || counters.refused || counters.skipped;
 }
 
 int main(int argc, char **argv) {
@@ -589,32 +653,19 @@ int main(int argc, char **argv) {
     credentials = calloc((size_t)config.users, sizeof *credentials);
     registering = calloc((size_t)config.users, 1);
     if (!credentials || !registering) fail("too many users");
-    open_channel(&caller, "127.0.0.1", config.first_port);
-    open_channel(&callee, config.dialled_prefix ? "127.0.0.2" : "127.0.0.1", config.first_port + 1);
+    if (config.uses_tls) {
+        tls_init(config.users, &config.server);
+        strcpy(caller.name, "192.168.1.17"); /* for the Call-IDs */
+    } else {
+        open_channel(&caller, "127.0.0.1", config.first_port);
+        open_channel(&callee, config.dialled_prefix ? "127.0.0.2" : "127.0.0.1", config.first_port + 1);
+    }
     caller_address = config.behind_nat ? "192.168.1.17:5062" : caller.name;
     callee_address = config.behind_nat && !config.dialled_prefix ? "192.168.1.18:5062" : callee.name;
     registrant = config.behind_nat && makes_calls() && !config.dialled_prefix ? &callee : &caller;
     for (int i = OPERATIONS; i--;) free_list[free_count++] = i;
-    double before = tree_cpu(config.root_pid), own_before = own_cpu(), started_at = now();
-    if (config.mode != OPTIONS_MODE && !config.skips_fill) run_once_per_user(1);
-    if (config.mode != FILL_MODE) {
-        if (counters.gave_up || counters.refused) { /* later measurements would be meaningless */
-            fprintf(stderr, "filling failed: %ld gave up, %ld refused:", counters.gave_up, counters.refused);
-            for (int status = 0; status < 700; status++)
-                if (counters.errors[status]) fprintf(stderr, " %ld x %d", counters.errors[status], status);
-            fprintf(stderr, "\n");
-            return 2;
-        }
-        memset(&counters, 0, sizeof counters);
-        memset(&latency, 0, sizeof latency);
-        memset(&refreshes, 0, sizeof refreshes);
-        memset(&mix, 0, sizeof mix);
-        if (!config.skips_fill) usleep(300000); /* let the server finish the work left from the fill */
-        before = tree_cpu(config.root_pid), own_before = own_cpu(), started_at = now();
-        if (config.leaves_calls_up) run_once_per_user(0);
-        else measure();
-    }
-    double elapsed = now() - started_at;
-    report(elapsed, tree_cpu(config.root_pid) - before, own_cpu() - own_before);
-    return counters.gave_up || counters.refused || counters.skipped;
+    if (config.mode != OPTIONS_MODE && config.mode != FILL_MODE && !config.skips_fill) fill();
+    int has_failed = measure();
+    while (config.uses_tls && scanf("%lf", &config.seconds) == 1) has_failed |= measure();
+    return has_failed;
 }

@@ -13,7 +13,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Server, parse_last_json_line
 
 _PHONES_DIR = Path(__file__).parent
-_C_HEADER_FILES = (_PHONES_DIR / "sip_load.h", _PHONES_DIR.parents[1] / "proxy" / "sip" / "hashes.h")
+_C_HEADER_FILES = (*sorted(_PHONES_DIR.glob("*.h")), _PHONES_DIR.parents[1] / "proxy" / "sip" / "hashes.h")
 
 
 def compile_load_generator(name: str = "generator") -> Path:
@@ -28,7 +28,8 @@ def compile_load_generator(name: str = "generator") -> Path:
     binary = directory / f"{name}-{source_hash}"
     if not binary.exists():
         temporary = binary.with_suffix(f".{os.getpid()}")  # other processes may be building it too
-        subprocess.run(["cc", "-O2", "-Wall", "-Wextra", "-Werror", "-o", str(temporary), str(source)], check=True)
+        command = ["cc", "-O2", "-Wall", "-Wextra", "-Werror", "-o", str(temporary), str(source), "-lssl", "-lcrypto"]
+        subprocess.run(command, check=True)
         temporary.rename(binary)
     return binary
 
@@ -78,3 +79,36 @@ def run_load_generator(
         log_tail = server.log[-2_000:]
         raise RuntimeError(f"{server.name}, {mode}: operations failed: {result}\n{log_tail}")
     return result
+
+
+class TlsLoadGenerator:
+    """A running generator.c whose phones keep their TLS connections from one measurement to the next."""
+
+    def __init__(self, server: Server, mode: str, *options: object) -> None:
+        """Connect and register the phones; raise RuntimeError if that fails."""
+        self._server = server
+        target = ("-T", "-t", f"{server.host}:{server.tcp_port + 1}", "-D", server.domain)
+        self._process = subprocess.Popen(
+            [str(compile_load_generator()), mode, *target, *map(str, options), "-d", "0"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        self._read_result()
+
+    def run(self, seconds: float) -> dict[str, Any]:
+        """Run the load and return its JSON result; raise RuntimeError if a connection is lost."""
+        print(seconds, file=self._process.stdin, flush=True)
+        return self._read_result()
+
+    def _read_result(self) -> dict[str, Any]:
+        assert self._process.stdout is not None
+        if line := self._process.stdout.readline():
+            return dict(parse_last_json_line(line))
+        raise RuntimeError(f"{self._server.name}: {self._process.communicate()[1]}{self._server.log[-2_000:]}")
+
+    def stop(self) -> None:
+        """End the generator, which resets all its connections."""
+        with self._process:
+            self._process.kill()

@@ -12,6 +12,7 @@ set-ups and the method.
 `--rows` takes names of rows and of these groups:
 
 - `provider`: the provider, trunk, lookup and Debian set-ups, and the default policy.
+- `provider-tls`: the provider set-up with 10,000 phones on TLS: REGISTER, call and reconnection storm.
 - `minimal`: a registrar and proxy without features. Only its plain rows support --opensips.
 - `streams`: the same with phones on TCP and TLS.
 - `trunk-rate`, `call-rate`, `refresh-rate`: the highest sustained rate of that row, and the latency
@@ -42,7 +43,13 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.comparison import capacity, report
-from loadtests.comparison.cases import ALL_CASES, MINIMAL_CONFIG_CASES, STREAM_TRANSPORT_CASES, VOIP_PROVIDER_BENCHMARKS
+from loadtests.comparison.cases import (
+    ALL_CASES,
+    MINIMAL_CONFIG_CASES,
+    PROVIDER_TLS_CASES,
+    STREAM_TRANSPORT_CASES,
+    VOIP_PROVIDER_BENCHMARKS,
+)
 from loadtests.comparison.deployment import (
     BenchmarkHelperServices,
     Deployment,
@@ -58,6 +65,7 @@ from loadtests.results.command import build_option_parser
 
 _BENCHMARK_CASES_BY_GROUP: Final = {
     "provider": VOIP_PROVIDER_BENCHMARKS,
+    "provider-tls": PROVIDER_TLS_CASES,
     "minimal": MINIMAL_CONFIG_CASES,
     "streams": STREAM_TRANSPORT_CASES,
 }
