@@ -137,8 +137,7 @@ class Deployment:
 
     def count_cdrs(self) -> int:
         """Return the number of CDRs that the first node has written."""
-        files = self.nodes[0].directory.glob("cdr*")
-        return sum(file.read_bytes().count(b"\n") for file in files)
+        return self.nodes[0].count_cdrs()
 
     def start(self, cleanup: ExitStack) -> None:
         """Start the nodes, and register the phones if the benchmark case needs them."""

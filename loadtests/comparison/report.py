@@ -23,13 +23,13 @@ def format_cpu_time_table(results: Sequence[ComparisonResult]) -> str:
         lines.append(
             [
                 result["title"],
-                *(_format_with_range(item["us"], item["us_range"], "{:,.0f}") for item in servers),
-                _format_with_range(result["ratio"], result["ratio_range"], "{:.2f}"),
+                *(format_with_range(item["us"], item["us_range"], "{:,.0f}") for item in servers),
+                format_with_range(result["ratio"], result["ratio_range"], "{:.2f}"),
                 f"{result['goal']}" + ("" if result["met"] else ", **missed**"),
                 "; ".join(str(item["failed"]) for item in servers),
             ]
         )
-    return _format_table(lines)
+    return format_table(lines)
 
 
 def format_latencies(results: Sequence[ComparisonResult]) -> str:
@@ -45,14 +45,16 @@ def format_latencies(results: Sequence[ComparisonResult]) -> str:
         for result in results
         for item in result["servers"]
     ]
-    return _format_table(lines)
+    return format_table(lines)
 
 
-def _format_with_range(value: float, extremes: Sequence[float], format_spec: str) -> str:
+def format_with_range(value: float, extremes: Sequence[float], format_spec: str) -> str:
+    """Return a value, followed by its minimum and maximum in brackets."""
     return f"{format_spec} ({format_spec}-{format_spec})".format(value, *extremes)
 
 
-def _format_table(lines: Sequence[Sequence[str]]) -> str:
+def format_table(lines: Sequence[Sequence[str]]) -> str:
+    """Return a Markdown table whose header is the first line."""
     header, *body = (f"| {' | '.join(cells)} |" for cells in lines)
     return "\n".join([header, "|---" * len(lines[0]) + "|", *body])
 

@@ -55,6 +55,12 @@ def process_cpu_seconds(pid: int) -> float:
     return total_ns / 1e9
 
 
+def count_wakeups(pid: int) -> int:
+    """Return how often the threads of one process have gone to sleep."""
+    threads = Path(f"/proc/{pid}/task").glob("*")
+    return sum(_read_proc_number(pid, f"task/{thread.name}/status", "voluntary_ctxt_switches") for thread in threads)
+
+
 def process_title(pid: int) -> str:
     """Return a process's command line, or "" if the process is gone. For a sipherd process, return
     only "sipherd: <role>", without the part in parentheses.
@@ -77,7 +83,7 @@ def child_pids_by_role(supervisor: int) -> dict[str, list[int]]:
     return pids_by_role
 
 
-def _read_proc_kilobytes(pid: int, file: str, name: str) -> int:
+def _read_proc_number(pid: int, file: str, name: str) -> int:
     try:
         lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
     except (FileNotFoundError, ProcessLookupError):
@@ -87,17 +93,17 @@ def _read_proc_kilobytes(pid: int, file: str, name: str) -> int:
 
 def pss_bytes(pid: int) -> int:
     """Return the proportional set size of a process tree (shared pages count once)."""
-    return 1024 * sum(_read_proc_kilobytes(member, "smaps_rollup", "Pss") for member in process_tree_pids(pid))
+    return 1024 * sum(_read_proc_number(member, "smaps_rollup", "Pss") for member in process_tree_pids(pid))
 
 
 def rss_bytes(pid: int) -> int:
     """Return the resident memory of one process, including shared pages."""
-    return 1024 * _read_proc_kilobytes(pid, "status", "VmRSS")
+    return 1024 * _read_proc_number(pid, "status", "VmRSS")
 
 
 def private_memory_bytes(pid: int) -> int:
     """Return the anonymous memory of one process, which is where leaks show."""
-    return 1024 * _read_proc_kilobytes(pid, "status", "RssAnon")
+    return 1024 * _read_proc_number(pid, "status", "RssAnon")
 
 
 def count_open_fds(pid: int) -> int:

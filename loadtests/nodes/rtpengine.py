@@ -23,7 +23,10 @@ _ng_cookie_counter = count(1)
 class Rtpengine:
     """Context manager that starts and stops an rtpengine media relay."""
 
-    def __init__(self, directory: Path, host: str = HOST, networks: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, directory: Path, host: str = HOST, networks: dict[str, str] | None = None, options: tuple[str, ...] = ()
+    ) -> None:
+        self.options = options
         self.host, self.port = host, find_free_port()
         interface_specs = (f"{name}/{address}" for name, address in (networks or {}).items())
         self.interfaces = list(interface_specs) or [host]
@@ -49,6 +52,7 @@ class Rtpengine:
             *(f"--listen-ng={self.address}", "--delete-delay=0"),
             *(f"--recording-dir={self.recordings_dir}", "--recording-method=pcap"),
             *(f"--port-min={_RTP_PORTS[0]}", f"--port-max={_RTP_PORTS[1]}"),
+            *self.options,
         ]
         with self.log_path.open("wb") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
@@ -79,6 +83,12 @@ class Rtpengine:
             except OSError:
                 return None
             return response
+
+    def count_sessions(self) -> int:
+        """Return the number of calls, which may be more than `active_call_ids` can list."""
+        response = self.ng_command("statistics")
+        assert response is not None
+        return int(response[b"statistics"][b"currentstatistics"][b"sessionstotal"])
 
     def active_call_ids(self) -> list[bytes]:
         """Return the Call-IDs of the calls whose media is being relayed."""

@@ -96,6 +96,10 @@ class Server:
         """The server's complete log so far."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
+    def count_cdrs(self) -> int:
+        """Return the number of CDRs in the server's directory."""
+        return sum(file.read_bytes().count(b"\n") for file in self.directory.glob("cdr*"))
+
     def count_tracebacks(self) -> int:
         """Count the tracebacks and internal errors in the server's log. Errors in a policy that the
         server has refused to load are not counted.
@@ -294,6 +298,7 @@ class Kamailio(Server):
     """
 
     name = "kamailio"
+    command: tuple[str, ...] = ("kamailio",)
     preprocessor_defines: tuple[str, ...] = ()
     config_template_path = Path(__file__).with_name("kamailio.cfg")
     template_substitutions: Mapping[str, str] = {}
@@ -312,7 +317,7 @@ class Kamailio(Server):
             template = template.replace(f"#{name}#", value)
         config.write_text(template.replace("#LISTEN#", listen))
         return [
-            "kamailio",
+            *self.command,
             "-DD",
             "-E",
             "-b",  # receive buffer in bytes, because the generator's callee does not retransmit

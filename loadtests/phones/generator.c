@@ -31,6 +31,7 @@
  * Prints one JSON object per measurement. Exit status 0: every operation succeeded.
  */
 #include "sip_load.h"
+#include "sip_dialog.h"
 #include "tls_connections.h"
 
 #include <ctype.h>
@@ -115,7 +116,7 @@ struct operation {
     uint32_t serial;
     int user, challenged, is_call, retransmitted;
     double due, sent, timeout, hung_up;
-    char to_tag[128], target[768], routes[1024];
+    struct dialog dialog;
 };
 static struct operation operations[OPERATIONS];
 static int free_list[OPERATIONS], free_count, highest; /* highest: the highest slot ever used */
@@ -127,11 +128,6 @@ static struct { long calls, refreshes, byes, byes_answered, calls_refused, refre
 static double worst_lag; /* how far the generator itself fell behind its schedule */
 static double load_ended_at, calm_after; /* when the load ended, and the time from then to the last rejection */
 enum { RECOVERY_S = 10 }; /* seconds of -A */
-
-static const char SDP[] =
-    "v=0\r\no=- 4711 4711 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
-    "m=audio 40000 RTP/AVP 0 8 101\r\na=rtpmap:0 PCMU/8000\r\na=rtpmap:8 PCMA/8000\r\n"
-    "a=rtpmap:101 telephone-event/8000\r\na=fmtp:101 0-15\r\na=sendrecv\r\n";
 
 static int write_via(char *b, int slot, char kind) {
     return sprintf(b, "Via: SIP/2.0/%s %s;branch=z9hG4bK%x.%x.%x.%c;rport\r\nMax-Forwards: 70\r\n",
@@ -225,28 +221,18 @@ static int write_invite(char *b, int slot) {
 
 static int write_in_dialog(char *b, int slot, const char *method, int cseq) {
     struct operation *o = &operations[slot];
-    int n = sprintf(b, "%s %s SIP/2.0\r\n", method, o->target);
+    int n = sprintf(b, "%s %s SIP/2.0\r\n", method, o->dialog.target);
     n += write_via(b + n, slot, (char)tolower((unsigned char)method[0]));
-    n += sprintf(b + n, "%s", o->routes);
+    n += sprintf(b + n, "%s", o->dialog.routes);
     n += write_from_and_call_id(b + n, o);
     return n + sprintf(b + n, "To: <sip:%s>%s\r\nCSeq: %d %s\r\nUser-Agent: generator\r\n"
-                       "Content-Length: 0\r\n\r\n", dialled_by(o), o->to_tag, cseq + o->challenged, method);
+                       "Content-Length: 0\r\n\r\n", dialled_by(o), o->dialog.to_tag, cseq + o->challenged, method);
 }
 
 static int write_response(char *b, const char *request, const char *status, int with_sdp) {
-    int n = sprintf(b, "SIP/2.0 %s\r\n", status);
-    n += copy_headers(b + n, request, "Via");
-    n += copy_headers(b + n, request, "Record-Route");
-    n += copy_headers(b + n, request, "From");
-    struct text to = header(request, "To");
-    int tagged = to.at && memmem(to.at, (size_t)to.length, ";tag=", 5);
-    n += sprintf(b + n, "To: %.*s%s\r\n", to.length, to.at ? to.at : "", tagged ? "" : ";tag=callee");
-    n += copy_headers(b + n, request, "Call-ID");
-    n += copy_headers(b + n, request, "CSeq");
+    int n = begin_response(b, request, status);
     n += sprintf(b + n, "Contact: <sip:callee@%s%s>\r\n", callee_address, contact_parameters());
-    if (with_sdp) n += sprintf(b + n, "Content-Type: application/sdp\r\n");
-    return n + sprintf(b + n, "Content-Length: %d\r\n\r\n%s", with_sdp ? (int)sizeof SDP - 1 : 0,
-                       with_sdp ? SDP : "");
+    return n + end_message(b + n, with_sdp);
 }
 
 static int filling = 0;
@@ -297,37 +283,6 @@ static int slot_of(const char *message, char *kind) {
     if (!branch || sscanf(branch + 14, "%x.%x.%x.%c", &run, &slot, &number, kind) != 4) return -1;
     if (run != run_id || slot >= OPERATIONS || operations[slot].serial != number) return -1;
     return operations[slot].state == FREE ? -1 : (int)slot;
-}
-
-/* Route set of the caller: Record-Route values in reverse order (RFC 3261 12.1.2). */
-static void store_routes(struct operation *o, const char *answer) {
-    struct text values[8];
-    int count = 0, n = 0;
-    for (struct text line = header(answer, "Record-Route"); line.at; line = header(line.at, "Record-Route")) {
-        const char *at = line.at, *end = line.at + line.length;
-        while (at < end && count < 8) {
-            const char *close = memchr(at, '>', (size_t)(end - at));
-            const char *comma = close ? memchr(close, ',', (size_t)(end - close)) : NULL;
-            values[count++] = (struct text){at, (int)((comma ? comma : end) - at)};
-            for (at = comma ? comma + 1 : end; at < end && *at == ' ';) at++;
-        }
-    }
-    o->routes[0] = 0;
-    while (count--)
-        n += snprintf(o->routes + n, sizeof o->routes - (size_t)n, "Route: %.*s\r\n",
-                      values[count].length < 200 ? values[count].length : 200, values[count].at);
-}
-
-static int store_dialog(struct operation *o, const char *answer) {
-    struct text contact = header(answer, "Contact"), to = header(answer, "To");
-    const char *open = contact.at ? memchr(contact.at, '<', (size_t)contact.length) : NULL;
-    const char *close = open ? strchr(open, '>') : NULL;
-    const char *tag = to.at ? memmem(to.at, (size_t)to.length, ";tag=", 5) : NULL;
-    if (!close || !tag) return 0;
-    snprintf(o->target, sizeof o->target, "%.*s", (int)(close - open - 1), open + 1);
-    snprintf(o->to_tag, sizeof o->to_tag, "%.*s", (int)(to.at + to.length - tag), tag);
-    store_routes(o, answer);
-    return 1;
 }
 
 static void hang_up(int slot, double t) {
@@ -384,7 +339,7 @@ static void on_call_challenged(int slot, const char *response, double t) {
 static void on_answer(int slot, const char *answer, double t) {
     struct operation *o = &operations[slot];
     int first = o->state == PENDING;
-    if (first && !store_dialog(o, answer)) { counters.refused++; finish(slot); return; }
+    if (first && !store_dialog(&o->dialog, answer)) { counters.refused++; finish(slot); return; }
     char *b = next_buffer(&caller);
     send_message(&caller, sender_of(o), write_in_dialog(b, slot, "ACK", 1), &config.server);
     if (!first) return;

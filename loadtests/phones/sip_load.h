@@ -67,6 +67,7 @@ struct channel {
     struct iovec out_iov[BATCH], in_iov[BATCH];
     struct mmsghdr out_msg[BATCH], in_msg[BATCH];
     struct sockaddr_in to[BATCH], from[BATCH];
+    _Alignas(struct cmsghdr) char in_control[BATCH][64];
 };
 
 static inline void open_channel(struct channel *c, const char *host, int port) {
@@ -110,7 +111,8 @@ static inline void queue(struct channel *c, int length, const struct sockaddr_in
 static inline int receive(struct channel *c) {
     for (int i = 0; i < BATCH; i++)
         c->in_msg[i].msg_hdr = (struct msghdr){.msg_name = &c->from[i], .msg_namelen = sizeof c->from[i],
-                                               .msg_iov = &c->in_iov[i], .msg_iovlen = 1};
+                                               .msg_iov = &c->in_iov[i], .msg_iovlen = 1,
+                                               .msg_control = c->in_control[i], .msg_controllen = sizeof *c->in_control};
     int n = recvmmsg(c->fd, c->in_msg, BATCH, MSG_DONTWAIT, NULL);
     for (int i = 0; i < n; i++) c->in[i][c->in_msg[i].msg_len] = 0;
     return n < 0 ? 0 : n;

@@ -21,6 +21,7 @@ struct tls_connection {
 typedef void (*tls_message_handler)(int phone, const char *message);
 
 static struct { SSL_CTX *context; struct tls_connection *connections; struct sockaddr_in server; int epoll_fd; } tls;
+static long tls_pongs; /* responses to CRLF keepalives (RFC 5626 3.5.1) */
 
 static inline void tls_fail(const char *what) {
     ERR_print_errors_fp(stderr);
@@ -96,6 +97,7 @@ static inline void tls_continue_handshake(int phone) {
 /* Pass each complete message in `input` to the handler, and return what follows the last one. */
 static inline char *split_messages(int phone, char *input, tls_message_handler on_message) {
     for (;;) {
+        tls_pongs += *input == '\r';
         input += strspn(input, "\r\n");
         char *blank_line = strstr(input, "\r\n\r\n");
         if (!blank_line) return input;

@@ -9,10 +9,16 @@ from typing import Final
 from loadtests.databases.subscribers import PASSWORD
 
 SETUPS_DIR: Final = Path(__file__).parent
-_TUTORIAL_POLICY: Final = SETUPS_DIR.parents[2] / "docs" / "provider.md"
+_TUTORIAL: Final = SETUPS_DIR.parents[2] / "docs" / "provider.md"
 SUBSCRIBER_NUMBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
 # Rows of the `address` table: the load generator's address, and others that never call.
 PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1, 231)))
+
+
+def tutorial_file(language: str) -> str:
+    """Return the provider tutorial's configuration ("toml") or policy ("python")."""
+    text: str = re.findall(rf"^```{language}\n(.*?)^```", _TUTORIAL.read_text(), re.M | re.S)[0]
+    return text
 
 
 def example_provider_policy_source(extra_python_line: str = "", uses_lcr: bool = False) -> str:
@@ -20,7 +26,7 @@ def example_provider_policy_source(extra_python_line: str = "", uses_lcr: bool =
 
     With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
     """
-    policy: str = re.findall(r"^```python\n(.*?)^```", _TUTORIAL_POLICY.read_text(), re.M | re.S)[0]
+    policy = tutorial_file("python")
     if extra_python_line:
         policy = replace_once(policy, r"^    if number.startswith\(OURS\)", rf"    {extra_python_line}\n\g<0>")
     if uses_lcr:
