@@ -22,6 +22,7 @@
  * -n PREFIX: calls go to PREFIX and a number, and are answered by a gateway on 127.0.0.2.
  * -N: phones are behind NAT, so Via and Contact have a private address.
  * -K: skip the fill, because the phones are already registered or need not be.
+ * -S N: continue a series of runs after N operations: with the next phone, the same Call-IDs and higher CSeqs.
  * -L: each phone makes one call and never hangs up.
  * -A RATE: ten more seconds at this rate; `calm_after_s` is the time of the last rejection in them.
  * -c N: in a mix every N-th operation is a call.  -H SECONDS: how long a call lasts.
@@ -121,6 +122,7 @@ struct operation {
 static struct operation operations[OPERATIONS];
 static int free_list[OPERATIONS], free_count, highest; /* highest: the highest slot ever used */
 static uint32_t run_id, serial, first_cseq;
+static long earlier_operations = -1; /* -S */
 static const char *prefix; /* without -U, phones are u0, u1 ..., and those that are called b0, b1 ... */
 static struct { long done, challenged, resent, gave_up, refused, skipped, errors[700]; } counters;
 static struct histogram latency, setup, refreshes, byes;
@@ -183,8 +185,8 @@ static int write_register(char *b, int slot) {
     n += write_via(b + n, slot, 'r');
     n += sprintf(b + n, "From: \"Phone %d\" <sip:%s@%s>;tag=r%x\r\nTo: \"Phone %d\" <sip:%s@%s>\r\n"
                  "Call-ID: r%x-%d@%s\r\nCSeq: %u REGISTER\r\nContact: <sip:%s@%s;transport=%s>",
-                 o->user, name, config.domain, o->serial, o->user, name, config.domain, run_id,
-                 o->user, caller.name, first_cseq + o->serial, name, contact, config.uses_tls ? "tls" : "udp");
+                 o->user, name, config.domain, o->serial, o->user, name, config.domain,
+                 earlier_operations < 0 ? run_id : 0, o->user, caller.name, first_cseq + o->serial, name, contact, config.uses_tls ? "tls" : "udp");
     if (config.with_instance)
         n += sprintf(b + n, ";+sip.instance=\"<urn:uuid:5a0bd0e6-11a5-4b2c-8c55-%012x>\"", o->user);
     n += sprintf(b + n, ";expires=3600\r\n");
@@ -468,7 +470,7 @@ static void run_storm(void) {
 
 static void run_timed_load(void) {
     double started_at = now(), end = started_at + config.seconds, last_retry = started_at;
-    long started = 0, paced = 0;
+    long started = earlier_operations < 0 ? 0 : earlier_operations, paced = 0;
     double rate = config.rate, base = started_at, stop = config.rate_after > 0 ? end + RECOVERY_S : end;
     for (double t = started_at; t < stop || in_flight(); t = now()) {
         double wait = 0.005;
@@ -532,7 +534,7 @@ static void read_options(int argc, char **argv) {
     config.server = (struct sockaddr_in){.sin_family = AF_INET, .sin_port = htons(5060)};
     config.server.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
     optind = 2;
-    while ((option = getopt(argc, argv, "t:u:d:w:r:p:f:D:a:ic:H:A:CU:n:NKLT")) > 0) switch (option) {
+    while ((option = getopt(argc, argv, "t:u:d:w:r:p:f:D:a:ic:H:A:CU:n:NKLS:T")) > 0) switch (option) {
         case 't': config.server = parse_server(optarg); break;
         case 'u': config.users = atoi(optarg); break;
         case 'd': config.seconds = atof(optarg); break;
@@ -551,6 +553,7 @@ static void read_options(int argc, char **argv) {
         case 'n': config.dialled_prefix = optarg; break;
         case 'N': config.behind_nat = 1; break;
         case 'K': config.skips_fill = 1; break;
+        case 'S': earlier_operations = atol(optarg); break;
         case 'L': config.leaves_calls_up = 1; break;
         case 'T': config.uses_tls = config.behind_nat = 1; break;
         default: exit(2);
@@ -604,7 +607,7 @@ int main(int argc, char **argv) {
     read_options(argc, argv);
     clock_gettime(CLOCK_REALTIME, &wall);
     run_id = (uint32_t)(wall.tv_sec * 1000 + wall.tv_nsec / 1000000);
-    first_cseq = (uint32_t)(wall.tv_sec & 0x3fffffff);
+    first_cseq = (uint32_t)((earlier_operations < 0 ? wall.tv_sec : 4 * earlier_operations) & 0x3fffffff);
     credentials = calloc((size_t)config.users, sizeof *credentials);
     registering = calloc((size_t)config.users, 1);
     if (!credentials || !registering) fail("too many users");
