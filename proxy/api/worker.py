@@ -4,13 +4,11 @@ are always enabled.
 
 from __future__ import annotations
 
-from proxy.api.branch_hook import BranchHandler, BranchHook
 from proxy.api.request import Request
-from proxy.core.context import EventLog, NextHopResolver, ReplyHandler, WorkerContext
+from proxy.core.context import EventLog, NextHopResolver, WorkerContext
 from proxy.core.local_names import ServerIdentity
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.features.auth.address_groups import AddressGroups
-from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.path.edge_proxy import EdgeProxy
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.guard import TollFraudGuard
@@ -56,21 +54,3 @@ def create_worker_context(
     worker.features[TopologyHiding] = TopologyHiding(worker)
     worker.features[EdgeProxy] = EdgeProxy()
     return worker
-
-
-def configure_worker_for_policy(
-    worker: WorkerContext,
-    on_reply: ReplyHandler | None,
-    on_branch: BranchHandler | None,
-    hides_topology: bool,
-    performs_transfers: bool,
-) -> None:
-    """Install a newly loaded policy's `on_reply` and `on_branch` handlers in a worker, and tell the
-    features whether it uses topology hiding and call transfers.
-    """
-    worker.policy_reply_handler = on_reply
-    worker.features[BranchHook] = None if on_branch is None else BranchHook(on_branch)
-    worker.features[TopologyHiding].policy_uses_topology_hiding = hides_topology
-    calls = worker.features.get(CallTracker)
-    if calls is not None:
-        calls.stores_sdp = performs_transfers

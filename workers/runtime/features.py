@@ -10,11 +10,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from proxy.api.worker import configure_worker_for_policy
+from proxy.api.branch_hook import BranchHook
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
 from proxy.features.caller_id.claims import InDialogScreening
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.policy_tools.ratelimit import Ratelimit
@@ -24,6 +25,7 @@ from proxy.features.stir_shaken.feature import drop_certificate
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.toll_fraud.protected_mode import ProtectedMode
+from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.shm.location_table import LocationTable
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
@@ -67,9 +69,11 @@ def install_reloadable_features(worker: WorkerContext, config: Config, resources
 
 def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript) -> None:
     """Install a policy's handlers, and tell the core and the features what the policy uses."""
-    configure_worker_for_policy(
-        worker, script.on_reply, script.on_branch, script.uses_topology_hiding, script.uses_transfers
-    )
+    worker.policy_reply_handler = script.on_reply
+    worker.features[BranchHook] = None if script.on_branch is None else BranchHook(script.on_branch)
+    worker.features[TopologyHiding].policy_uses_topology_hiding = script.uses_topology_hiding
+    if (calls := worker.features.get(CallTracker)) is not None:
+        calls.stores_sdp = script.uses_transfers
     worker.features[PolicyServices].find_password = script.find_password
     trusted = worker.features[GatewayAndTrustedAddresses]
     worker.features[InDialogScreening] = InDialogScreening(trusted) if script.screens_caller_id else None
