@@ -171,10 +171,11 @@ class _RepositoryHandler(BaseHTTPRequestHandler):
 
 
 class CertificateRepository(ThreadingHTTPServer):
-    """A web server on 127.0.0.1; `files` maps each path to a body, or to a redirect as str."""
+    """A web server on a local address; `files` maps each path to a body, or to a redirect as str."""
 
-    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
-        super().__init__(("127.0.0.1", 0), _RepositoryHandler)
+    def __init__(self, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> None:
+        super().__init__((host, 0), _RepositoryHandler)
+        self._host = host
         if tls is not None:
             self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.files: dict[str, bytes | str] = {}
@@ -186,7 +187,7 @@ class CertificateRepository(ThreadingHTTPServer):
     def publish(self, path: str, content: bytes | str) -> str:
         """Serve `content` at `path`, and return its plain HTTP URL."""
         self.files[path] = content
-        return f"http://127.0.0.1:{self.server_port}{path}"
+        return f"http://{self._host}:{self.server_port}{path}"
 
     def handle_error(self, *_: object) -> None:
         """Suppress the traceback for a failed request, because clients may close the connection early."""

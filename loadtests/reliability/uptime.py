@@ -1,9 +1,10 @@
 """Runs the two nodes of docs/provider.md for a long time, with a policy that makes reference cycles.
 
-    python -m loadtests.reliability.uptime [--minutes 60] [--rate 1]
+    python -m loadtests.reliability.uptime [--minutes 60] [--rate 1] [--faults move,workers]
 
-The calls and the checks are those of `loadtests.reliability.ledger` (requires root). The policy is reloaded every
-five minutes. The report has each process's private memory in MiB at the start, in the middle and at the end.
+The calls and the checks are those of `loadtests.reliability.ledger` (requires root). Each call also awaits a task, and
+is signed with STIR/SHAKEN. The policy is reloaded every five minutes. The report has each process's
+private memory in MiB at the start, in the middle and at the end. The ledger's `--faults` follow, each for as long.
 
 Exit status: 1 if a check fails, a process was replaced or one has grown by 4 MiB in the second half.
 """
@@ -15,19 +16,28 @@ import os
 import signal
 import sys
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from loadtests.machine.namespaces import NamespaceNetwork
+from loadtests.machine.shaken_pki import CertificateRepository, issue_ca_certificate, issue_signer_certificate
 from loadtests.reliability.ledger.__main__ import INJECTOR_BY_FAULT_NAME, run_load_test
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
+from loadtests.reliability.ledger.setup import replace_patterns
+from loadtests.reliability.ledger.traffic import PHONES_IP
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.results.resource_samples import MEGABYTE, ResourceSample, take_sample
 
 _RELOAD_INTERVAL_S: Final = 300
 _MAX_GROWTH_MB: Final = 4
-_PATCHED_LINE: Final = "    if number.startswith(OURS):\n"
+_STATISTICS: Final = ("sipherd:restarts", "sipherd:reloads", "sipherd:stir_signed")
 # The saved exception ties the handler's frame, which lives as long as the call rings, into a cycle.
-_CYCLES_IN_HANDLER: Final = """\
+_HANDLER_LINES: Final = """\
+    number = await ported_number(number)
+    if request.gateway:
+        await request.verify_caller()
+    request.attest("A" if user else "C")
     document = minidom.parseString("<call>" + "<leg/>" * 50 + "</call>")
     json.dumps({"number": number}, indent=2)
     try:
@@ -35,13 +45,44 @@ _CYCLES_IN_HANDLER: Final = """\
     except ValueError as error:
         saved_error = error
 """
-_CLASS_DATA: Final = """
+_DEFINITIONS: Final = """
 import json
 from xml.dom import minidom
 
 class Rates:
     by_prefix = {str(prefix): [prefix] for prefix in range(10_000)}
+
+@sipherd.task(timeout=5)
+async def ported_number(number):
+    return json.loads(json.dumps([number], indent=2))[0]
 """
+
+
+class _ExtendedPair(ActiveStandbyPair):
+    """The provider's pair with reference cycles, a task and STIR/SHAKEN."""
+
+    def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool) -> None:
+        super().__init__(network, directory, uses_keepalived)
+        self._cleanup = ExitStack()
+
+    def configure(self) -> None:
+        super().configure()
+        authority = issue_ca_certificate("Root")
+        signer = issue_signer_certificate("1234", authority)
+        url = self._cleanup.enter_context(CertificateRepository(host=PHONES_IP)).publish("/1234.pem", signer.chain_pem)
+        for node in self.nodes:
+            (node.directory / "ca.pem").write_bytes(authority.chain_pem)
+            (node.directory / "shaken.key").write_bytes(signer.key_pem)
+            with node.config_path.open("a") as config:
+                config.write(f'[stir]\nkey = "shaken.key"\ncertificate_url = "{url}"\n')
+                config.write(f'authorities = "ca.pem"\nrepositories = ["{PHONES_IP}"]\n')
+            policy = node.directory / "routing.py"
+            text = replace_patterns(policy.read_text(), (r"(?=    if number.startswith\(OURS\):)", _HANDLER_LINES))
+            policy.write_text(text + _DEFINITIONS)
+
+    def close(self) -> None:
+        super().close()
+        self._cleanup.close()
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
@@ -49,25 +90,20 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     samples: dict[int, list[ResourceSample]] = {}
 
     def age(pair: ActiveStandbyPair, seconds: float) -> None:
-        for node in pair.nodes:
-            policy = node.directory / "routing.py"
-            before, line, after = policy.read_text().partition(_PATCHED_LINE)
-            assert line, "the policy of docs/provider.md has changed"
-            policy.write_text(before + _CYCLES_IN_HANDLER + line + after + _CLASS_DATA)
         rounds = max(2, round(seconds / _RELOAD_INTERVAL_S))
         for number in range(1, rounds + 1):
             for node in pair.nodes:
                 os.kill(node.pid, signal.SIGHUP)
             time.sleep(seconds / rounds)
             for node in pair.nodes:
-                sample = take_sample(node, number * seconds / rounds, ["sipherd:restarts", "sipherd:reloads"])
+                sample = take_sample(node, number * seconds / rounds, _STATISTICS)
                 samples.setdefault(node.node_number, []).append(sample)
                 print(node.node_number, sample.metrics, sample.memory_by_process, file=sys.stderr, flush=True)
                 assert sample.metrics["sipherd:reloads"] == number, node.log
 
     INJECTOR_BY_FAULT_NAME["age"] = age
-    args.faults, args.seconds, args.keepalived = "age", 60 * args.minutes, False
-    report, has_passed = run_load_test(args, directory)
+    args.faults, args.seconds, args.keepalived = f"age,{args.faults}".rstrip(","), 60 * args.minutes, False
+    report, has_passed = run_load_test(args, directory, _ExtendedPair)
     memory = {
         f"node {node} {title.removeprefix('sipherd: ')}": [
             round(series[index].memory_by_process.get(title, 0) / MEGABYTE, 1)
@@ -82,5 +118,5 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 
 
 if __name__ == "__main__":
-    parser = build_option_parser(__doc__, minutes=60.0, rate=(1.0, "calls per second"), seed=1)
+    parser = build_option_parser(__doc__, minutes=60.0, rate=(1.0, "calls per second"), faults="", seed=1)
     sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

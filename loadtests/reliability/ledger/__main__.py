@@ -184,11 +184,13 @@ def place_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair, args: argp
     network.run_until(lambda: time.monotonic() > deadline or is_finished())
 
 
-def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
+def run_load_test(
+    args: argparse.Namespace, directory: Path, pair_class: type[ActiveStandbyPair] = ActiveStandbyPair
+) -> tuple[LoadTestJsonReport, bool]:
     longest_s = (args.faults.count(",") + 1) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S)
     with (
         NamespaceNetwork() as network,
-        closing(ActiveStandbyPair(network, directory, args.keepalived)) as pair,
+        closing(pair_class(network, directory, args.keepalived)) as pair,
         network.enter_namespace(PHONES_NAMESPACE),
         closing(UserAgentEventLoop(args.seed)) as agent_network,
     ):

@@ -146,10 +146,14 @@ class ActiveStandbyPair:
         self.replication_outage_start_times: list[float] = []
         self.split_brain_periods: list[tuple[float, float]] = []
 
-    def start(self, users: int) -> None:
-        """Start both servers with `users` subscribers, and wait until those have been replicated to the standby."""
+    def configure(self) -> None:
+        """Write the files of both servers."""
         self.active_node.configure(self.standby_node)
         self.standby_node.configure(self.active_node)
+
+    def start(self, users: int) -> None:
+        """Start both servers with `users` subscribers, and wait until those have been replicated to the standby."""
+        self.configure()
         setup.add_users(self.active_node.database_url, users)
         for node in self.nodes:
             self._boot(node)
