@@ -19,7 +19,7 @@ class LocationTable(FileBackedHashTable):
     """
 
     FILE_TYPE_TAG = b"location"
-    EXPECTED_BYTES_PER_RECORD = 600
+    EXPECTED_BYTES_PER_RECORD = 1_350  # three bindings of 400 bytes
 
     @property
     def live_record_count(self) -> int:

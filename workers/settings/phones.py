@@ -15,8 +15,8 @@ class LocationSettings(SettingsSection):
     """The location table, which stores registrations."""
 
     capacity: Annotated[WholeNumber, Field(ge=16, le=100_000_000)] = 100_000
-    """Maximum number of addresses of record (AoRs), 600 bytes each on disk and in memory. A binding takes about
-    300 bytes, so count an AoR with three devices twice. When the table is full, new registrations get 503. A change
+    """Maximum number of addresses of record (AoRs). Each reserves 1,350 bytes on disk, enough for three devices on
+    average, and takes memory only as far as it uses them. When the table is full, new registrations get 503. A change
     takes effect at the next start, if the existing records fit.
     """
 

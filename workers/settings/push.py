@@ -94,7 +94,7 @@ class PushSettings(SettingsSection):
     """Maximum expiry of registrations with push parameters; replaces `[registrar] max_expires` for them."""
 
     calls: Annotated[WholeNumber, Field(ge=16, le=1_000_000)] = 10_000
-    """Maximum number of apps that calls can wait for at the same time, 2 kB each. Above the limit,
+    """Maximum number of apps that calls can wait for at the same time, 2.7 kB each. Above the limit,
     the caller gets 480.
     """
 

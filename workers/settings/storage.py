@@ -125,7 +125,7 @@ class DialogSettings(SettingsSection):
 
     capacity: Annotated[WholeNumber, Field(ge=16, le=50_000_000)] = 20_000
     """Maximum number of dialogs, including those that have just ended, 1.5 kB each. The same limit
-    applies to BLF subscriptions, 0.6 kB each.
+    applies to BLF subscriptions, 1.35 kB each.
     """
 
     when_full: Annotated[Literal["relay", "refuse"], RELOADABLE] = "relay"

@@ -13,7 +13,7 @@ from workers.tables.persistent import make_persistent_file_spec
 
 LOCATION_FILE: Final = "location.table"
 # a stored request needs the space of this many registrations
-_TABLE_SLOTS_PER_PENDING_SIP_REQUEST: Final = 4
+_TABLE_SLOTS_PER_PENDING_SIP_REQUEST: Final = 2
 # ringing calls stored for worker recovery if push is not used
 _DEFAULT_MAX_RINGING_CALLS: Final = 2_500
 _PRIVATE_LOCATION_TABLE_CAPACITY: Final = 4_096

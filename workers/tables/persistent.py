@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 
 from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileBackedHashTable
+from proxy.shm.layout import compute_table_layout
 from proxy.shm.table_copy import export_table, import_table
 from proxy.shm.table_integrity import init_intact_since_timestamp, mark_loss_found_by_recovery
 from workers.settings.sections import Config
@@ -27,7 +28,7 @@ def make_persistent_file_spec(
     file_name: str,
     table_class: type[TableType],
     capacity: int | Callable[[Config], int],
-    change_table_id: int,
+    change_table_id: int = 0,
 ) -> SharedFileSpec:
     """Declare a shared-memory table whose file survives a restart.
 
@@ -37,7 +38,7 @@ def make_persistent_file_spec(
         table_class: The class as which the file is opened.
         capacity: The number of records, or a function that reads it from the configuration. With 0
             the table is not opened.
-        change_table_id: The table's ID in the shared log of table writes.
+        change_table_id: The table's ID in the shared log of table writes, or 0 if they are not logged.
     """
 
     def open_table(context: TableSetupContext) -> TableType | None:
@@ -78,7 +79,8 @@ def open_and_resize_table(
 ) -> TableType:
     """Open or create a persistent table, and resize it to `capacity` records.
 
-    The table keeps its size if its records would not fit.
+    A file from a version that reserved less space per record is enlarged. The table keeps its size if its records would
+    not fit.
     """
     path, log = context.directory / name, context.log
     table = open_shared_file_or_quarantine(
@@ -88,7 +90,8 @@ def open_and_resize_table(
         return create_table_file(context, table_class, capacity, str(path))
     recovery = table.crash_recovery_result
     log.info("table attached", file=path, **({} if recovery is None else recovery._asdict()))
-    if table.capacity == capacity:
+    _, min_file_bytes = compute_table_layout(capacity, table_class.EXPECTED_BYTES_PER_RECORD)
+    if table.capacity == capacity and table.file_size_bytes >= min_file_bytes:
         return table
     reason = "more records than the new capacity"
     if table.count <= capacity:
