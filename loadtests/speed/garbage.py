@@ -3,7 +3,7 @@
     python -m loadtests.speed.garbage [--ringing 20000] [--rate 1000] [--seconds 15]
 
 It runs with a policy that makes no reference cycles, one whose cycles die at once, and one whose cycles live across an
-`await`. All times are CPU time of the worker.
+`await`. The policy is reloaded under load, and before that in the idle worker. All times are CPU time of the worker.
 
 Exit status: 1 if a pause exceeds 10 ms, or collecting takes more than 2 % without cycles.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
 from pathlib import Path
 from typing import Final
 
@@ -30,10 +31,12 @@ capacity = 100_000
 [limits]
 timer_c_seconds = 900
 """
-_POLICY: Final = """
-import json, time
-import sipherd
+_SWEEP_WAIT_S: Final = 6
+# A library of the policy, so that a reload does not run it again.
+_PROBE: Final = """
+import time
 from workers.udp.garbage import CycleCollector, MemoryGuard
+from workers.udp.old_policies import OldPolicyCollector
 
 pauses = []
 
@@ -45,10 +48,20 @@ def timed(function):
     return measure
 
 CycleCollector.tick, MemoryGuard.check = timed(CycleCollector.tick), timed(MemoryGuard.check)
+OldPolicyCollector.tick = timed(OldPolicyCollector.tick)
+"""
+_POLICY: Final = """
+import json, time
+import sipherd
+from gc_probe import pauses
+
+class Rates:
+    by_prefix = {str(prefix): [prefix] for prefix in range(10_000)}
 
 @sipherd.on_request("MESSAGE")
 async def report(request):
     request.reply(200, headers={"Times": f"{time.thread_time()} {sum(pauses)} {max(pauses, default=0)}"})
+    pauses.clear()
 
 @sipherd.on_request("REGISTER")
 async def register(request):
@@ -67,27 +80,35 @@ _GARBAGE: Final = {
 
 
 def _read_times(phone: Phone) -> list[float]:
-    """Return the worker's CPU time, the part of it spent collecting, and the longest pause."""
+    """Return the worker's CPU time, and the sum and the longest of its pauses since the last call."""
     phone.send(phone.build_request("MESSAGE", f"sip:report@{DOMAIN}"))
     return [float(word) for word in phone.expect(200).get("times").split()]
 
 
 def _measure(args: argparse.Namespace, directory: Path, garbage: str) -> dict[str, float]:
-    directory.mkdir()
+    (directory / "site-packages").mkdir(parents=True)
+    (directory / "site-packages" / "gc_probe.py").write_text(_PROBE)
     (directory / "policy.py").write_text(_POLICY.replace("GARBAGE", garbage))
     server = Sipherd(directory, udp_worker_count=1, settings=_SETTINGS)
     address = server.host, server.port
     with server, Phone("alice", address) as caller, Phone("bob", address) as callee, Phone("probe", address) as probe:
         callee.register()
+        server.run_command("reload", "-c", str(server.config_path)).check_returncode()
+        time.sleep(_SWEEP_WAIT_S)
+        idle_reload_s = _read_times(probe)[2]
         for _ in range(args.ringing):
             caller.send(caller.build_invite(f"sip:bob@{DOMAIN}"))
             callee.respond(callee.expect(method="INVITE"), 180, "Ringing")
         before = _read_times(probe)
         run_load_generator(server, "call", "-u", 1_000, "-r", args.rate, "-d", args.seconds)
         cpu_s, collecting_s, longest_s = _read_times(probe)
+        server.run_command("reload", "-c", str(server.config_path)).check_returncode()
+        run_load_generator(server, "call", "-u", 1_000, "-r", args.rate, "-d", _SWEEP_WAIT_S)
         return {
-            "cpu_percent": round(100 * (collecting_s - before[1]) / (cpu_s - before[0]), 2),
-            "longest_pause_ms": round(1_000 * longest_s, 1),
+            "cpu_percent": round(100 * collecting_s / (cpu_s - before[0]), 2),
+            "longest_pause_ms": round(1_000 * max(before[2], longest_s), 1),
+            "idle_reload_pause_ms": round(1_000 * idle_reload_s, 1),
+            "busy_reload_pause_ms": round(1_000 * _read_times(probe)[2], 1),
             "memory_mb": processes.private_memory_bytes(server.worker_pids()[0]) >> 20,
         }
 
@@ -95,7 +116,7 @@ def _measure(args: argparse.Namespace, directory: Path, garbage: str) -> dict[st
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test and return the report and whether it passed."""
     report = {name: _measure(args, directory / name, garbage) for name, garbage in _GARBAGE.items()}
-    has_short_pauses = all(result["longest_pause_ms"] <= 10 for result in report.values())
+    has_short_pauses = all(ms <= 10 for result in report.values() for name, ms in result.items() if "pause" in name)
     return report, has_short_pauses and report["none"]["cpu_percent"] <= 2
 
 

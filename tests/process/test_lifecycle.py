@@ -189,6 +189,7 @@ def test_stop_leaves_only_expected_runtime_files(server):
         "events.ring",
         "history.ring",
         "destinations.table",
+        "dns.table",
         "gateways.table",
         "questions.ring",
         "storage.state",

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
@@ -57,6 +57,15 @@ class RoutingScript:
     def find_libraries(self, only_required: bool = False) -> list[str]:
         """Return the non-local modules that the policy imports, even inside a function."""
         return [] if self.code is None else self.code.find_libraries(self.importer.modules, only_required)
+
+    def list_definitions(self) -> list[object]:
+        """Return the classes and functions that the script and its local modules define at their top level."""
+        return [
+            value
+            for names in (self.namespace, *map(vars, self.importer.modules.values()))
+            for value in names.values()
+            if issubclass(type(value), type | FunctionType) and value.__module__ == names.get("__name__")
+        ]
 
     def create_task_codec(self) -> PlainDataCodec:
         """Return the serializer for the arguments and results of this script's tasks."""

@@ -150,6 +150,7 @@ class SharedTables:
     cluster_state: SharedClusterState | None  # sharing tag states and sync status
     gateways: GatewayTable
     gateway_states: DestinationHealthTable  # gateway states set by nodes and operators
+    dns_results: SharedKeyValueStore  # the last known ones, for a DNS outage
     requests_awaiting_phones: LocationTable  # stored requests that wait for phones
     traces: SharedByteString  # the active traces
     tracer_inbox: InterProcessQueue  # traced messages and commands for the tracer

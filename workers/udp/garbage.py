@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import mmap
 import time
+import weakref
 from collections.abc import Callable
 from typing import Final
 
@@ -21,9 +22,8 @@ _AUTOMATIC_THRESHOLDS: Final = (100_000, 1 << 30, 1 << 30)
 _SLICE_CPU_SHARE: Final = 0.005  # while slices find little garbage
 _REWARDING_GARBAGE_SHARE: Final = 0.05  # of a slice; above it, the next slice follows at once
 _MAX_SLICE_TIME_S: Final = 0.003  # per tick
-_SEARCHES_PER_FULL_COLLECTION: Final = 10  # without slices
 
-_MAX_TRANSACTIONS_WHEN_QUIET: Final = 1_000
+MAX_TRANSACTIONS_WHEN_QUIET: Final = 1_000
 _GROWTH_BETWEEN_FULL_COLLECTIONS: Final = 1.25
 _RESERVE_BYTES: Final = 2 * _MIB  # for the last log line
 _MIN_FREE_BYTES: Final = 6 * _MIB  # the allocators request up to 2 MiB at a time
@@ -32,13 +32,20 @@ _OUT_OF_MEMORY_MESSAGE: Final = (
 )
 
 
+class _SweepMarker:
+    """A cycle at the end of the old generation. When it is collected, all objects before it have been examined."""
+
+    def __init__(self) -> None:
+        self.cycle = self
+
+
 class CycleCollector:
     """Collects garbage in short steps. Objects that exist at its creation are never collected."""
 
     def __init__(self, cpu_time: Callable[[], float] = time.thread_time) -> None:
         self._cpu_time = cpu_time
         self._next_slice_at = 0.0  # in CPU time
-        self._search_count = 0
+        self._sweep_markers: weakref.WeakSet[_SweepMarker] = weakref.WeakSet()
         gc.freeze()
         self.is_incremental = heap_slices.locate_old_generation()
         gc.set_threshold(*_AUTOMATIC_THRESHOLDS)
@@ -48,7 +55,7 @@ class CycleCollector:
         """Collect the young objects, and some of the old ones. Call this many times a second."""
         gc.collect(1)
         started_at = self._cpu_time()
-        if started_at < self._next_slice_at:
+        if started_at < self._next_slice_at and not self.is_sweeping:
             return
         slice_started_at = started_at
         while slice_started_at - started_at < _MAX_SLICE_TIME_S:
@@ -59,20 +66,17 @@ class CycleCollector:
                 return
             slice_started_at = now
 
-    def search_old_objects(self, transaction_count: int) -> None:
-        """Examine old objects ahead of schedule. Call this once a second while a replaced policy is still referenced.
-
-        A finished request in a cycle, such as that of a saved exception, keeps its whole policy loaded. The slices of
-        `tick` are paced by CPU time, so a quiet worker would reach that cycle only late.
-        """
+    def start_sweep(self) -> None:
+        """Examine a slice at every tick, until all present objects have had their turn. Without slices, do nothing."""
         if self.is_incremental:
-            deadline = self._cpu_time() + _MAX_SLICE_TIME_S
-            while self._cpu_time() < deadline and heap_slices.rejuvenate_oldest_objects():
-                gc.collect(1)
-        elif transaction_count <= _MAX_TRANSACTIONS_WHEN_QUIET:
-            self._search_count += 1
-            if self._search_count % _SEARCHES_PER_FULL_COLLECTION == 0:
-                gc.collect()
+            marker = _SweepMarker()
+            self._sweep_markers.add(marker)
+            gc.collect(1)  # makes the marker old
+
+    @property
+    def is_sweeping(self) -> bool:
+        """True until the latest sweep has ended."""
+        return bool(self._sweep_markers)
 
 
 class MemoryGuard:
@@ -86,25 +90,22 @@ class MemoryGuard:
         self._used_bytes = used_bytes
         self._used_at_start = self._used_after_collection = used_bytes()
         self._memory_error_count = 0
-        self._unloaded_policy_count = 0
 
-    def check(self, transaction_count: int, memory_error_count: int, unloaded_policy_count: int) -> None:
+    def check(self, transaction_count: int, memory_error_count: int) -> None:
         """Collect all garbage if that is cheap or urgent. Raise OutOfMemory if only a new worker would help.
 
-        The last two arguments are totals: the policy's MemoryErrors, and the policies that reloads have replaced.
+        `memory_error_count` is the total of the policy's MemoryErrors.
         """
         has_failed, self._memory_error_count = memory_error_count > self._memory_error_count, memory_error_count
         used = self._used_bytes()
         baseline = self._used_after_collection = min(used, self._used_after_collection)
         is_urgent = used > (baseline + self._limit) / 2 or self._is_exhausted(used, has_failed)
-        has_old_policy = unloaded_policy_count > self._unloaded_policy_count
-        is_useful = has_old_policy or used > baseline * _GROWTH_BETWEEN_FULL_COLLECTIONS
-        can_wait = self._is_incremental and transaction_count > _MAX_TRANSACTIONS_WHEN_QUIET
+        is_useful = used > baseline * _GROWTH_BETWEEN_FULL_COLLECTIONS
+        can_wait = self._is_incremental and transaction_count > MAX_TRANSACTIONS_WHEN_QUIET
         if not is_urgent and (can_wait or not is_useful):
             return
         gc.collect()
         memory.release_free_memory()
-        self._unloaded_policy_count = unloaded_policy_count
         used = self._used_after_collection = self._used_bytes()
         if self._is_exhausted(used, has_failed):
             raise OutOfMemory(_OUT_OF_MEMORY_MESSAGE)

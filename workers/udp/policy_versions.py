@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import select
 import sys
+import weakref
 import zlib
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -39,6 +40,7 @@ class LoadedPolicy:
     ) -> None:
         self.script = script
         self.revision = revision
+        self.definitions = weakref.WeakSet(script.list_definitions())
         self.links: dict[str, TaskLink] = {}
         self._clients: list[TaskClient] = []
         if not script.tasks:
@@ -84,6 +86,8 @@ class PolicyVersions:
         self.current.activate()
         self.replaced: list[LoadedPolicy] = []
         self.unloaded_count = 0
+        # The classes and functions of unloaded policies, until they are collected.
+        self.unloaded_definitions: weakref.WeakSet[object] = weakref.WeakSet()
         self._proposed: LoadedPolicy | None = None
         self._closing_links: list[TaskLink] = []  # of unloaded policies, for calls that were not awaited
 
@@ -114,8 +118,7 @@ class PolicyVersions:
             self._discard_proposed()
         for policy in [each for each in self.replaced if each.script.unload_if_no_handler_running()]:
             self.replaced.remove(policy)
-            self._close_links(policy)
-            self.unloaded_count += 1
+            self._on_unloaded(policy)
         self._closing_links = [link for link in self._closing_links if not link.is_closed]
         open_links = [link for policy in (self.current, *self.replaced) for link in policy.links.values()]
         for link in open_links + self._closing_links:
@@ -123,9 +126,11 @@ class PolicyVersions:
 
     def _discard_proposed(self) -> None:
         if self._proposed is not None:
-            self._close_links(self._proposed)
+            self._on_unloaded(self._proposed)
             self._proposed = None
 
-    def _close_links(self, policy: LoadedPolicy) -> None:
+    def _on_unloaded(self, policy: LoadedPolicy) -> None:
+        self.unloaded_count += 1
+        self.unloaded_definitions |= policy.definitions
         policy.release_processes()
         self._closing_links += policy.links.values()

@@ -53,12 +53,14 @@ from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
 from workers.settings.policy_script import RoutingScript, run_script
 from workers.system import allocator, memory, priority
+from workers.system.clocks import wall_ms
 from workers.system.memory import MemoryTrimmer
 from workers.tables.location import create_process_local_location_table
 from workers.udp.authentication import setup_database_access
 from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallToWorkerDispatcher, DrainingWorker
+from workers.udp.dns_store import LastKnownDnsResults
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.garbage import CycleCollector, MemoryGuard, run_with_memory_reserve
 from workers.udp.gateways import GatewayConfigUpdater
@@ -67,6 +69,7 @@ from workers.udp.loop_io import Poller
 from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.nat_pinger import NatPinger
 from workers.udp.neighbours import SocketWorkStealer
+from workers.udp.old_policies import OldPolicyCollector
 from workers.udp.overload import OverloadLogger, random_salt_for_load_shedding
 from workers.udp.policy_versions import PolicyVersions
 from workers.udp.request_recovery import RequestRecoveryAfterCrash
@@ -315,11 +318,11 @@ class UdpWorker:
         gc.collect()  # so that the first tick does not examine everything that the policy has loaded
         guard = MemoryGuard(self.process_context.config.workers.memory_mb, collector.is_incremental)
         layer, errors = self.transaction_layer, self.worker_context.policy_error_counter
+        old_policies = OldPolicyCollector(self.policies, collector)
 
         def check_memory() -> None:
-            if self.policies.replaced:
-                collector.search_old_objects(layer.capacity_slots_used)
-            guard.check(layer.capacity_slots_used, errors.memory_error_count, self.policies.unloaded_count)
+            old_policies.tick(layer.capacity_slots_used)
+            guard.check(layer.capacity_slots_used, errors.memory_error_count)
 
         self.loop.timeout_check_callbacks.append(collector.tick)
         self.loop.once_per_second_tasks.append(check_memory)
@@ -628,6 +631,7 @@ def create_resolver(
         families=sorted({6 if listener.is_v6 else 4 for listener in (*process_context.listeners, *streams)}),
         transports=sorted({UDP, *(stream.transport for stream in streams)}),
         on_socket=register_socket_with_poller,
+        last_known=LastKnownDnsResults(process_context.tables.dns_results, wall_ms),
         on_stale_result=lambda query: process_context.log.warning(
             "DNS fails, using the last known records", name=query.name, type=query.record_type
         ),

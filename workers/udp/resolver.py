@@ -41,6 +41,7 @@ from proxy.core.next_hop.locate import (
 from proxy.errors import ConfigError
 from proxy.limits.measures import SLOW_OPERATION_THRESHOLD_US
 from workers.settings.hosts_file import HOSTS_FILE, read_hosts_file
+from workers.udp.dns_store import LastKnownDnsResults
 
 DNS_PORT = 53
 _NO_SOCKET_FD = -1
@@ -120,8 +121,10 @@ class DnsResolver:
         clock: Callable[[], float] = time.monotonic,
         random_float: Callable[[], float] = random.random,
         cache: DnsCache | None = None,
+        last_known: LastKnownDnsResults | None = None,
         on_stale_result: Callable[[DnsQuery], object] = lambda _: None,
     ) -> None:
+        self._last_known = last_known
         self._on_stale_result = on_stale_result  # called once per query and outage
         self._nameservers, self._nameserver_port = parse_nameservers(nameservers)
         self._query_timeout_s = timeout
@@ -309,9 +312,11 @@ class DnsResolver:
 
     def _use_stale_result(self, query: DnsQuery, now: float) -> DnsResult | None:
         """Return the last known result of a query that has failed or is overdue, or None."""
-        is_reported, result = self._cache.is_stale(query), self._cache.extend(query, now)
-        if result is not None and result.records and not is_reported:
-            self._on_stale_result(query)
+        result = None if self._last_known is None else self._last_known.load(query)
+        if result is not None:
+            if result.records and not self._cache.is_stale(query):
+                self._on_stale_result(query)
+            self._cache.put(query, result, now, is_stale=True)
         return result
 
     def _send_query(self, query: DnsQuery) -> None:
@@ -380,6 +385,8 @@ class DnsResolver:
             now = self._clock()
             self.slow_query_count += now - self._query_sent_at.pop(query, now) > _SLOW_QUERY_THRESHOLD_S
             self.failure_count += dns_result.failed
+            if self._last_known is not None and not dns_result.failed:
+                self._last_known.store(query, dns_result)
             stale = self._use_stale_result(query, now) if dns_result.failed else None
             if stale is None:
                 self._cache.put(query, dns_result, now)

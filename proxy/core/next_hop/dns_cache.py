@@ -13,7 +13,6 @@ DNS_QUEUE_FULL = "too many pending DNS queries"
 DNS_ERROR_RESOLVER_CLOSED = "the resolver is closed"
 # temporary failures: the host may exist
 TEMPORARY_DNS_FAILURES = frozenset({DNS_TIMEOUT, DNS_QUEUE_FULL, DNS_ERROR_RESOLVER_CLOSED})
-MAX_STALE_S = 3 * 86_400  # RFC 8767 §5
 
 
 class DnsQuery(NamedTuple):
@@ -57,15 +56,11 @@ class DnsResult(NamedTuple):
 class _CacheEntry(NamedTuple):
     result: DnsResult
     expires_at: float
-    usable_until: float  # while the name servers fail
-    is_stale: bool = False
+    is_stale: bool  # the last known result, used because the name servers fail (RFC 8767)
 
 
 class DnsCache:
-    """A bounded DNS cache with negative entries; times are seconds of a monotonic clock.
-
-    Expired results are kept, to be used during an outage of the name servers (RFC 8767).
-    """
+    """A bounded DNS cache with negative entries; times are seconds of a monotonic clock."""
 
     def __init__(
         self, capacity: int = MAX_DNS_CACHE_ENTRIES, max_ttl: int = 3600, negative_ttl: int = 30, failure_ttl: int = 2
@@ -85,28 +80,19 @@ class DnsCache:
         return None if entry is None or entry.expires_at <= now else entry.result
 
     def is_stale(self, query: DnsQuery) -> bool:
-        """Return True if `extend` has been used for a query since its last result."""
+        """Return True if a query's latest entry, which may have expired, is a stale result."""
         entry = self._results.get(query)
         return entry is not None and entry.is_stale
 
-    def extend(self, query: DnsQuery, now: float) -> DnsResult | None:
-        """Return the last known result of a failing query, or None. It counts as valid until the next attempt."""
-        entry = self._results.get(query)
-        if entry is None or entry.result.failed or entry.usable_until <= now:
-            return None
-        del self._results[query]  # makes it the last to be evicted
-        self._results[query] = entry._replace(expires_at=now + self.failure_ttl, is_stale=True)
-        return entry.result
-
-    def put(self, query: DnsQuery, result: DnsResult, now: float) -> None:
-        """Cache a DNS result, evicting the oldest entry if the cache is full."""
-        seconds = self._cache_ttl_for_result(result)
+    def put(self, query: DnsQuery, result: DnsResult, now: float, is_stale: bool = False) -> None:
+        """Cache a DNS result, evicting the oldest entry if the cache is full. A stale one lasts like a failure."""
+        seconds = self.failure_ttl if is_stale else self._cache_ttl_for_result(result)
         self._results.pop(query, None)
         if seconds <= 0 or self.capacity <= 0:
             return
         while len(self._results) >= self.capacity:
             del self._results[next(iter(self._results))]
-        self._results[query] = _CacheEntry(result, now + seconds, now + seconds + MAX_STALE_S)
+        self._results[query] = _CacheEntry(result, now + seconds, is_stale)
 
     def _cache_ttl_for_result(self, result: DnsResult) -> int:
         if result.failed:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.constants import TCP, TLS, UDP, WS
-from proxy.core.next_hop.dns_cache import MAX_STALE_S, DnsCache, DnsQuery, DnsResult, Naptr, Srv
+from proxy.core.next_hop.dns_cache import DnsCache, DnsQuery, DnsResult, Naptr, Srv
 from proxy.core.next_hop.locate import (
     NextHop,
     NextHopResult,
@@ -331,8 +331,6 @@ def test_cache_keeps_results_for_their_ttl(result, seconds):
     if seconds:
         assert cache.get(query, 1_000.0 + seconds - 0.01) == result
     assert cache.get(query, 1_000.0 + seconds) is None
-    assert cache.extend(query, 1_000.0 + seconds) == (result if seconds and not result.failed else None)
-    assert cache.extend(query, 1_000.0 + seconds + MAX_STALE_S) is None
 
 
 def test_cache_size_is_limited():

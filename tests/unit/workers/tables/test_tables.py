@@ -25,6 +25,7 @@ from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm import table_ids
 from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.inbox import InterProcessQueue
+from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_TOO_OLD
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.table_integrity import table_intact_since_ms
@@ -63,6 +64,7 @@ def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_pa
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "changes.ring",
         "destinations.table",
+        "dns.table",
         "events.ring",
         "figures.state",
         "gateways.table",
@@ -117,6 +119,20 @@ def test_records_are_migrated_when_capacity_changes(config, log, tmp_path):
         reopened = open_shared_tables(smaller, log)
         assert (reopened.location.capacity, reopened.location.count) == (capacity, 300)
         reopened.close(is_clean_shutdown=True)
+
+
+@pytest.mark.parametrize("has_released_file", [False, True])
+def test_capacity_users_fit_with_three_devices_each(config, log, tmp_path, has_released_file):
+    capacity, three_bindings = 15_000, bytes(1_200)
+    if has_released_file:
+        released = LocationTable.create(str(tmp_path / "location.table"), capacity, bytes_per_record=600)
+        released.commit(b"u0@x", 0, three_bindings, 99, 3)
+        released.close()
+    tables = open_shared_tables(config.model_copy(update={"location": LocationSettings(capacity=capacity)}), log)
+    for number in range(has_released_file, capacity):
+        tables.location.commit(b"u%d@x" % number, 0, three_bindings, 99, 3)
+    assert tables.location.count_aors_and_bindings() == (capacity, 3 * capacity)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_capacity_is_kept_if_records_do_not_fit_smaller_table(config, log, lines, tmp_path):

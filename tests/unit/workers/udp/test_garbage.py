@@ -80,25 +80,24 @@ def test_cycles_are_collected_without_a_full_collection(handler, is_suspended):
 
 
 @pytest.mark.parametrize(
-    ("before_mb", "after_mb", "transactions", "errors", "reloads", "expected"),
+    ("before_mb", "after_mb", "transactions", "errors", "expected"),
     [
-        (110, 100, 0, 0, 0, "nothing"),
-        (130, 100, 0, 0, 0, "collected"),
-        (100, 100, 0, 0, 1, "collected"),
-        (500, 100, 20_000, 0, 1, "nothing"),
-        (600, 600, 20_000, 0, 0, "collected"),
-        (100, 100, 0, 1, 0, "nothing"),  # one request that asks for too much
-        (999, 100, 0, 1, 0, "collected"),
-        (999, 999, 20_000, 0, 0, "replaced"),  # the policy catches its MemoryErrors
-        (500, 500, 20_000, 1, 0, "replaced"),  # a dictionary cannot double
+        (110, 100, 0, 0, "nothing"),
+        (130, 100, 0, 0, "collected"),
+        (500, 100, 20_000, 0, "nothing"),
+        (600, 600, 20_000, 0, "collected"),
+        (100, 100, 0, 1, "nothing"),  # one request that asks for too much
+        (999, 100, 0, 1, "collected"),
+        (999, 999, 20_000, 0, "replaced"),  # the policy catches its MemoryErrors
+        (500, 500, 20_000, 1, "replaced"),  # a dictionary cannot double
     ],
 )
-def test_guard_collects_when_cheap_or_urgent(before_mb, after_mb, transactions, errors, reloads, expected):
+def test_guard_collects_when_cheap_or_urgent(before_mb, after_mb, transactions, errors, expected):
     def check():
         gc.freeze()
         readings = [after_mb * MIB, before_mb * MIB, 100 * MIB]
         try:
-            MemoryGuard(1_000, True, readings.pop).check(transactions, errors, reloads)
+            MemoryGuard(1_000, True, readings.pop).check(transactions, errors)
             outcome = "nothing" if readings else "collected"
         except OutOfMemory:
             outcome = "replaced"

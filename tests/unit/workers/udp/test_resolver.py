@@ -16,11 +16,13 @@ import pytest
 from pycares import Channel
 
 from proxy.constants import TCP, UDP
-from proxy.core.next_hop.dns_cache import DnsCache, DnsResult, Naptr, Srv
+from proxy.core.next_hop.dns_cache import DnsCache, DnsQuery, DnsResult, Naptr, Srv
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.errors import ConfigError
+from proxy.shm.script_records import SharedKeyValueStore
 from tests.support.workers.child_fixtures import is_readable
 from tests.support.workers.dns_server import DnsServer
+from workers.udp.dns_store import MAX_STALE_S, LastKnownDnsResults
 from workers.udp.resolver import (
     DnsResolver,
     WatchedFile,
@@ -567,15 +569,20 @@ def test_missing_hosts_file_gives_no_names(tmp_path):
 
 
 @pytest.mark.parametrize("outage", ["servfail_names", "ignored_names"])
-def test_last_known_addresses_are_used_during_an_outage(make_loop, server, outage):
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_last_known_addresses_are_used_during_an_outage(make_loop, server, tmp_path, outage, is_restarted):
     warnings = []
-    loop = make_loop(timeout=60.0, on_stale_result=warnings.append)
+    last_known = LastKnownDnsResults(SharedKeyValueStore.create(str(tmp_path / "dns.table"), 16), lambda: 0)
+    settings = {"timeout": 60.0, "last_known": last_known, "on_stale_result": warnings.append}
+    loop = make_loop(**settings)
     server.zone = {
         ("_sip._udp.carrier.test", "SRV"): ["0 0 5070 a.carrier.test."],
         ("a.carrier.test", "A"): ["192.0.2.1"],
     }
     assert loop.resolve(b"carrier.test") == [b"192.0.2.1:5070"]
     getattr(server, outage).update(name for name, _ in server.queries)
+    if is_restarted:
+        loop = make_loop(**settings)
     loop.clock.ahead += 100
     assert loop.resolve(b"carrier.test") == [b"192.0.2.1:5070"]
     loop.clock.ahead += 86_400
@@ -588,3 +595,16 @@ def test_last_known_addresses_are_used_during_an_outage(make_loop, server, outag
     while loop.resolver.outstanding_query_count:
         loop.tick()
     assert loop.resolve(b"carrier.test") == [b"192.0.2.2:5070"]
+
+
+def test_last_known_results_outlast_older_ones_and_expire(tmp_path):
+    now_ms = 0
+    last_known = LastKnownDnsResults(SharedKeyValueStore.create(str(tmp_path / "dns.table"), 16), lambda: now_ms)
+    query, result = DnsQuery(b"carrier.test", "NAPTR"), DnsResult((Naptr(1, 2, b"S", b"SIP+D2U", b"", b"a.test"),))
+    for now_ms in range(40):
+        last_known.store(DnsQuery(b"%d.test" % now_ms, "A"), DnsResult())
+    last_known.store(query, result)
+    now_ms += 1_000 * MAX_STALE_S - 1
+    assert last_known.load(query) == result
+    now_ms += 1
+    assert last_known.load(query) is None

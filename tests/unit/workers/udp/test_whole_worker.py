@@ -409,16 +409,18 @@ def test_old_policies_are_released_after_their_last_request(harness):
             calls.pop()
 
 
-def test_old_policy_is_freed_although_garbage_refers_to_it(harness, tmp_path):
+@pytest.mark.parametrize("fits_a_slice", [True, False])
+def test_old_policy_is_freed_although_garbage_refers_to_it(harness, tmp_path, fits_a_slice):
     worker, context = harness.worker, harness.context
-    (file := tmp_path / "policy.py").write_bytes(POLICY_WITH_CYCLES)
+    large_cycle = b"" if fits_a_slice else b"Rates.rows = [Rates() for _ in range(7_000)]"
+    (file := tmp_path / "policy.py").write_bytes(POLICY_WITH_CYCLES + large_cycle)
     context.policy_bytecode = compile_script(file)
     context.config = with_setting(context.config, "workers", "memory_mb", 16_000)
     harness.command(WorkerCommand.SERVE)
 
     def wait(seconds: int) -> None:
         start = worker.worker_context.now
-        for second in range(1, seconds + 1):
+        for second in (tenth / 10 for tenth in range(1, 10 * seconds + 1)):
             worker.worker_context.set_time(start + second, worker.worker_context.wall_ms)
             worker.loop.run_timers(start + second)
 
@@ -426,13 +428,15 @@ def test_old_policy_is_freed_although_garbage_refers_to_it(harness, tmp_path):
         collector = CycleCollector(itertools.count(step=0.0005).__next__)
         context.reload_prepare_callback(context)()
         worker.policies.tick()
-        worker.policies.unloaded_count = 0  # so that no full collection is due
+        worker.policies.unloaded_definitions.clear()  # the first policy is older than the collector
         worker.schedule_garbage_collection(collector)
+        full_collections = gc.get_stats()[2]["collections"]
         rates = weakref.ref(worker.policy_script.namespace["Rates"])
         assert [response.status for response in harness.send()] == [499]
         context.reload_prepare_callback(context)()
         wait(15)
         assert (worker.policies.replaced, rates()) == ([], None)
+        assert (gc.get_stats()[2]["collections"] == full_collections) == (fits_a_slice and collector.is_incremental)
 
     assert processes.run(action) == 0
 
