@@ -20,8 +20,8 @@ from proxy.core.next_hop.flows import (
     switch_target_to_reconnected_flow,
 )
 from proxy.core.next_hop.leg_route import LegRoute, Peer, read_peer
-from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.decoded import Leg
+from proxy.dialog.header import has_bridge_state
 from proxy.dialog.layout import (
     CALLER_CONTACT_INDEX,
     CALLER_NAT_ADDRESS_INDEX,

@@ -14,9 +14,8 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.fields import read_optional_field_value
-from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET
+from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
 from proxy.dialog.states import DialogState
-from proxy.shm.little_endian import get_u32
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
 
@@ -300,11 +299,6 @@ STEP_REINVITING_TARGET: Final = b"agreeing"  # the target is sent the transferee
 STEP_BRIDGING_CALLS: Final = b"joining"  # both have accepted; the records are being updated
 STEP_CALLS_BRIDGED: Final = b"joined"
 STEP_TRANSFER_FAILED: Final = b"failed"
-
-
-def has_bridge_state(encoded_dialog: bytes) -> bool:
-    """Return True if an encoded dialog record has state for a bridged, transferred or parked call."""
-    return get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE != 0
 
 
 def read_optional_field(encoded_dialog: bytes, name: bytes) -> bytes:

@@ -25,10 +25,11 @@ from proxy.dialog.layout import (
     LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
     LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
 )
+from proxy.dialog.record import find_leg_offset
 from proxy.limits.bounds import MAX_CSEQ
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u32
+    from proxy.shm.little_endian import get_u32, put_u32
 
 
 def translate_cseq_for_forwarding(encoded_dialog: bytes, leg_offset: int, to_caller: bool, received_cseq: int) -> int:
@@ -72,6 +73,22 @@ def cseq_before_forwarding(encoded_dialog: bytes, leg_offset: int, to_caller: bo
         encoded_dialog,
         leg_offset + (LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET if to_caller else LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET),
     )
+
+
+def copy_with_cseq_offset(tag: bytes, received_cseq: int, sent_cseq: int, record: bytes) -> bytearray | None:
+    """Return a copy of a dialog record that stores the CSeq offset towards the callee `tag`.
+
+    `received_cseq` is the CSeq of the caller's INVITE, and `sent_cseq` is the CSeq with which the
+    INVITE was forwarded. Return None if the callee leg is unknown or already has an offset.
+    """
+    leg = find_leg_offset(record, tag)
+    if leg < 0 or get_u32(record, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
+        return None
+    draft = bytearray(record)
+    put_u32(draft, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET, sent_cseq)
+    put_u32(draft, leg + LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, received_cseq)
+    put_u32(draft, leg + LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, sent_cseq - received_cseq)
+    return draft
 
 
 def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:

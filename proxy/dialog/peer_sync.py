@@ -10,12 +10,13 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog import layout as dialog_layout
+from proxy.dialog.header import clear_flags
 from proxy.dialog.replica_merge import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32
+from proxy.shm.little_endian import get_u16, get_u64, put_u16, put_u64
 from proxy.shm.table_integrity import table_intact_since_ms
 
 # Header words of the dialog table.
@@ -128,15 +129,11 @@ def is_replica_of_long_ended_call(key: bytes, encoded_dialog: bytes, replicated_
     return encoded_dialog[dialog_layout.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1
 
 
-def make_tombstone_for_ended_call(encoded_dialog: bytes) -> bytearray:
-    """Return a deletion marker (tombstone) that replaces a peer's record of a call that has ended.
-    The calling code assigns its version.
-    """
+def make_tombstone_for_ended_call(encoded_dialog: bytes, node: int, version: int) -> bytes:
+    """Return the tombstone with which `node` replaces a peer's record of a call that has ended."""
     draft = make_dialog_tombstone(encoded_dialog)
     draft[dialog_layout.STATE_OFFSET] = DialogState.DELETED
-    put_u32(
-        draft,
-        dialog_layout.FLAGS_OFFSET,
-        get_u32(draft, dialog_layout.FLAGS_OFFSET) & ~dialog_layout.ENDED_ONLY_BY_TIMEOUT_FLAGS,
-    )
-    return draft
+    clear_flags(draft, dialog_layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
+    put_u16(draft, dialog_layout.OWNER_NODE_OFFSET, node)
+    put_u64(draft, dialog_layout.REPLICATION_VERSION_OFFSET, version)
+    return bytes(draft)

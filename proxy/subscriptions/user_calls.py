@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from proxy.dialog import layout
 from proxy.dialog.bridge import is_party_still_in_call
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
+from proxy.dialog.header import count_legs, leg_offset_at, read_state
 from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_field
 from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, find_remote_phone
 from proxy.dialog.states import DialogState
@@ -134,7 +135,7 @@ class UserCallIndex:
         """
         is_known = payload is not None and is_record_well_formed(payload)
         parties = frozenset(self._parties_of(payload)) if is_known and payload else _NO_CALL_PARTIES
-        is_live = is_known and payload is not None and payload[layout.STATE_OFFSET] != DialogState.DELETED
+        is_live = is_known and payload is not None and read_state(payload) != DialogState.DELETED
         old_parties = self._parties_by_call_key.pop(key, _NO_CALL_PARTIES)
         for party in old_parties - parties if is_live else old_parties:
             self._call_keys_by_party[party].discard(key)
@@ -188,8 +189,8 @@ class UserCallIndex:
         yield from possible_device_ids_of_party(
             *(read_dialog_string(payload, field) for field in _CALLER_ADDRESS_FIELDS)
         )
-        for leg in range(payload[layout.LEG_COUNT_OFFSET]):
-            leg_offset = layout.RECORD_HEADER_BYTES + leg * layout.LEG_HEADER_BYTES
+        for leg in range(count_legs(payload)):
+            leg_offset = leg_offset_at(leg)
             yield from _device_ids_of_callee(
                 fields.get(REMOTE_PHONES_FIELD, b""),
                 *(read_leg_field(payload, leg_offset, field) for field in _CALLEE_ADDRESS_FIELDS),

@@ -15,10 +15,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from proxy.dialog.layout import DIALOG_ID_EPOCH_OFFSET, DIALOG_ID_NODE_OFFSET, DIALOG_ID_OFFSET
+from proxy.dialog.header import format_cdr_dialog_id
 from proxy.errors import SipherdError
 from proxy.shm import table_ids
-from proxy.shm.little_endian import get_u16, get_u32, get_u64
 from proxy.storage import schema
 from workers.backup.archive import Access, Manifest, Member, hash_file, sync_to_disk, unpack_archive
 from workers.backup.databases import describe_other_databases, empty_tables, list_sqlite_files
@@ -118,15 +117,9 @@ def _restore_config_file(member: Member, content: Path, target: Path, is_allowed
     return "restored"
 
 
-def _cdr_dialog_id(record: bytes) -> str:
-    """Return the `did` that the CDR of a dialog record has."""
-    node, epoch = get_u16(record, DIALOG_ID_NODE_OFFSET), get_u32(record, DIALOG_ID_EPOCH_OFFSET)
-    return f"{node:x}.{epoch:x}.{get_u64(record, DIALOG_ID_OFFSET):x}"
-
-
 def _find_ended_calls(dialog_dump: Path, cdr_files: Iterable[Path]) -> set[str]:
     """Return the IDs of the dumped dialogs that have a CDR, and would get a second one if they were restored."""
-    dialog_ids = {_cdr_dialog_id(record.payload) for record in read_dump(dialog_dump)[1].records}
+    dialog_ids = {format_cdr_dialog_id(record.payload) for record in read_dump(dialog_dump)[1].records}
     ended: set[str] = set()
     for path in cdr_files if dialog_ids else ():
         with path.open("rb") as file:
@@ -221,7 +214,7 @@ class _StateRestore:
             TABLE_CLASS_BY_ID[table_id],
             dump,
             staged,
-            lambda record: not ended or _cdr_dialog_id(record.payload) not in ended,
+            lambda record: not ended or format_cdr_dialog_id(record.payload) not in ended,
         )
 
     def _give_to_server(self, path: Path) -> None:

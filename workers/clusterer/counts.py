@@ -13,7 +13,8 @@ from typing import Final
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.layout import OWNER_NODE_OFFSET, SHARING_TAG_INDEX
+from proxy.dialog.header import read_owner_node
+from proxy.dialog.layout import SHARING_TAG_INDEX
 from proxy.dialog.outage import Outage
 from proxy.dialog.profiles import BUILTIN_PROFILES, GATEWAY_QUOTA_KEY_PREFIX
 from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
@@ -21,7 +22,6 @@ from proxy.errors import ShmError
 from proxy.limits.counters import LIMIT_COUNTS_FROM_PEERS_DROPPED
 from proxy.shm import rate_limit_admin
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.little_endian import get_u16
 from proxy.shm.profile_counts import DialogProfileCountChangeDetector
 from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -291,7 +291,7 @@ class ActiveCallCounter:
                 if self._is_after_outage and self._outage.is_unverified(decode_dialog_record(key, payload)):
                     return False
                 tag = read_dialog_string(payload, SHARING_TAG_INDEX)
-                return self._cluster_state.is_this_node_responsible_for_record(tag, get_u16(payload, OWNER_NODE_OFFSET))
+                return self._cluster_state.is_this_node_responsible_for_record(tag, read_owner_node(payload))
         return False
 
 

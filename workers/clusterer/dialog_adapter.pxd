@@ -1,17 +1,14 @@
 cimport cython
 
 from proxy.dialog.fields cimport list_profile_keys
+from proxy.dialog.header cimport count_profiles, has_flag, read_created_ms, read_next_check_s, read_state
 from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.record cimport (
     packed_early_and_active_count, is_record_well_formed, read_dialog_id, read_dialog_string,
 )
-from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte
 from workers.clusterer.adapter cimport TableReplicationAdapter
 
-cdef int CREATED_MS_OFFSET, NEXT_TIMER_CHECK_AT_S_OFFSET, FLAGS_OFFSET, OWNER_NODE_OFFSET
-cdef int PROFILE_COUNT_OFFSET
-cdef int STATE_OFFSET, REPLICATION_VERSION_OFFSET
 cdef int DIALOG_STATE_DELETED, PROFILES_INDEX
 cdef unsigned int _MIN_STALE_CALL_AGE_MS, FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL
 cdef bytes _EMPTY_RECORD

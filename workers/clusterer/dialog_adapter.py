@@ -7,23 +7,18 @@ from collections.abc import Callable
 import cython
 
 from proxy.dialog.fields import list_profile_keys
+from proxy.dialog.header import count_profiles, has_flag, read_created_ms, read_next_check_s, read_state
 from proxy.dialog.layout import (
-    CREATED_MS_OFFSET,
     FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
-    FLAGS_OFFSET,
-    NEXT_TIMER_CHECK_AT_S_OFFSET,
     NO_DEADLINE,
-    OWNER_NODE_OFFSET,
-    PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
-    REPLICATION_VERSION_OFFSET,
-    STATE_OFFSET,
 )
 from proxy.dialog.peer_sync import is_replica_of_long_ended_call, make_tombstone_for_ended_call
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_id, read_dialog_string
 from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.states import DialogState
+from proxy.dialog.store import dialog_record_version
 from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.limits.counters import CORRUPT_SHM_RECORDS, DIALOG_PROFILE_TABLE_FULL_ERRORS, LOCK_TIMEOUTS
 from proxy.shm.dialog_table import DialogTable
@@ -34,7 +29,6 @@ from workers.clusterer.adapter import TableReplicationAdapter
 from workers.system.clocks import wall_ms
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u64
     from proxy.sip.grammar import find_byte
 
 DIALOG_STATE_DELETED = int(DialogState.DELETED)
@@ -78,9 +72,9 @@ class DialogReplicationAdapter(TableReplicationAdapter):
         crash in between thus leaves an extra member, which is cleaned up later, and never a missing
         one.
         """
-        next_check_at = get_u32(merged_record, NEXT_TIMER_CHECK_AT_S_OFFSET)
-        gauge_increment = packed_early_and_active_count(merged_record[STATE_OFFSET])
-        if previous_record is None and get_u32(merged_record, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL:
+        next_check_at = read_next_check_s(merged_record)
+        gauge_increment = packed_early_and_active_count(read_state(merged_record))
+        if previous_record is None and has_flag(merged_record, FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL):
             next_check_at = 0  # the timekeeper applies it
         elif previous_record is None and self._is_stale_call(key, merged_record):
             self._end_stale_call(key, merged_record)
@@ -105,15 +99,12 @@ class DialogReplicationAdapter(TableReplicationAdapter):
         """Return True if a dialog that a peer has sent, and that has no record on this node,
         belongs to a call that has already ended. This is inferred from the dialog's creation time.
         """
-        is_new = get_u64(body, CREATED_MS_OFFSET) + _MIN_STALE_CALL_AGE_MS > wall_ms()
+        is_new = read_created_ms(body) + _MIN_STALE_CALL_AGE_MS > wall_ms()
         return not is_new and is_replica_of_long_ended_call(key, body, self.get_stale_call_cutoff_ms())
 
     def _end_stale_call(self, key: bytes, body: bytes) -> None:
-        tombstone = make_tombstone_for_ended_call(body)
-        put_u16(tombstone, OWNER_NODE_OFFSET, self._node)
-        version = HybridClock().next_version(wall_ms(), get_u64(body, REPLICATION_VERSION_OFFSET))
-        put_u64(tombstone, REPLICATION_VERSION_OFFSET, version)
-        self.table.commit(key, 0, bytes(tombstone), NO_DEADLINE, 0)
+        version = HybridClock().next_version(wall_ms(), dialog_record_version(body))
+        self.table.commit(key, 0, make_tombstone_for_ended_call(body, self._node, version), NO_DEADLINE, 0)
 
     def _profile_memberships(self, payload: bytes) -> list[tuple[bytes, bytes]]:
         """Return (profile key, dialog ID) for each dialog profile that a live call belongs to.
@@ -121,7 +112,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
         Profiles that are not configured on this node are omitted.
         """
         memberships: list[tuple[bytes, bytes]] = []
-        if payload and payload[STATE_OFFSET] != DIALOG_STATE_DELETED:
+        if payload and read_state(payload) != DIALOG_STATE_DELETED:
             for profile in list_profile_keys(payload):
                 p = profile
                 name_end = find_byte(p, 0, len(profile), 0)
@@ -162,6 +153,6 @@ def _profile_membership_key(payload: bytes) -> bytes:
     """Return a byte string that identifies a dialog record's profile memberships, so that two
     records can be compared cheaply.
     """
-    if not payload or payload[STATE_OFFSET] == DIALOG_STATE_DELETED or not payload[PROFILE_COUNT_OFFSET]:
+    if not payload or read_state(payload) == DIALOG_STATE_DELETED or not count_profiles(payload):
         return _EMPTY_RECORD
     return read_dialog_id(payload) + read_dialog_string(payload, PROFILES_INDEX)

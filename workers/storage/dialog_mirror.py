@@ -9,7 +9,7 @@ from typing import Final
 from proxy.dialog.deadlines import confirm_dialog_without_ack, next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.fields import list_profile_keys
-from proxy.dialog.layout import STATE_OFFSET
+from proxy.dialog.header import read_state
 from proxy.dialog.outage import Outage
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_id
@@ -99,7 +99,7 @@ class DialogSqlMirror(SqlMirror):
         if (
             version < self.record_version_at_last_shutdown
             and not versions
-            and encoded_record[STATE_OFFSET] != DialogState.DELETED
+            and read_state(encoded_record) != DialogState.DELETED
         ):
             self._drop_ended_dialog(key, version)
             return None
@@ -136,7 +136,7 @@ class DialogSqlMirror(SqlMirror):
                     self.configured_dialog_profiles.remove_dialog(profile, read_dialog_id(payload), int(time.time()))
 
     def _should_dialog_have_database_row(self, key: bytes, payload: bytes | None) -> bool:
-        return payload is not None and is_record_well_formed(payload) and self._is_stored(key, payload[STATE_OFFSET])
+        return payload is not None and is_record_well_formed(payload) and self._is_stored(key, read_state(payload))
 
     def _is_stored(self, key: bytes, state: int) -> bool:
         if state == DialogState.DELETED:
@@ -269,7 +269,7 @@ class DialogSqlMirror(SqlMirror):
                 cas_token,
                 encoded,
                 record.next_check_at,
-                packed_early_and_active_count(encoded[STATE_OFFSET]),
+                packed_early_and_active_count(read_state(encoded)),
             ):
                 hash32 = self.table.hash_key(record.key)
                 add_dialog_to_profiles(

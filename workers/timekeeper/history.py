@@ -10,7 +10,8 @@ from typing import Final
 import cython
 
 from proxy.dialog.ended_call import encode_call_event
-from proxy.dialog.layout import BYE_PENDING_FLAGS, CREATED_MS_OFFSET, FLAG_CDR_WRITE_STARTED, FLAGS_OFFSET
+from proxy.dialog.header import read_created_ms, read_flags
+from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
 from proxy.errors import ShmError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from proxy.registrar.binding import decode_bindings
@@ -30,7 +31,7 @@ from workers.timekeeper.traffic_samples import TrafficSampler
 from workers.timekeeper.webhook import MAX_OUTBOX_OPEN_FAILURES, WebhookOutboxWriter
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u16, get_u32, get_u64
+    from proxy.shm.little_endian import get_u16
 
 _FILE_OPEN_RETRY_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
 _EXPIRED_EVENTS_PER_BATCH: Final = 1_000
@@ -192,14 +193,14 @@ class EventHistoryWriter:
         BYE is still pending, unless it `is_being_removed`, and once the writing of its CDR has started.
         An INVITE that was only challenged (401, 407) is not recorded.
         """
-        flags = get_u32(payload, FLAGS_OFFSET)
+        flags = read_flags(payload)
         if flags & FLAG_CDR_WRITE_STARTED or (flags & BYE_PENDING_FLAGS and not is_being_removed):
             return
         body = encode_call_event(key, payload, self._node_id)
         if is_answered_call(body):
             if self._history is not None and add_answered_call_to_history(self._history.ring_buffer, body):
                 self._call_events_to_replicate.append(body)
-        elif self._mark_call_recorded_if_new((key, get_u64(payload, CREATED_MS_OFFSET))):
+        elif self._mark_call_recorded_if_new((key, read_created_ms(payload))):
             event = HistoryEvent.decode(body)
             # a challenged INVITE is sent again
             if event.rejected_by or event.code not in (401, 407):

@@ -16,7 +16,7 @@ import orjson
 from proxy.dialog.call_detail import build_cdr, decode_utf8_for_json, ms_to_seconds
 from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.layout import ANSWERED_MS_OFFSET
+from proxy.dialog.header import read_answered_ms
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
@@ -26,7 +26,6 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.little_endian import get_u64
 from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
 from proxy.shm.policy_events import read_subscribed_event_names
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
@@ -281,7 +280,7 @@ class AnsweredCallReporter:
     def _report_if_answered(self, key: bytes, payload: bytes | None) -> None:
         if payload is None or not is_record_well_formed(payload) or is_dialog_tombstone(payload):
             return
-        answered_ms = get_u64(payload, ANSWERED_MS_OFFSET)
+        answered_ms = read_answered_ms(payload)
         is_late = (
             answered_ms < self._min_answer_time_to_report_ms or self._reported_answer_times.get(key) == answered_ms
         )

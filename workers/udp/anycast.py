@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import CALL_PICKUP_IPC_TYPE
 from proxy.core.request import ServerRequest
-from proxy.dialog.layout import DIALOG_ID_NODE_OFFSET, INVITE_CSEQ_OFFSET, OWNER_NODE_OFFSET
+from proxy.dialog.header import read_creator_node, read_invite_cseq, read_owner_node
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import move_user_part_to_parameters
 from proxy.errors import SipherdError
@@ -35,7 +35,6 @@ from proxy.features.stored_requests.request_store import make_stored_request_key
 from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.features.topology_hiding.requests import restore_topology_in_request
-from proxy.shm.little_endian import get_u16, get_u32
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import reason_header_lines
 from proxy.transaction.timers import TimerOwner
@@ -228,7 +227,7 @@ class AnycastRouter:
             )
             return node or (_OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0)
         by_owner = dialog.state in (DialogState.EARLY, DialogState.DELETED)
-        return get_u16(dialog.encoded_record, OWNER_NODE_OFFSET if by_owner else DIALOG_ID_NODE_OFFSET)
+        return read_owner_node(dialog.encoded_record) if by_owner else read_creator_node(dialog.encoded_record)
 
     def _is_dialog_not_yet_replicated(self, message: Message) -> bool:
         """Return True if a CANCEL or re-INVITE belongs to a dialog that has not been replicated to this node yet."""
@@ -277,7 +276,7 @@ class _RequestAwaitingDialog(TimerOwner):
 
 def _is_ack_for_initial_invite(message: Message, call: Dialog) -> bool:
     """Return True if a message is the caller's ACK for the 2xx to the initial INVITE."""
-    invite_cseq = get_u32(call.encoded_record, INVITE_CSEQ_OFFSET)
+    invite_cseq = read_invite_cseq(call.encoded_record)
     return message.method == "ACK" and call.from_caller and message.cseq == invite_cseq
 
 

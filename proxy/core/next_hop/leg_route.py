@@ -23,7 +23,8 @@ from proxy.core.next_hop.locate import (
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.ended_call import read_caller_account
 from proxy.dialog.fields import read_optional_field_value
-from proxy.dialog.layout import FLAG_SPIRALLED, FLAGS_OFFSET, FROM_URI_INDEX, TO_URI_INDEX
+from proxy.dialog.header import has_flag
+from proxy.dialog.layout import FLAG_SPIRALLED, FROM_URI_INDEX, TO_URI_INDEX
 from proxy.dialog.legs import host_of, is_gateway_party, read_party_address, read_party_trunk
 from proxy.dialog.local_requests import in_dialog_destination_of
 from proxy.dialog.nat import is_private_address
@@ -31,7 +32,6 @@ from proxy.dialog.record import find_leg_offset, read_dialog_string
 from proxy.dialog.trunk import Trunk, find_trunk
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
-from proxy.shm.little_endian import get_u32
 from proxy.sip.address import Address, address_with_transport, parse_address, parse_hostport_with_uri_params
 from proxy.sip.uri import parse_uri
 
@@ -54,7 +54,7 @@ def read_peer(record: bytes, leg: int, is_caller: bool) -> Peer:
     user = read_caller_account(record) if is_caller else read_optional_field_value(record, b"answered_by")
     aor = b"sip:" + user if b"@" in user else read_dialog_string(record, FROM_URI_INDEX if is_caller else TO_URI_INDEX)
     # In a spiral, the recorded destination is the proxy that sent the INVITE back.
-    if not is_caller and get_u32(record, FLAGS_OFFSET) & FLAG_SPIRALLED:
+    if not is_caller and has_flag(record, FLAG_SPIRALLED):
         return Peer(aor)
     trunk = Trunk.decode(read_party_trunk(record, leg, is_caller)) if is_gateway_party(record, leg, is_caller) else None
     return Peer(aor, host_of(read_party_address(record, leg, is_caller)), trunk)

@@ -26,7 +26,6 @@ from proxy.dialog.bridge import (
     CallPartyReference,
     TransferState,
     build_from_and_to_headers,
-    has_bridge_state,
     last_sent_cseq,
     read_bridge_state,
     read_parking_state,
@@ -35,7 +34,7 @@ from proxy.dialog.bridge import (
 from proxy.dialog.cseq_shift import cseq_before_forwarding
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import INVITE_CSEQ_OFFSET
+from proxy.dialog.header import has_bridge_state, read_invite_cseq
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.topology_hiding import (
@@ -69,7 +68,6 @@ from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
 from proxy.features.uac.dialog_client import ResponseHandler, via_branch_hash_input
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.shm.little_endian import get_u32
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
@@ -302,7 +300,7 @@ class BridgeManager(BridgedCalls):
         dialog = self.dialog_tracker.match_dialog(response)
         if dialog is None or not has_bridge_state(dialog.encoded_record):
             return None
-        if response.cseq == get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET) and dialog.from_caller:
+        if response.cseq == read_invite_cseq(dialog.encoded_record) and dialog.from_caller:
             return None  # a response to the initial INVITE
         partner, bridge = (self.find_dialog_bridged_to(dialog), read_bridge_state(dialog.encoded_record))
         if partner is None or bridge is None or bool(bridge.has_caller_left) != dialog.from_caller:
@@ -528,7 +526,7 @@ class BridgeManager(BridgedCalls):
         """
         hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
         cseq = response.cseq + (0 if hiding_state is None else hiding_state.cseq_offset(dialog.from_caller))
-        is_first = dialog.from_caller and cseq == get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET)
+        is_first = dialog.from_caller and cseq == read_invite_cseq(dialog.encoded_record)
         method = response.cseq_method
         if method not in SESSION_UPDATE_METHODS or not 200 <= response.status < 300 or is_first:
             return False

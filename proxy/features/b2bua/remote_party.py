@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.header import has_bridge_state
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.refer import parse_refer_to
 from proxy.features.dialog_tracking.call_tracker import CallTracker

@@ -15,8 +15,9 @@ import re
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from proxy.dialog.bridge import CallPartyReference, has_bridge_state, read_optional_field
+from proxy.dialog.bridge import CallPartyReference, read_optional_field
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.header import has_bridge_state
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import is_media_anchored, load_media_session
 from proxy.shm.named_values import decode_pairs, encode_pairs

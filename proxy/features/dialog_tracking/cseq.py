@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from functools import partial
 
-import cython
-
 from proxy.core.cseq import (
     CSEQ_OFFSET_ROUTE_PARAM,
     copy_response_with_cseq,
@@ -18,23 +16,14 @@ from proxy.core.cseq import (
     read_cseq_offset,
 )
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.cseq_shift import cseq_before_forwarding, translate_cseq_for_forwarding
+from proxy.dialog.cseq_shift import copy_with_cseq_offset, cseq_before_forwarding, translate_cseq_for_forwarding
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
-from proxy.dialog.layout import (
-    INVITE_CSEQ_OFFSET,
-    LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
-    LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
-    LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
-)
-from proxy.dialog.record import find_leg_offset
+from proxy.dialog.header import read_invite_cseq, read_own_cseq_to_callee
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message
 from proxy.sip.references import METHODS_REFERRING_TO_OWN_REQUEST, renumber_cseq_in_rack_and_event
-
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u32, put_u32
 
 _BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the number of pings in several hours
 
@@ -69,8 +58,8 @@ def _store_cseq_offset_from_route(forwarding_state: ForwardingState, dialog: Dia
     split brain.
     """
     record = dialog.encoded_record
-    if not get_u32(record, dialog.callee_leg_offset + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
-        received, shift = (get_u32(record, INVITE_CSEQ_OFFSET), read_cseq_offset(forwarding_state.flow_tokens))
+    if not read_own_cseq_to_callee(record, dialog.callee_leg_offset):
+        received, shift = (read_invite_cseq(record), read_cseq_offset(forwarding_state.flow_tokens))
         if shift and received + shift <= MAX_CSEQ:
             store_cseq_offset_of_initial_invite(dialog, forwarding_state.message.to_tag, received, received + shift)
 
@@ -92,23 +81,7 @@ def store_cseq_offset_of_initial_invite(dialog: Dialog, tag: bytes, received_cse
 
     Resending the INVITE with trunk credentials raises its CSeq. Later requests get the same offset.
     """
-    dialog.edit_encoded_record(partial(_dialog_record_with_cseq_offset, tag, received_cseq, sent_cseq))
-
-
-def _dialog_record_with_cseq_offset(tag: bytes, received_cseq: int, sent_cseq: int, record: bytes) -> bytearray | None:
-    """Return a copy of a dialog record that stores the CSeq offset towards the callee `tag`.
-
-    `received_cseq` is the CSeq of the caller's INVITE, and `sent_cseq` is the CSeq with which the
-    INVITE was forwarded. Return None if the callee leg is unknown or already has an offset.
-    """
-    leg = find_leg_offset(record, tag)
-    if leg < 0 or get_u32(record, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
-        return None
-    draft = bytearray(record)
-    put_u32(draft, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET, sent_cseq)
-    put_u32(draft, leg + LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, received_cseq)
-    put_u32(draft, leg + LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, sent_cseq - received_cseq)
-    return draft
+    dialog.edit_encoded_record(partial(copy_with_cseq_offset, tag, received_cseq, sent_cseq))
 
 
 def restore_refer_event_id(forwarding_state: ForwardingState, dialog: Dialog) -> None:

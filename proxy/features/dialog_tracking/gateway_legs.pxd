@@ -5,16 +5,16 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.cseq_shift cimport translate_cseq_for_forwarding
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.header cimport has_flag, read_leg_answered_ms
 from proxy.dialog.legs cimport (
     host_of, is_gateway_party, read_party_address, read_party_routes, read_party_socket, read_party_trunk,
 )
 from proxy.dialog.validation cimport contact_of_request_recipient
 from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
 from proxy.registrar.lookup cimport Target
-from proxy.shm.packed cimport get_u32, get_u64
 from proxy.sip.address cimport Address
 
-cdef int FLAG_SPIRALLED, FLAGS_OFFSET, LEG_ANSWERED_MS_OFFSET, MAX_DIALOG_ROUTES_BYTES, TARGET_FROM_SIGNED_ROUTE_FLAG
+cdef int FLAG_SPIRALLED, MAX_DIALOG_ROUTES_BYTES, TARGET_FROM_SIGNED_ROUTE_FLAG
 cdef unsigned int MAX_CSEQ_TO_GATEWAY
 
 cpdef bint leads_to_gateway(

@@ -6,14 +6,13 @@ responded to it.
 
 from __future__ import annotations
 
-import cython
-
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.cseq_shift import translate_cseq_for_forwarding
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_SPIRALLED, FLAGS_OFFSET, LEG_ANSWERED_MS_OFFSET, LEG_CONTACT_INDEX
+from proxy.dialog.header import has_flag, read_leg_answered_ms
+from proxy.dialog.layout import FLAG_SPIRALLED, LEG_CONTACT_INDEX
 from proxy.dialog.legs import (
     host_of,
     is_gateway_party,
@@ -34,9 +33,6 @@ from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.headers import split_commas
 from proxy.sip.uri import parse_uri
-
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u32, get_u64
 
 # -- call setup --------------------------------------------------------------------------------------------------------
 
@@ -105,7 +101,7 @@ def identify_sender(forwarding: ForwardingState, dialog: Dialog) -> None:
 
 def _is_sender_in_spiral(forwarding: ForwardingState, dialog: Dialog) -> bool:
     """Return True if a request comes from the callee behind a spiral, or from an earlier pass that has checked it."""
-    if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_SPIRALLED:
+    if not has_flag(dialog.encoded_record, FLAG_SPIRALLED):
         return False
     if forwarding.source.hostport_with_uri_params in forwarding.worker.server_identity.listener_by_socket:
         return True
@@ -138,16 +134,16 @@ def route_by_record(forwarding: ForwardingState, dialog: Dialog) -> None:
     if not contact:
         return
     received_routes = b", ".join(forwarding.get_remaining_routes()) if forwarding.get_remaining_routes() else b""
-    is_spiral = get_u32(record, FLAGS_OFFSET) & FLAG_SPIRALLED != 0
+    is_spiral = has_flag(record, FLAG_SPIRALLED)
     if received_routes != routes:
         # The route set of an early dialog is not final, and a longer one than this is not stored.
-        if not get_u64(record, leg + LEG_ANSWERED_MS_OFFSET) or len(received_routes) > MAX_DIALOG_ROUTES_BYTES:
+        if not read_leg_answered_ms(record, leg) or len(received_routes) > MAX_DIALOG_ROUTES_BYTES:
             return
         if is_spiral and b";did=" + dialog.did in received_routes:  # the last pass decides
             return
         forwarding.replace_route(forwarding.request_uri, split_commas(routes))
     if forwarding.request_uri != contact and not forwarding.is_uri_set_by_policy:
-        if not get_u64(record, leg + LEG_ANSWERED_MS_OFFSET) and not _is_addressed_to_us(forwarding):
+        if not read_leg_answered_ms(record, leg) and not _is_addressed_to_us(forwarding):
             return
         forwarding.replace_route(contact, forwarding.get_remaining_routes())
     if not is_spiral:

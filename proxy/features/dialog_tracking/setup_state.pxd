@@ -7,6 +7,7 @@ from proxy.core.forwarding cimport ForwardingState
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.fields cimport read_optional_field_value
+from proxy.dialog.header cimport has_bridge_state
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.sip.address cimport Address
@@ -16,7 +17,7 @@ from proxy.transaction.layer cimport Transaction
 cdef bytes _SETUP_STATE_EXTENSION_NAME, _FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES
 cdef Py_ssize_t _MAX_SETUP_STATE_BYTES, _ENCODED_CALL_FIXED_PART_BYTES
 cdef Py_ssize_t _ENCODED_BRANCH_FIXED_PART_BYTES, _MAX_FINAL_RESPONSE_BYTES
-cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE, LISTENER_ID_FOR_OWN_REQUESTS
+cdef int LISTENER_ID_FOR_OWN_REQUESTS
 cdef bytearray _encode_buffer
 
 @cython.locals(request=ServerRequest, encoded=bytes, last_branch=Branch, branch=Branch)

@@ -32,7 +32,7 @@ from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import read_optional_field_value
-from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET
+from proxy.dialog.header import has_bridge_state
 from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, encode_remote_phones
 from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.registrar.lookup import Target, target_for
@@ -138,7 +138,7 @@ def remove_pending_invite_on_next_write(dialog: Dialog) -> None:
     needs its stored INVITE until the ACK, because a transfer that is restarted after a crash sends
     that INVITE again.
     """
-    if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
+    if not has_bridge_state(dialog.encoded_record):
         dialog.queue_optional_field_for_next_write(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 

@@ -37,17 +37,18 @@ from proxy.dialog.deferred_messages import (
     is_deferred_message_record,
 )
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.header import (
+    has_bridge_state,
+    read_answered_ms,
+    read_created_ms,
+    read_ended_ms,
+    read_next_check_s,
+    read_owner_node,
+    read_state,
+)
 from proxy.dialog.layout import (
-    ANSWERED_MS_OFFSET,
     CALLER_SOCKET_INDEX,
-    CREATED_MS_OFFSET,
-    ENDED_MS_OFFSET,
-    FLAG_HAS_BRIDGE_STATE,
-    FLAGS_OFFSET,
-    NEXT_TIMER_CHECK_AT_S_OFFSET,
-    OWNER_NODE_OFFSET,
     SHARING_TAG_INDEX,
-    STATE_OFFSET,
 )
 from proxy.dialog.outage import Outage
 from proxy.dialog.record import dialog_key, read_dialog_string
@@ -70,7 +71,6 @@ from proxy.features.dialog_tracking.setup_state import (
 from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, discard_invite_silently
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.little_endian import get_u16, get_u32, get_u64
 from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
@@ -109,7 +109,7 @@ def resume_stored_request(
         dialog = calls.dialog_tracker.find_dialog_created_by_invite(message, message.branch)
         if dialog is not None and dialog.state > STATE_EARLY:
             return  # finished through a worker that did not remove the stored request
-        if dialog is not None and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
+        if dialog is not None and has_bridge_state(dialog.encoded_record):
             return  # this server's own INVITE to a transfer target, which the transfer resumes
         calls.take_over_orphaned_invite(message)
     request = make_proxy_request(worker, message, source, listener)
@@ -177,7 +177,7 @@ class CallSetupFailover:
             is_ringing = fork.server_transaction.datagram.startswith(b"SIP/2.0 18")
             must_wait = not (is_ringing and dialog.key in self.keys_of_calls_resumed_as_probe)
         if not must_wait and self._is_awaiting_peer_resync():
-            must_wait = get_u64(dialog.encoded_record, CREATED_MS_OFFSET) < self.outage_ended_at_unix_ms
+            must_wait = read_created_ms(dialog.encoded_record) < self.outage_ended_at_unix_ms
         if not (must_wait and self._stored_invite_if_resumable_here(dialog)):
             return False
         self.dialog_keys_to_resume.add(dialog.key)
@@ -336,11 +336,10 @@ class CallSetupFailover:
         """Return True if a call failed on this node less than timer H ago, and this worker is responsible for it."""
         worker, cluster, node = self.worker, self.dialog_store.cluster, self.own_node_and_pid[0]
         if (
-            record[STATE_OFFSET] != STATE_DELETED
-            or get_u64(record, ANSWERED_MS_OFFSET)
-            or get_u16(record, OWNER_NODE_OFFSET) != node
-            or worker.wall_ms - get_u64(record, ENDED_MS_OFFSET)
-            > worker.transaction_layer.transaction_timeout_s * 1_000
+            read_state(record) != STATE_DELETED
+            or read_answered_ms(record)
+            or read_owner_node(record) != node
+            or worker.wall_ms - read_ended_ms(record) > worker.transaction_layer.transaction_timeout_s * 1_000
             or not self.is_call_id_hash_of_this_worker(hash_call_id(key.partition(b"\0")[0]))
         ):
             return False
@@ -356,7 +355,7 @@ class CallSetupFailover:
 
     def _keys_of_unanswered_calls(self) -> list[bytes]:
         batches = iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH)
-        return [key for rows in batches for key, record in rows if record[STATE_OFFSET] <= STATE_EARLY]
+        return [key for rows in batches for key, record in rows if read_state(record) <= STATE_EARLY]
 
     def _resume_calls(self, keys: Iterable[bytes]) -> None:
         for key in keys:
@@ -489,12 +488,12 @@ class CallSetupFailover:
         takeover.
         """
         record, worker = dialog.encoded_record, self.worker
-        state = load_pending_invite_state(record) if record[STATE_OFFSET] < DialogState.CONFIRMED else None
+        state = load_pending_invite_state(record) if read_state(record) < DialogState.CONFIRMED else None
         if state is None or not state.branches:
             return None
-        if record[STATE_OFFSET] > STATE_EARLY:  # a transfer may have missed the 2xx
+        if read_state(record) > STATE_EARLY:  # a transfer may have missed the 2xx
             return state if state.listener == LISTENER_ID_FOR_OWN_REQUESTS else None
-        if get_u32(record, NEXT_TIMER_CHECK_AT_S_OFFSET) <= worker.wall:
+        if read_next_check_s(record) <= worker.wall:
             return None
         is_overdue = 0 < state.branches[-1].ring_deadline_ms < worker.wall_ms - _MAX_RING_TIMEOUT_OVERRUN_MS
         if is_overdue or state.owner_changes_since_last_update >= MAX_TAKEOVERS_PER_CALL:

@@ -15,7 +15,7 @@ from proxy.core.cseq import MAX_CSEQ_OFFSET, read_cseq_offset
 from proxy.core.hooks import Feature
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import LEG_STATE_OFFSET
+from proxy.dialog.header import read_leg_state
 from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.record import dialog_key
 from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
@@ -178,7 +178,7 @@ def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None
     def mark_answered(record: bytes) -> bytes | None:
         # read each time, because the offset changes if the record is reloaded
         leg = dialog.callee_leg_offset
-        if record[leg + LEG_STATE_OFFSET] != DialogState.EARLY:
+        if read_leg_state(record, leg) != DialogState.EARLY:
             return None
         return mark_leg_answered_without_2xx(record, store, leg, store.wall_ms, True)
 

@@ -2,19 +2,19 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.fields cimport copy_with_optional_field, read_optional_field_value
+from proxy.dialog.header cimport clear_flags, has_flag, read_answered_ms, set_flags
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.media.commands cimport ReceivingLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
 from proxy.features.media.relays cimport MediaRelayClient
 from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
 from proxy.gateways.selection cimport GatewaySelector
-from proxy.shm.packed cimport get_u32, get_u64, mutable_copy, put_u32
+from proxy.shm.packed cimport mutable_copy
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 from proxy.sip.sdp cimport extract_sdp, copy_message_with_sdp
 
 cdef bytes SESSION_FIELD
-cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET
 cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
 
 cpdef bint is_media_anchored(Dialog dialog) except -1

@@ -15,7 +15,8 @@ import cython
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
-from proxy.dialog.layout import ANSWERED_MS_OFFSET, FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
+from proxy.dialog.header import clear_flags, has_flag, read_answered_ms, set_flags
+from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
 from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.commands import ReceivingLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.ice_restart import CHROMIUM_CANDIDATE_MARK, with_previous_ice_credentials
@@ -35,7 +36,7 @@ from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
 from proxy.sip.sdp_streams import fit_streams
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u32, get_u64, mutable_copy, put_u32
+    from proxy.shm.little_endian import mutable_copy
 
 # called with None if no media relay accepted the SDP
 SdpRewriteCallback = Callable[[Message | None], None]
@@ -48,7 +49,7 @@ SIP_METHODS_WITH_SDP: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 def is_media_anchored(dialog: Dialog) -> bool:
     """Return True if a call's media is anchored at a media relay."""
-    return get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY != 0
+    return has_flag(dialog.encoded_record, FLAG_USES_MEDIA_RELAY)
 
 
 class MediaAnchor:
@@ -249,7 +250,7 @@ class MediaAnchor:
             parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog)),
         )
         silent_parties = [party for party, received in stats.items() if not received["packets"]]
-        if silent_parties and get_u64(current_dialog.encoded_record, ANSWERED_MS_OFFSET):
+        if silent_parties and read_answered_ms(current_dialog.encoded_record):
             self.worker.counters.add(CALLS_WITH_ONE_WAY_AUDIO, 1)
             stats["silent"] = sorted(silent_parties)
         if recording:
@@ -461,7 +462,7 @@ def _copy_with_media_session(session: bytes, record: bytes) -> bytearray:
     `session` stored in it.
     """
     draft = mutable_copy(copy_with_optional_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, session))
-    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | FLAG_USES_MEDIA_RELAY)
+    set_flags(draft, FLAG_USES_MEDIA_RELAY)
     return draft
 
 
@@ -470,7 +471,7 @@ def copy_dialog_with_call_quality(new_stats: CallQualityStatsDict, encoded_dialo
 
     Nothing is added if the record's statistics are already final.
     """
-    if not new_stats or get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:
+    if not new_stats or has_flag(encoded_dialog, FLAG_CDR_WRITE_STARTED):
         return encoded_dialog
     stored = read_optional_field_value(encoded_dialog, _DIALOG_FIELD_FOR_CALL_QUALITY)
     merged = merge_quality_stats(stored, add_packet_counts_of_previous_relays(stored, new_stats))
@@ -482,5 +483,5 @@ def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) 
     merged = merge_quality_stats(read_optional_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY), new_stats)
     record = copy_with_optional_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, b"")
     draft = mutable_copy(copy_with_optional_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged))
-    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~FLAG_USES_MEDIA_RELAY)
+    clear_flags(draft, FLAG_USES_MEDIA_RELAY)
     return draft

@@ -5,22 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import cython
-
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.dialog.bridge import read_bridge_state
-from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
+from proxy.dialog.header import has_flag
+from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.media.anchored_fork import create_sdp_rewriting_fork
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.stateless_sdp import rewrite_sdp_for_stateless_forwarding
 from proxy.features.media.update_fork import create_bridged_update_fork
 from proxy.sip.address import Address
 from proxy.sip.message import Message
-
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u32
 
 
 class MediaHooks(Feature):
@@ -41,7 +37,7 @@ class MediaHooks(Feature):
         message = forwarding_state.message
         if message.method == "UPDATE" and read_bridge_state(dialog.encoded_record) is not None:
             return create_bridged_update_fork(forwarding_state, dialog)
-        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY:
+        if has_flag(dialog.encoded_record, FLAG_USES_MEDIA_RELAY):
             return create_sdp_rewriting_fork(forwarding_state, dialog)
         if dialog.callee_leg_offset >= 0 and (forwarding_state.is_invite or message.body_end > message.body_start):
             return create_sdp_rewriting_fork(forwarding_state, dialog)

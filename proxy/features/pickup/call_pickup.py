@@ -24,7 +24,7 @@ from proxy.core.targets import make_target_behind_nat
 from proxy.core.user import User
 from proxy.dialog.bridge import is_party_still_in_call
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import STATE_OFFSET
+from proxy.dialog.header import read_state
 from proxy.dialog.nat import caller_nat_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
@@ -163,7 +163,7 @@ async def _scan_early_dialogs(request: ProxyRequest, calls: UserCallIndex, table
     while True:
         records, cursor = table.scan(cursor, DIALOGS_PER_SCAN_BATCH)
         for key, payload in records:
-            if payload[STATE_OFFSET] == DialogState.EARLY:
+            if read_state(payload) == DialogState.EARLY:
                 calls.update_call(key, payload)
         if cursor == 0:
             return

@@ -2,18 +2,18 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.header cimport has_flag
 from proxy.dialog.record cimport read_dialog_string, read_leg_field
 from proxy.features.toll_fraud.protected cimport (
     GatewayAndTrustedAddresses, normalize_host_of_address,
 )
 from proxy.registrar.lookup cimport Target
-from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int FLAGS_OFFSET, FLAG_CALLER_TLS_VERIFIED, CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
+cdef int FLAG_CALLER_TLS_VERIFIED, CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
 cdef int LEG_DESTINATION_INDEX, SOURCE_ADDRESS_INDEX
 cdef int TARGET_FROM_REGISTRATION_FLAG, TARGET_DENIED_AS_TOLL_FRAUD_FLAG
 cdef int TARGET_FROM_SIGNED_ROUTE_FLAG

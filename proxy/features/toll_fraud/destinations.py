@@ -24,10 +24,10 @@ from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.core.signing.flow_token import sign_callee_contact
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.header import has_flag
 from proxy.dialog.layout import (
     CALLER_CONTACT_INDEX,
     FLAG_CALLER_TLS_VERIFIED,
-    FLAGS_OFFSET,
     LEG_CONTACT_INDEX,
     LEG_DESTINATION_INDEX,
     SOURCE_ADDRESS_INDEX,
@@ -58,7 +58,6 @@ from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.uri import parse_uri, unescape_user
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u32
     from proxy.sip.grammar import contains_text
 
 STATUS_FORBIDDEN: Final = 403
@@ -262,7 +261,7 @@ def _is_address_allowed_for_dialog(forwarding_state: ForwardingState, target: Ta
         is_verified = not source
         if dialog.from_caller:
             seen_at = read_leg_field(payload, leg, LEG_DESTINATION_INDEX)
-        elif get_u32(payload, FLAGS_OFFSET) & FLAG_CALLER_TLS_VERIFIED:
+        elif has_flag(payload, FLAG_CALLER_TLS_VERIFIED):
             is_verified = True
         if is_verified or seen_at:
             is_party = is_verified or _is_address_allowed_for_party(forwarding_state.worker, seen_at, address, method)

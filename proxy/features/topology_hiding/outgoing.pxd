@@ -2,6 +2,7 @@ cimport cython
 
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.header cimport count_legs, has_bridge_state, leg_offset_at
 from proxy.dialog.topology_hiding cimport TopologyHidingState, read_hiding_state
 from proxy.dialog.record cimport dialog_key
 from proxy.dialog.route_set cimport remote_target
@@ -16,12 +17,11 @@ from proxy.features.topology_hiding.external_headers cimport (
 from proxy.core.signing.encryption cimport encrypt_token
 from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.registrar.lookup cimport Target
-from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message, parse
 
 cdef bytes FLAG_HAS_DIALOG_RECORD, DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER
-cdef int FLAGS_OFFSET, LEG_COUNT_OFFSET, RECORD_HEADER_BYTES, FLAG_HAS_BRIDGE_STATE, RECORD_ROUTE
+cdef int RECORD_ROUTE
 cdef int VIA
 
 @cython.locals(hiding_state=TopologyHidingState, outgoing_state=TopologyHidingState,

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import cython
 
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.header import has_bridge_state
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,

@@ -14,7 +14,8 @@ from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER, FLAGS_OFFSET
+from proxy.dialog.header import has_flag
+from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER
 from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.session_timers import (
@@ -28,7 +29,6 @@ from proxy.dialog.topology_hiding import TopologyHidingState, is_dialog_in_b2bua
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, header_line_indexes
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
-from proxy.shm.little_endian import get_u32
 from proxy.sip.header_ids import (
     ALLOW,
     MIN_SE,
@@ -213,7 +213,7 @@ def store_session_timers(worker: Any, dialog: Dialog, timers_by_leg: dict[bool, 
             record.next_check_at = next_dialog_timer_deadline(record, worker.wall, dialog.store.rules.timer_settings)
         return True
 
-    if any(timers_by_leg.values()) or get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_SESSION_TIMER:
+    if any(timers_by_leg.values()) or has_flag(dialog.encoded_record, FLAG_HAS_SESSION_TIMER):
         dialog.modify_record(edit)
 
 

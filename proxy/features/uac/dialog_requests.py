@@ -37,6 +37,7 @@ from proxy.dialog.deadlines import (
 from proxy.dialog.decoded import DialogRecord, Leg, decode_numbers
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import list_profile_keys, read_optional_field_value
+from proxy.dialog.header import read_end_reason, read_flags
 from proxy.dialog.last_seen import is_witness, store_last_seen
 from proxy.dialog.local_requests import (
     HeadersAndBody,
@@ -54,7 +55,6 @@ from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 from proxy.features.uac.late_answers import LateAnswers
 from proxy.limits.counters import DIALOG_PINGS
-from proxy.shm.little_endian import get_u16, get_u32
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.versions.hlc import version_timestamp_ms
 
@@ -153,13 +153,13 @@ class InDialogSender(ByeSender):
     def _clean_up_ended_call(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs, release its media and notify its bridged call."""
         payload = dialog.encoded_record
-        flags = get_u32(payload, layout.FLAGS_OFFSET)
+        flags = read_flags(payload)
         if flags & layout.BYE_PENDING_FLAGS:
             self.send_pending_byes(dialog.record())
         if flags & layout.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
         if read_optional_field_value(payload, b"joined"):
-            self.bridged_calls.on_call_ended(dialog, EndReason(get_u16(payload, layout.END_REASON_OFFSET)))
+            self.bridged_calls.on_call_ended(dialog, EndReason(read_end_reason(payload)))
 
     # -- pings --------------------------------------------------------------------------------
 

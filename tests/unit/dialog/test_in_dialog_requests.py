@@ -15,7 +15,12 @@ from proxy.dialog.bridge import (
     last_received_cseq,
     last_sent_cseq,
 )
-from proxy.dialog.cseq_shift import allocate_cseq, cseq_before_forwarding, translate_cseq_for_forwarding
+from proxy.dialog.cseq_shift import (
+    allocate_cseq,
+    copy_with_cseq_offset,
+    cseq_before_forwarding,
+    translate_cseq_for_forwarding,
+)
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
@@ -26,7 +31,6 @@ from proxy.dialog.local_requests import (
 from proxy.dialog.record import dialog_key
 from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.errors import BadMessage
-from proxy.features.dialog_tracking.cseq import _dialog_record_with_cseq_offset
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.header_ids import CONTACT, ROUTE
 from proxy.sip.headers import parse_name_addr
@@ -251,9 +255,9 @@ def test_response_to_resent_request_gets_original_cseq(to_caller):
 
 def test_cseq_offset_continues_from_renumbered_invite():
     record = call()
-    payload = bytes(_dialog_record_with_cseq_offset(b"b-tag", 5, 9, encode_dialog_record(record)))
-    assert _dialog_record_with_cseq_offset(b"b-tag", 6, 20, payload) is None, "the offset is already stored"
-    assert _dialog_record_with_cseq_offset(b"nobody", 5, 9, payload) is None
+    payload = bytes(copy_with_cseq_offset(b"b-tag", 5, 9, encode_dialog_record(record)))
+    assert copy_with_cseq_offset(b"b-tag", 6, 20, payload) is None, "the offset is already stored"
+    assert copy_with_cseq_offset(b"nobody", 5, 9, payload) is None
     assert last_sent_cseq(decode_dialog_record(record.key, payload).callees[0], False) == 9
     for number, sent in ((5, 9), (6, 10), (8, 12)):
         assert translate_cseq_for_forwarding(payload, LEG_AT, False, number) == sent
