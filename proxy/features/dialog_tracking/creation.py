@@ -1,0 +1,206 @@
+"""Creates the dialog record of an initial INVITE."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import cython
+
+from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
+from proxy.core.header_changes import contact_uri_set_by_policy
+from proxy.core.loop_detection import original_via_branch_of_spiral
+from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.ended_call import extract_user_at_host
+from proxy.dialog.layout import (
+    FLAG_CALLER_ANONYMOUS,
+    FLAG_CALLER_AUTHENTICATED,
+    FLAG_CALLER_IS_GATEWAY,
+    FLAG_CALLER_TLS_VERIFIED,
+    FLAG_SPIRALLED,
+    FLAG_STORE_CALLER_SDP,
+    FLAGS_OFFSET,
+    LIFETIME_S_OFFSET,
+    SHARING_TAG_INDEX,
+)
+from proxy.dialog.nat import caller_nat_address
+from proxy.dialog.record import replace_dialog_field
+from proxy.dialog.tracker import DialogTracker
+from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.admission import (
+    DialogTableReserve,
+    admit_untracked_call,
+    goes_to_gateway,
+    is_emergency_call,
+)
+from proxy.features.dialog_tracking.gateway_legs import (
+    store_caller_trunk,
+)
+from proxy.features.dialog_tracking.identity import store_caller_id_headers
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from proxy.limits.bounds import MAX_CSEQ_TO_GATEWAY, MAX_DIALOG_URI_BYTES
+from proxy.limits.counters import DIALOGS_NOT_CREATED_TABLE_FULL
+from proxy.registrar.lookup import Target
+from proxy.shm.little_endian import put_u32
+from proxy.shm.named_values import encode_pairs
+from proxy.sip.address import Address
+from proxy.sip.header_ids import DIVERSION, FROM, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID, TO
+from proxy.sip.headers import parse_name_addr
+from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri
+
+if not cython.compiled:
+    from proxy.shm.little_endian import get_u32
+
+EMPTY_BYTES = b""
+
+
+class DialogCreator:
+    """One worker's factory of dialog records, which also rations a nearly full table."""
+
+    def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
+        self.worker = worker
+        self.dialog_tracker = dialog_tracker
+        self.trusted_addresses = worker.features[GatewayAndTrustedAddresses]
+        self._table_reserve = DialogTableReserve(dialog_tracker.store)
+        self._calls_before_reserve = 0
+
+    def track_invite(self, forwarding_state: ForwardingState, targets: list[Target] | None, stores_sdp: bool) -> int:
+        """Complete the record of an initial INVITE that is about to be forwarded. Return 0, or 503 to reject it."""
+        rules = self.dialog_tracker.store.rules
+        if forwarding_state.dialog is None and not rules.tracks_all_calls:
+            return 0
+        if (
+            _prevents_own_bye(forwarding_state.message)
+            and goes_to_gateway(forwarding_state, targets)
+            and not is_emergency_call(forwarding_state)
+        ):
+            raise BadMessage("CSeq too high, or From or To too long")
+        if self.create(forwarding_state, 0, 0, EMPTY_BYTES, stores_sdp):
+            if forwarding_state.pending_header_changes is not None:
+                self._store_rewritten_headers(forwarding_state)
+            if asks_for_identity_privacy(forwarding_state.message, forwarding_state.pending_header_changes) or (
+                stores_sdp and _has_identity_headers(forwarding_state.message)
+            ):
+                store_caller_id_headers(forwarding_state)
+            return 0
+        needs_record = rules.refuse_when_full or goes_to_gateway(forwarding_state, targets)
+        return 0 if admit_untracked_call(forwarding_state, needs_record) else 503
+
+    def create(
+        self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes, stores_sdp: bool
+    ) -> bool:
+        """Create the record of an initial INVITE, or add options to it; return False if the table is full."""
+        if forwarding_state.dialog is not None:  # created earlier for a profile, media relay or transfer
+            if flags or lifetime_s or sharing_tag:
+                forwarding_state.dialog.edit_encoded_record(
+                    partial(_with_dialog_options, flags, lifetime_s, sharing_tag)
+                )
+            return True
+        message = forwarding_state.message
+        if message.via_count > 1:
+            # a spiral: the dialog created on the first pass covers this pass too
+            first_branch = original_via_branch_of_spiral(forwarding_state)
+            outer_dialog = (
+                self.dialog_tracker.find_dialog_created_by_invite(message, first_branch) if first_branch else None
+            )
+            if outer_dialog is not None and outer_dialog.is_live:
+                forwarding_state.dialog_id = outer_dialog.did
+                outer_dialog.edit_encoded_record(partial(_with_dialog_options, FLAG_SPIRALLED, 0, EMPTY_BYTES))
+                return True
+        if self._calls_before_reserve <= 0:
+            self._calls_before_reserve = self._table_reserve.count_calls_before_reserve()
+        self._calls_before_reserve -= 1
+        if self._calls_before_reserve < 0 and not self._table_reserve.has_share(forwarding_state):
+            self.worker.counters.add(DIALOGS_NOT_CREATED_TABLE_FULL, 1)
+            return False
+        if stores_sdp:
+            flags |= FLAG_STORE_CALLER_SDP
+        dialog = self._create_record(forwarding_state, flags, lifetime_s, sharing_tag)
+        if dialog is None:
+            return False
+        forwarding_state.dialog_id = dialog.did
+        forwarding_state.dialog = dialog
+        if self._calls_before_reserve < 0:
+            self._table_reserve.add_call(forwarding_state, dialog.key)
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_CALLER_IS_GATEWAY:
+            store_caller_trunk(forwarding_state, dialog)
+        return True
+
+    def _create_record(
+        self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes
+    ) -> Dialog | None:
+        message, source = forwarding_state.message, forwarding_state.source
+        listener: Address = self.worker.server_identity.listeners[forwarding_state.listener]
+        nat_address = caller_nat_address(message, source)
+        if source.tls_server_name and self.trusted_addresses.is_trusted_source(source):
+            flags |= FLAG_CALLER_TLS_VERIFIED
+        account = forwarding_state.authenticated_caller
+        if account:
+            flags |= _caller_identity_dialog_flags(forwarding_state)
+            account = EMPTY_BYTES if flags & FLAG_CALLER_AUTHENTICATED else encode_pairs([(b"account", account)])
+        elif self.trusted_addresses.is_trusted_source(source):
+            flags |= FLAG_CALLER_IS_GATEWAY
+        return self.dialog_tracker.create(
+            message,
+            listener.hostport_with_uri_params,
+            flags,
+            lifetime_s,
+            source.hostport_with_uri_params,
+            nat_address,
+            sharing_tag,
+            account,
+        )
+
+    def _store_rewritten_headers(self, forwarding_state: ForwardingState) -> None:
+        """Store the Contact, From and To that the callee sees, if the policy changed them."""
+        changes, dialog = forwarding_state.pending_header_changes, forwarding_state.dialog
+        if changes is None or dialog is None:
+            return
+        contact = contact_uri_set_by_policy(changes, self.worker.server_identity)
+        if not contact and not forwarding_state.headers_before_rewrite:
+            return
+        uris = [
+            parse_name_addr(changes.new_header_value(header)).uri
+            if header in forwarding_state.headers_before_rewrite
+            else EMPTY_BYTES
+            for header in (FROM, TO)
+        ]
+        if contact or uris[0] or uris[1]:
+            dialog.store_rewritten_uris(contact, uris[0], uris[1])
+
+
+def _prevents_own_bye(invite: Message) -> bool:
+    """Return True if the dialog record of an INVITE would not let this server build a valid BYE."""
+    longest_uri = max(invite.from_offsets[3] - invite.from_offsets[2], invite.to_offsets[3] - invite.to_offsets[2])
+    return invite.cseq > MAX_CSEQ_TO_GATEWAY or longest_uri > MAX_DIALOG_URI_BYTES
+
+
+def _with_dialog_options(flags: int, lifetime_s: int, sharing_tag: bytes, record: bytes) -> bytearray | None:
+    """Return a copy of a dialog record with `flags` added and its lifetime and sharing tag set.
+    Return None if that changes nothing.
+    """
+    draft = bytearray(replace_dialog_field(record, SHARING_TAG_INDEX, sharing_tag) if sharing_tag else record)
+    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | flags)
+    put_u32(draft, LIFETIME_S_OFFSET, lifetime_s or get_u32(record, LIFETIME_S_OFFSET))
+    return None if draft == record else draft
+
+
+def _caller_identity_dialog_flags(forwarding_state: ForwardingState) -> int:
+    """Return the dialog record flag that describes an INVITE's From header.
+
+    The result is `FLAG_CALLER_AUTHENTICATED` if From names the authenticated user,
+    `FLAG_CALLER_ANONYMOUS` if From is anonymous, and otherwise 0.
+    """
+    uri = forwarding_state.message.from_uri
+    if extract_user_at_host(uri) == forwarding_state.authenticated_caller:
+        return FLAG_CALLER_AUTHENTICATED
+    return FLAG_CALLER_ANONYMOUS if is_anonymous_uri(parse_uri(uri)) else 0
+
+
+def _has_identity_headers(invite: Message) -> bool:
+    """Return True if an INVITE has P-Asserted-Identity, Remote-Party-ID, Diversion or History-Info."""
+    if invite.has(P_ASSERTED_IDENTITY) or invite.has(REMOTE_PARTY_ID):
+        return True
+    return invite.has(DIVERSION) or invite.has(HISTORY_INFO)

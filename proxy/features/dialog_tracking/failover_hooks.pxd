@@ -1,0 +1,36 @@
+cimport cython
+
+from proxy.core.branch cimport Branch, BranchEventHandler
+from proxy.core.context cimport WorkerContext
+from proxy.core.forwarding cimport ForwardingState
+from proxy.core.hooks cimport DialogObserver
+from proxy.core.request cimport ServerRequest
+from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.record cimport dialog_key, format_dialog_id
+from proxy.dialog.store cimport DialogStore
+from proxy.dialog.tracker cimport DialogTracker
+from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
+from proxy.shm.packed cimport get_u16, get_u64
+from proxy.sip.address cimport Address
+from proxy.sip.message cimport Message
+
+cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_DELETED, ANSWERED_MS_OFFSET, OWNER_NODE_OFFSET
+cdef int STATE_OFFSET
+
+
+cdef class FailoverHooks(DialogObserver):
+    cdef readonly WorkerContext worker
+    cdef readonly DialogTracker dialog_tracker
+    cdef readonly GatewayAndTrustedAddresses trusted_addresses
+    cdef public object call_setup_takeover
+    cdef public unsigned int pid
+    @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
+    cdef on_initial_invite(self, object request)
+    cdef bint is_call_owned_by_other_worker_or_node(self, BranchEventHandler fork) except -1
+    cdef bint take_over_orphaned_call_setup(
+        self, Message message, bytes data, Address source, int listener
+    ) except -1
+    @cython.locals(dialog=Dialog, store=DialogStore, payload=bytes)
+    cdef bint are_responses_routed_to_anycast_peer(
+        self, ForwardingState forwarding_state, bint has_response, list unresponsive_branches
+    ) except *

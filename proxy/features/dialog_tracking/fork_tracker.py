@@ -1,0 +1,309 @@
+"""Updates dialog records from the branches and responses of statefully forwarded requests."""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from typing import Any
+
+import cython
+
+from proxy.core.branch import Branch, BranchEventHandler
+from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
+from proxy.core.header_changes import contact_uri_set_by_policy
+from proxy.core.privacy import has_privacy_header
+from proxy.core.reject_reasons import record_branch_failure
+from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.last_seen import on_answer_retransmitted
+from proxy.dialog.layout import (
+    FLAG_HAS_BRIDGE_STATE,
+    FLAGS_OFFSET,
+    LEG_COUNT_OFFSET,
+    LEG_FLAG_CALLEE_IS_EXTERNAL,
+    LEG_FLAG_GATEWAY,
+    LEG_FLAG_STORE_SDP,
+    STATE_OFFSET,
+)
+from proxy.dialog.legs import is_gateway_party
+from proxy.dialog.nat import sender_nat_address
+from proxy.dialog.route_set import remote_target
+from proxy.dialog.states import DialogState
+from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.transitions import extract_sdp_to_store
+from proxy.features.dialog_tracking.bye_tracker import ByeTracker
+from proxy.features.dialog_tracking.callee_fields import is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
+from proxy.features.dialog_tracking.cseq import (
+    store_cseq_offset_of_initial_invite,
+)
+from proxy.features.dialog_tracking.early_legs import (
+    branch_contact_and_destination,
+    end_early_dialogs_of_callee,
+    is_ringing_via_another_node,
+)
+from proxy.features.dialog_tracking.gateway_byes import (
+    require_bye_after_answer,
+)
+from proxy.features.dialog_tracking.gateway_legs import (
+    has_reached_recipient,
+    leads_to_gateway,
+    store_callee_trunk,
+)
+from proxy.features.dialog_tracking.identity import store_callee_privacy
+from proxy.features.dialog_tracking.setup_state import (
+    end_dialog_with_final_response,
+    remove_pending_invite_on_next_write,
+    store_pending_invite_state,
+)
+from proxy.sip.address import Address
+from proxy.sip.message import Message
+
+if not cython.compiled:
+    from proxy.shm.little_endian import get_u32
+
+STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
+STATE_DELETED = int(DialogState.DELETED)
+EMPTY_BYTES = b""
+_MAX_RECENT_ANSWERS = 4_096
+
+
+class ForkTracker(ByeTracker):
+    """Base class of `CallTracker` that handles a fork's events."""
+
+    def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
+        super().__init__(worker, dialog_tracker)
+        self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
+        # the Via branch, To tag and payer of gateways' answers, in case another follows after the call has ended
+        self.recent_answers: deque[tuple[bytes, bytes, bytes]] = deque(maxlen=_MAX_RECENT_ANSWERS)
+
+    def on_branches_changed(self, fork: BranchEventHandler) -> None:
+        """Store an unanswered INVITE's current branches in its dialog record, so that another
+        worker can take the call over. The call's setup timeout is extended too.
+        """
+        dialog = fork.forwarding.dialog
+        if dialog is not None and dialog.callee_leg_offset < 0:
+            dialog.extend_setup_deadline()
+            self._identify_gateway_branches(fork, dialog)
+            store_pending_invite_state(dialog, fork, self.pid)
+            if self.dialog_tracker.store.rules.replicated and self.peers_may_have_unreplicated_calls():
+                _send_100_trying_now(fork)
+
+    def _identify_gateway_branches(self, fork: Any, dialog: Dialog) -> None:
+        for branch in fork.branches:
+            if branch.destination is None or (branch.is_gateway and branch.failure_status):
+                continue
+            if leads_to_gateway(self.trusted_addresses, fork.forwarding, branch.target, branch.destination):
+                branch.is_gateway = True
+                store_callee_trunk(fork.forwarding, dialog, branch)
+
+    def on_response(self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch) -> None:
+        """Update the dialog from a response that is forwarded upstream.
+
+        `message` is None for a 2xx to a non-INVITE request, where the status is enough.
+        """
+        forwarding, client = fork.forwarding, branch.client_transaction
+        if message is None:
+            if forwarding.dialog is not None and forwarding.message.method == "BYE":
+                self._on_forwarded_bye_result(forwarding, status, branch)
+            return
+        dialog = self.reload_dialog(fork) if forwarding is None else forwarding.dialog
+        if dialog is None or client is None:
+            return
+        if dialog.callee_leg_offset >= 0 and message.cseq_method == "BYE":
+            self._on_forwarded_bye_result(forwarding, status, branch)
+            return
+        contact = EMPTY_BYTES if fork.response_rewriter is None else fork.response_rewriter.contact_set_by_policy
+        if dialog.callee_leg_offset < 0:
+            self._on_initial_response(dialog, fork, branch, message, contact)
+        if message.status < 200 or forwarding is None:
+            return
+        if dialog.callee_leg_offset >= 0:
+            to_gateway = is_gateway_party(dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller)
+            if to_gateway and not has_reached_recipient(forwarding, dialog, branch):
+                return
+            self._apply_target_refresh(forwarding, contact or remote_target(message), branch.responder_address)
+            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
+                self.bridged_calls.store_exchanged_sdp(dialog, forwarding.message, message)
+        if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP:
+            return
+        if dialog.from_caller:
+            store_dialog_sdp(dialog, message.to_tag, forwarding.message, message)
+        else:
+            store_dialog_sdp(dialog, message.from_tag, message, forwarding.message)
+
+    def _on_initial_response(
+        self, dialog: Dialog, fork: BranchEventHandler, branch: Branch, message: Message, contact: bytes
+    ) -> None:
+        """Update the dialog record from a 1xx or 2xx to the initial INVITE. `contact` is the
+        callee's Contact if it was rewritten, and otherwise empty.
+        """
+        forwarding, client = fork.forwarding, branch.client_transaction
+        assert client is not None
+        destination = client.address
+        listener: Address = self.worker.server_identity.listeners[client.listener]
+        socket = listener.hostport_with_uri_params
+        flags = LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_rewritten_request_uri(forwarding, branch.target) else 0
+        if branch.is_gateway:
+            flags |= LEG_FLAG_GATEWAY
+        if message.status < 200:
+            dialog.on_provisional(
+                message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
+            )
+        else:
+            if forwarding is not None:
+                set_callee_cdr_fields(dialog, self.trusted_addresses, forwarding, branch.target, destination, flags)
+            if self.stores_sdp:
+                flags |= LEG_FLAG_STORE_SDP
+            remove_pending_invite_on_next_write(dialog)
+            dialog.on_answer(
+                message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
+            )
+            if has_privacy_header(message):
+                store_callee_privacy(dialog, message)
+        # resent with credentials and a higher CSeq
+        if branch.outgoing_cseq > fork.original_cseq:
+            store_cseq_offset_of_initial_invite(dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq)
+        if branch.is_gateway and message.status >= 200 and forwarding is not None:
+            fork.answered_tag = message.to_tag
+            payer = dialog.get_optional_field(b"forwarded_by") or forwarding.authenticated_caller
+            self.recent_answers.append((branch.via_branch, fork.answered_tag, payer))
+            if dialog.encoded_record[STATE_OFFSET] == STATE_DELETED and require_bye_after_answer(
+                dialog, message.to_tag
+            ):
+                self._send_pending_byes(dialog)
+        elif branch.is_gateway and message.status >= 200:
+            on_answer_retransmitted(dialog)
+
+    def _apply_target_refresh(self, forwarding_state: ForwardingState, contact: bytes, nat_address: bytes) -> None:
+        """Store both parties' new Contacts in the dialog record after a 2xx to a re-INVITE or
+        UPDATE (a target refresh). `contact` and `nat_address` are those of the responder.
+        """
+        dialog = forwarding_state.dialog
+        if dialog is None:
+            return
+        sender_contact = remote_target(forwarding_state.message)
+        sender_address = sender_nat_address(sender_contact, forwarding_state.message, forwarding_state.source)
+        sender_contact = (
+            contact_uri_set_by_policy(forwarding_state.pending_header_changes, self.worker.server_identity)
+            or sender_contact
+        )
+        if forwarding_state.is_sender_unverified:
+            sender_contact = EMPTY_BYTES
+        dialog.on_target_refresh(sender_contact, sender_address, contact, nat_address)
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
+            self.bridged_calls.on_target_refresh(dialog, sender_contact, sender_address)
+
+    def on_fork_succeeded(self, fork: BranchEventHandler) -> None:
+        """Remember in `fork` which dialog it belongs to, after the first 2xx to its INVITE.
+
+        Only the dialog's key and ID are kept, so that the `Dialog` object can be freed. They are
+        enough to find the dialog again if further 2xx responses arrive within 64*T1.
+        """
+        dialog = fork.forwarding.dialog
+        if dialog is not None and dialog.callee_leg_offset < 0:
+            fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
+            self._expect_late_answers(fork, dialog)
+
+    def reload_dialog(self, fork: BranchEventHandler) -> Dialog | None:
+        """Look up a fork's dialog again when another 2xx to its INVITE arrives. Return None if the
+        dialog record is gone.
+        """
+        dialog = self.dialog_tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
+        if dialog is None or dialog.did != fork.dialog_id:
+            return None
+        dialog.cancelled = fork.cancelled
+        return dialog
+
+    def on_all_branches_failed(self, fork: BranchEventHandler, best_branch: Branch | None) -> None:
+        """Update the dialog record after all branches of an initial INVITE or a BYE have failed.
+        `best_branch` is the one with the best failure response.
+        """
+        forwarding = fork.forwarding
+        dialog = forwarding.dialog
+        if dialog is None:
+            return
+        if dialog.callee_leg_offset < 0:
+            if dialog.staged_optional_fields is None and best_branch is not None and not fork.cancelled:
+                dialog.staged_optional_fields = record_branch_failure(forwarding, best_branch)
+            # If this worker crashes before it forwards the failure, the callee retransmits it with
+            # the shifted CSeq, which only the setup state can translate.
+            if not fork.original_cseq:
+                remove_pending_invite_on_next_write(dialog)
+            end_dialog_with_final_response(dialog, fork)
+            self._expect_late_answers(fork, dialog)
+        elif forwarding.message.method == "BYE" and best_branch is not None:
+            status = 408 if best_branch.response is None else best_branch.status
+            self._on_forwarded_bye_result(forwarding, status, best_branch)
+
+    def on_branch_ended(self, fork: BranchEventHandler, branch: Branch, message: Message | None) -> None:
+        """End the early dialog of a rejected or cancelled branch while the fork continues.
+
+        BLF and call pickup depend on this.
+        """
+        dialog = fork.forwarding.dialog
+        if dialog is None or dialog.callee_leg_offset >= 0:
+            return
+        store_pending_invite_state(dialog, fork, self.pid)
+        if not dialog.encoded_record[LEG_COUNT_OFFSET]:
+            return
+        store = dialog.store
+        if store.rules.is_anycast_cluster and message is None and not branch.has_provisional_response:
+            payload = store.read_record(dialog.key)[0]
+            if payload is not None and is_ringing_via_another_node(decode_dialog_record(dialog.key, payload), [branch]):
+                return
+        tag = EMPTY_BYTES if message is None else message.to_tag
+        phone, now_ms = branch_contact_and_destination(branch), store.wall_ms
+        dialog.modify_record(
+            partial(end_early_dialogs_of_callee, to_tag=tag, contact_and_destination=phone, now_ms=now_ms)
+        )
+
+    def may_be_late_answer(self, fork: BranchEventHandler, response: Message) -> bool:
+        """Return False if a gateway's 2xx is certainly the answer of its call, or a retransmission of that."""
+        if fork.forwarding is None:
+            return response.to_tag != fork.answered_tag
+        dialog = fork.forwarding.dialog
+        if dialog is None:
+            return False
+        record = dialog.store.table.read(dialog.key)
+        return record is None or record != dialog.encoded_record or record[STATE_OFFSET] >= STATE_ANSWERED
+
+    def hang_up_late_answer(self, fork: BranchEventHandler, branch: Branch, response: Message) -> bool:
+        """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
+        return bool(self.bridged_calls.in_dialog_sender.late_answers.on_branch_answer(fork, branch, response))
+
+    def hang_up_stray_answer(self, response: Message, source: Address, listener: int, has_failed: bool) -> bool:
+        """Hang up a gateway's late 2xx whose transaction is gone or `has_failed`. Return False to forward the 2xx."""
+        return bool(
+            self.bridged_calls.in_dialog_sender.late_answers.on_stray_answer(response, source, listener, has_failed)
+        )
+
+    def _expect_late_answers(self, fork: Any, dialog: Dialog) -> None:
+        for branch in fork.branches:
+            if branch.is_gateway and not 200 <= branch.status < 300:
+                self.bridged_calls.in_dialog_sender.late_answers.remember_attempt(fork, dialog, branch)
+
+
+def _send_100_trying_now(fork: Any) -> None:
+    """Send 100 Trying at once to stop the caller's INVITE retransmissions. A retransmission could
+    reach a cluster peer that lacks the dialog record and would route the INVITE again.
+    """
+    if fork.owner is not None and not fork.server_transaction.datagram:
+        fork.owner.send_response(100, b"Trying", b"", b"")
+
+
+def store_dialog_sdp(dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None) -> None:
+    """Store the caller's and callee's SDP in the dialog, for server-generated re-INVITEs."""
+    caller_sdp = b"" if caller is None else extract_sdp_to_store(caller)
+    callee_sdp = b"" if callee is None else extract_sdp_to_store(callee)
+
+    def edit(record: DialogRecord) -> bool:
+        leg = record.find_callee(tag)
+        if leg is None or not (caller_sdp or callee_sdp):
+            return False
+        record.caller.sdp = caller_sdp or record.caller.sdp
+        leg.sdp = callee_sdp or leg.sdp
+        return True
+
+    dialog.modify_record(edit)
