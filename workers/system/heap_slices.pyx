@@ -26,13 +26,14 @@ cdef extern from "Python.h":
     bint PyTuple_Check(PyObject *) noexcept
     bint PyType_Check(PyObject *) noexcept
     bint PyModule_Check(PyObject *) noexcept
+    PyObject *PyDict_GetItem(PyObject *, PyObject *) noexcept
     bint PyObject_GC_IsTracked(PyObject *) noexcept
     void PyObject_GC_Track(void *) noexcept
     void PyObject_GC_UnTrack(void *) noexcept
 
 cdef enum:
-    OLDEST_OBJECTS = 1500  # per slice
-    MAX_OBJECTS = 6000  # with those that they refer to
+    OLDEST_OBJECTS = 1000  # per slice
+    MAX_OBJECTS = 4000  # with those that they refer to
     MAX_ITEMS = 40000  # in all containers of a slice
     MAX_CONTAINER_ITEMS = 20000  # a larger container is left to full collections
     MAX_FOLLOWED_ITEMS = 1000  # the items of a larger container would crowd out everything else
@@ -47,6 +48,7 @@ cdef struct Slice:
     PyObject *objects[MAX_OBJECTS]
 
 cdef GcHeader *old_generation = NULL  # the head of a circular list
+cdef str MODULE_ATTRIBUTE = sys.intern("__spec__")
 
 
 cdef Py_ssize_t count_items(PyObject *value) noexcept:
@@ -67,8 +69,15 @@ cdef void add_object(Slice *part, PyObject *value) noexcept:
         part.items += items
 
 
+cdef bint is_namespace(PyObject *value) noexcept:
+    """Return True for a class, a module or its globals. They lead to frozen objects, whose pages would be copied."""
+    if PyDict_Check(value):
+        return PyDict_GetItem(value, <PyObject *>MODULE_ATTRIBUTE) != NULL
+    return PyType_Check(value) or PyModule_Check(value)
+
+
 cdef int add_referent(PyObject *value, void *part) noexcept:
-    if PyObject_GC_IsTracked(value) and not PyType_Check(value) and not PyModule_Check(value):
+    if PyObject_GC_IsTracked(value) and not is_namespace(value):
         add_object(<Slice *>part, value)
     return 0
 

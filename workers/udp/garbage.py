@@ -17,8 +17,8 @@ from proxy.errors import OutOfMemory
 from workers.system import heap_slices, memory
 
 _MIB: Final = 1 << 20
-# Python itself collects only inside a handler that creates this many objects, and never the old ones.
-_AUTOMATIC_THRESHOLDS: Final = (100_000, 1 << 30, 1 << 30)
+# Python itself collects the young objects before they would make a tick too long, but never the old ones.
+_AUTOMATIC_THRESHOLDS: Final = (15_000, 1 << 30, 1 << 30)
 _SLICE_CPU_SHARE: Final = 0.005  # while slices find little garbage
 _REWARDING_GARBAGE_SHARE: Final = 0.05  # of a slice; above it, the next slice follows at once
 _MAX_SLICE_TIME_S: Final = 0.003  # per tick
