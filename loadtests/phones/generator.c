@@ -464,7 +464,7 @@ static void run_once_per_user(int registers) {
 
 /* Make all phones lose their connections and register again, as after a failover. */
 static void run_storm(void) {
-    for (int phone = 0; phone < config.users; phone++) tls_reset(phone);
+    for (int phone = 0; phone < config.users; phone++) tls_close(phone);
     run_once_per_user(1);
 }
 

@@ -27,6 +27,7 @@ def insecure_tls_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
+    context.set_ecdh_curve("prime256v1")  # openssl.cnf may prefer P-384, whose cost would hide the server's own
     return context
 
 

@@ -55,17 +55,18 @@ static inline void tls_connect(int phone) {
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     if (fd < 0 || bind(fd, (struct sockaddr *)&local, sizeof local)) fail("cannot open a phone's socket");
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
-    setsockopt(fd, SOL_SOCKET, SO_LINGER, &(struct linger){1, 0}, sizeof(struct linger)); /* close() sends a RST */
     if (connect(fd, (struct sockaddr *)&tls.server, sizeof tls.server) && errno != EINPROGRESS) fail("connect");
     SSL *ssl = tls.connections[phone].ssl = SSL_new(tls.context);
     if (!ssl || !SSL_set_fd(ssl, fd)) tls_fail("SSL_new");
     tls_watch(phone, EPOLL_CTL_ADD, EPOLLOUT);
 }
 
-/* Abort a phone's connection with a TCP reset. */
-static inline void tls_reset(int phone) {
+/* Close a phone's connection. A reset would be unfair to Kamailio, which logs each one. */
+static inline void tls_close(int phone) {
     struct tls_connection *c = &tls.connections[phone];
-    if (c->ssl) close(SSL_get_fd(c->ssl));
+    if (!c->ssl) return;
+    if (!c->first_message) SSL_shutdown(c->ssl);
+    close(SSL_get_fd(c->ssl));
     SSL_free(c->ssl);
     free(c->first_message);
     free(c->partial_input);
