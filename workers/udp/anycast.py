@@ -31,6 +31,7 @@ from proxy.dialog.header import read_creator_node, read_invite_cseq, read_owner_
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import move_user_part_to_parameters
 from proxy.errors import SipherdError
+from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
 from proxy.features.stored_requests.request_store import make_stored_request_key
 from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
 from proxy.features.topology_hiding.filter import TopologyHiding
@@ -104,10 +105,21 @@ class AnycastRouter:
             if not (self.process_context.tables.worker_table.is_stopping and starts_transaction(data)):
                 return False
             node = self.node_id  # the clusterer chooses a peer
+        elif is_response and self._is_repeated_failure(data):
+            return False  # its node would continue the policy, although the caller has gone
         datagram = AnycastDatagram(listener, sockaddr, data)
         if node == _OWNER_NODE_UNKNOWN:
             return _RequestAwaitingDialog(self, datagram).start_waiting()
         return self.send_to_node(node, datagram)
+
+    def _is_repeated_failure(self, response: bytes) -> bool:
+        if response.startswith((b"1", b"2"), len(SIP_STATUS_LINE_PREFIX)):
+            return False
+        unknown_calls = self.worker.features.get(UnreplicatedDialogFilter)
+        try:
+            return unknown_calls is not None and unknown_calls.has_forwarded_failure(parse(response))
+        except SipherdError:
+            return False
 
     def send_to_node(self, node: int, datagram: AnycastDatagram) -> bool:
         """Pass a received datagram to a cluster node, where the worker that owns the call handles it.

@@ -53,6 +53,7 @@ class UnreplicatedDialogFilter(Feature):
         self.dialog_store = dialog_store
         self.messages_awaiting_replication = MessagesAwaitingDialogReplication()
         self.cancelled_calls = RecentlySeenMessages()
+        self.forwarded_failures = RecentlySeenMessages()
 
     def on_unsigned_route_header(self, request: Any) -> None:
         """Drop an in-dialog request for a topology-hidden call whose record has not been replicated
@@ -69,6 +70,10 @@ class UnreplicatedDialogFilter(Feature):
         ):
             self.worker.counters.add(REQUESTS_DROPPED, 1)
             request.dropped = True
+
+    def has_forwarded_failure(self, response: Message) -> bool:
+        """Return True if the caller got this branch's failure from here, while the call's node was unreachable."""
+        return self.forwarded_failures.contains((response.call_id, response.branch), self.worker.now)
 
     def should_drop_unmatched_message(self, message: Message, source: Address) -> bool:
         """Return True if a response must be dropped, because an unreachable cluster peer handles its call.
@@ -95,6 +100,8 @@ class UnreplicatedDialogFilter(Feature):
             is_dropped = (
                 may_wait and is_handled and self.messages_awaiting_replication.must_wait_for_record(message, now)
             )
+            if is_handled and not is_dropped:
+                self.forwarded_failures.add((message.call_id, message.branch), now)
         else:
             is_dropped = message.cseq_method == "CANCEL" and message.status == 481
         if is_dropped:
