@@ -47,6 +47,7 @@ cdef class WorkerEventLoop:
     cdef double next_once_per_second_run_at
     cdef public double last_iteration_at
     cdef double sockets_emptied_at
+    cdef public double serving_since
     cdef readonly TrafficStats traffic_stats
     cdef readonly long long queue_delay_ns
     cdef readonly long long oldest_backlog_wait_ns

@@ -112,6 +112,7 @@ class WorkerEventLoop:
         # start of the last iteration; 0 if no stale data can be queued
         self.last_iteration_at = 0.0
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
+        self.serving_since = 0.0
         self.traffic_stats = TrafficStats(self.counters)
         self.queue_delay_ns = 0  # queueing time of the oldest datagram in this iteration
         self.oldest_backlog_wait_ns = 0  # that delay, for queues that were not emptied
@@ -300,6 +301,8 @@ class WorkerEventLoop:
         """Tell overload control how long messages are currently waiting in this worker's queues."""
         shedder = self.worker.load_shedder
         delay_s, backlog_delay_s = (self.queue_delay_ns / 1e9, self.oldest_backlog_wait_ns / 1e9)
+        if backlog_delay_s > 0:  # a queue that built up during the start is no sign of overload
+            backlog_delay_s = min(backlog_delay_s, self.worker.now - self.serving_since)
         shedder.observe_queue_delay(delay_s, backlog_delay_s, self.worker.now)
         shedder.update_max_queueing_age(delay_s, backlog_delay_s, now_ns)
 

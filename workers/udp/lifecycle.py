@@ -131,6 +131,7 @@ class WorkerLifecycle:
     def _start_serving(self) -> None:
         """Start reading this worker's sockets and enter the serving phase."""
         self._set_sockets_to_read(self.event_loop.sockets)
+        self.event_loop.serving_since = time.monotonic()
         # a restart: the loop discards datagrams that have been queued too long
         if self.process_context.predecessor_last_heartbeat_at:
             waited_s = max((_oldest_datagram_age_s(socket.fd) for socket in self.event_loop.sockets), default=0.0)
