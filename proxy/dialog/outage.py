@@ -49,6 +49,11 @@ class Outage:
         if 0 < running_at <= now_ms - _TRANSACTION_TIMEOUT_MS:
             self.give_up_setups(now_ms - _TRANSACTION_TIMEOUT_MS)
 
+    def on_calls_adopted(self, written_ms: int, now_ms: int) -> None:
+        """Record the time since another node last stored a call as the outage, in place of this node's own absence."""
+        self.record(written_ms, now_ms)
+        self.give_up_setups(written_ms + 1 if written_ms <= now_ms - _TRANSACTION_TIMEOUT_MS else 0)
+
     def record(self, attended_ms: int, now_ms: int) -> None:
         """Store that an outage ends now, and that it did not begin before `attended_ms`."""
         self._arena.put_u64(_START_OFFSET, max(attended_ms, self._arena.u64(_START_OFFSET)))

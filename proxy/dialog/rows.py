@@ -100,7 +100,7 @@ def _main_callee_leg(record: DialogRecord) -> Leg:
 
 
 def dialog_record_to_sql_row(record: DialogRecord) -> DialogRow:
-    """Convert the record of an answered dialog to a row of the `dialog` table. Raise
+    """Convert a dialog record to a row of the `dialog` table. Raise
     `CorruptRecord` if it is too large for the row.
     """
     leg = _main_callee_leg(record)
@@ -228,7 +228,7 @@ def _decode_embedded_record(text: bytes) -> DialogRecord | None:
 
 def _record_from_opensips_row(row: Mapping[str, Any], variables: Mapping[bytes, bytes]) -> DialogRecord:
     call_id, tag, to_tag = (_bytes_from_column(row[name]) for name in ("callid", "from_tag", "to_tag"))
-    if not call_id or not tag or not to_tag:
+    if not call_id or not tag or not to_tag or b"\0" in call_id + tag:
         raise CorruptRecord("the dialog row has no Call-ID or tag")
     started_ms = _int_from_column(row["start_time"]) * 1_000
     record = DialogRecord(
@@ -350,9 +350,9 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
         contact_variables_for_topology_hiding(opensips_data) + pairs,
         integer_variable_names(opensips_data) if opensips_data else (),
     )
-    # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
-    payload = copy_with_optional_field(encode_dialog_record(record), b"branches", b"")
-    payload = copy_with_optional_field(payload, b"response", b"")  # only for a replacement worker
+    payload = copy_with_optional_field(encode_dialog_record(record), b"response", b"")  # only for a replacement worker
+    if record.state > DialogState.EARLY:  # the setup state holds the whole INVITE
+        payload = copy_with_optional_field(payload, b"branches", b"")
     free_bytes = (
         MAX_VARS_COLUMN_BYTES - len(prefix) - len(variables) - len(DIALOG_VAR_FOR_ENCODED_RECORD) - 16
     ) // 4 * 3 - len(record.key)
@@ -382,7 +382,7 @@ def _encode_and_validate_record(record: DialogRecord) -> bytes:
     """Encode a dialog record that was read from the database; raise `CorruptRecord` if invalid."""
     try:
         payload = encode_dialog_record(record)
-        is_valid = record.key.count(b"\0") == 1 and is_valid_dialog_entry(record.key, payload)
+        is_valid = is_valid_dialog_entry(record.key, payload)
     except (ValueError, OverflowError):  # a number too large for its field
         is_valid = False
     if not is_valid:

@@ -69,6 +69,7 @@ class InternalMessage(enum.IntEnum):
     CALL_PICKUP = CALL_PICKUP_IPC_TYPE  # call pickup: add a branch to a ringing call
     # like DIALOG_TIMER_EXPIRED, but sent by another worker for bridged legs
     BRIDGED_LEG_WORK_DUE = BRIDGED_LEG_ACTION_DUE_IPC_TYPE
+    CALLS_ADOPTED = 50  # the storage process has loaded another node's calls
     PING_DIALOG = 15  # ping both legs of the dialog with this key
 
 

@@ -1,5 +1,6 @@
 """The model of the whole configuration file, with one frozen model per section."""
 
+import ipaddress
 from pathlib import Path
 from typing import Annotated, Any, Self, TypeVar
 
@@ -7,7 +8,7 @@ from pydantic import Field, GetCoreSchemaHandler, ValidationInfo, model_validato
 from pydantic_core import CoreSchema, core_schema
 
 from proxy.limits import bounds
-from proxy.storage.modes import NO_DB
+from proxy.storage.modes import DIALOG_MODE_REALTIME, NO_DB
 from workers.settings.cluster import ClusterMembershipSettings, ClusterSettings
 from workers.settings.control import ControlSettings
 from workers.settings.gateways import GatewayName, GatewaySetSettings
@@ -146,6 +147,13 @@ class Config(SettingsSection):
         if cluster_settings.contents is not None:
             return frozenset(cluster_settings.contents)
         return frozenset(kind.name for kind in REPLICATED_DATA_KINDS if kind.is_replicated_by_default(self))
+
+    @property
+    def may_have_cold_standby(self) -> bool:
+        """True if another machine could continue this node's calls from the database alone."""
+        is_current = self.dialog.is_stored_in_database and self.dialog.db_mode == DIALOG_MODE_REALTIME
+        can_move = not all(ipaddress.ip_address(endpoint.host).is_loopback for endpoint in self.listen.udp)
+        return is_current and can_move and not self.is_data_kind_replicated("dialogs")
 
     def is_data_kind_replicated(self, data_kind: str) -> bool:
         """Return True if any of this node's clusters replicates the kind of data named `data_kind`,

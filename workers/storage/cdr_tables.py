@@ -116,6 +116,12 @@ class CdrTableWriter:
         ]
         return "; ".join(errors + gaps)
 
+    def copy_now(self, database: Database) -> None:
+        """Copy new CDRs without waiting for the poll interval, unless the database is rejecting them."""
+        if database in self._copiers and database not in self.write_error_by_database:
+            self._next_copy_at_by_database[database] = 0.0
+            self.tick(time.monotonic())
+
     def tick(self, now: float) -> bool:
         """Copy new CDRs from the CDR file to each database whose poll interval has passed.
 

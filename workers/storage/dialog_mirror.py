@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -37,13 +38,13 @@ from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.shm.table_integrity import is_newer_than_table, note_record_creation, table_intact_since_ms
 from proxy.storage import statements
-from proxy.storage.modes import DIALOG_MODE_REALTIME
 from proxy.versions.hlc import HybridClock, version_timestamp_ms
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.cold_standby import CallHandover
 from workers.storage.database import Database, SqlSchemaMismatch
-from workers.storage.mirror import SqlMirror, unix_time_to_record_version
+from workers.storage.mirror import SqlMirror, WriteBatch, unix_time_to_record_version
 from workers.system.clocks import wall_ms
 from workers.tables.dialogs import add_dialog_to_profiles, make_dialog_timer_settings
 
@@ -55,13 +56,16 @@ BAD_SCHEMA_RETRY_DELAY_S: Final = 15.0  # delay before retrying a table with the
 class DialogSqlMirror(SqlMirror):
     """The mirror that keeps a database's `dialog` table in sync with the dialogs in memory.
 
-    Each active dialog has one row. Several nodes may write to the same table. This node loads only
+    Each established call has one row, and for a cold standby every other call too.
+
+    Several nodes may write to the same table. This node loads only
     its own rows and those of its SIP addresses, unless dialogs are replicated between the nodes.
     """
 
     version_column = statements.DIALOG_VERSION_COLUMN
     rows_per_page = ROWS_PER_PAGE
     is_required_for_database_health = False
+    remote_change_poll_interval_s = 0.2  # the address may arrive after the start
 
     def __init__(
         self,
@@ -79,8 +83,10 @@ class DialogSqlMirror(SqlMirror):
         self.replicates_dialogs = process_context.config.is_data_kind_replicated("dialogs")
         self.clock = HybridClock()
         self.handover = None if self.replicates_dialogs else CallHandover(process_context.config, database)
-        # A cold standby must also write the CDRs that were still waiting for `delete_delay`.
-        self.stores_ended_calls = bool(self.handover and settings.cdr_file) and settings.db_mode == DIALOG_MODE_REALTIME
+        # A cold standby also continues ringing calls, and writes the CDRs that were waiting for `delete_delay`.
+        self.stores_all_calls = process_context.config.may_have_cold_standby
+        self.copy_cdrs: Callable[[Database], None] = lambda _: None
+        self._adopted_until_ms = 0  # the latest write among the rows that are being adopted
         # rewrite all active dialogs and delete all other rows
         self.needs_full_table_rewrite = False
         started_at = int(process_context.tables.process_table.read_row(0).started_at)
@@ -93,13 +99,13 @@ class DialogSqlMirror(SqlMirror):
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
         versions = self.db_state_by_key.get(key, NO_KNOWN_ROWS).versions_by_row_id
-        if encoded_record is None or not self._should_dialog_have_database_row(key, encoded_record):
+        if encoded_record is None or not self._should_dialog_have_database_row(encoded_record):
             return RowChanges([], versions, [], None) if versions else None
         version = dialog_record_version(encoded_record)
         if (
             version < self.record_version_at_last_shutdown
             and not versions
-            and read_state(encoded_record) != DialogState.DELETED
+            and read_state(encoded_record) in STATES_STORED_IN_DATABASE
         ):
             self._drop_ended_dialog(key, version)
             return None
@@ -135,13 +141,18 @@ class DialogSqlMirror(SqlMirror):
                 for profile in list_profile_keys(payload) if self.table.commit(key, cas_token, None, 0, 0) else ():
                     self.configured_dialog_profiles.remove_dialog(profile, read_dialog_id(payload), int(time.time()))
 
-    def _should_dialog_have_database_row(self, key: bytes, payload: bytes | None) -> bool:
-        return payload is not None and is_record_well_formed(payload) and self._is_stored(key, read_state(payload))
+    def _should_dialog_have_database_row(self, payload: bytes | None) -> bool:
+        return payload is not None and is_record_well_formed(payload) and self._is_stored(read_state(payload))
 
-    def _is_stored(self, key: bytes, state: int) -> bool:
-        if state == DialogState.DELETED:
-            return self.stores_ended_calls and key.count(b"\0") == 1
-        return state in STATES_STORED_IN_DATABASE
+    def _is_stored(self, state: int) -> bool:
+        return self.stores_all_calls or state in STATES_STORED_IN_DATABASE
+
+    def build_write_batch(self, keys: list[bytes]) -> WriteBatch:
+        """Build a write batch. Before it deletes a call's row, the database gets the call's CDR."""
+        batch = super().build_write_batch(keys)
+        if self.stores_all_calls and batch.rows_to_delete:
+            self.copy_cdrs(self.database)
+        return batch
 
     def poll_remote_changes(self) -> None:
         """Read the table again when a SIP address has arrived, or when the node that has it has adopted our calls."""
@@ -157,21 +168,29 @@ class DialogSqlMirror(SqlMirror):
             return
         for records in iter_batches(self.table.scan, ROWS_PER_PAGE):
             for key, payload in records:
-                if key not in self.db_state_by_key and self._should_dialog_have_database_row(key, payload):
+                if key not in self.db_state_by_key and self._should_dialog_have_database_row(payload):
                     record = decode_dialog_record(key, payload)
-                    if (record.answered_ms or record.ended_ms) <= adopted_until_ms:
+                    # The caller of a call that was not stored yet has retransmitted its INVITE to the other node.
+                    is_rerouted = record.state <= DialogState.EARLY and record.created_ms < self.started_at_ms
+                    if is_rerouted or (record.answered_ms or record.created_ms) <= adopted_until_ms:
                         self._drop_ended_dialog(key, record.version)
-        Outage(self.in_memory_dialog_table).give_up_setups(max(adopted_until_ms, self.started_at_ms - 1_000))
         handover.clear_marker()
 
     def _adopt_dialog(self, record: DialogRecord) -> bool:
         """Announce that this node continues another node's call; return False if that is not its duty."""
         if self.handover is None or not self.handover.has_address_of(record):
             return False
-        written_ms, outage = version_timestamp_ms(record.version), Outage(self.in_memory_dialog_table)
+        written_ms = version_timestamp_ms(record.version)
         self.handover.leave_marker(record.owner_node, written_ms)
-        outage.record(written_ms, wall_ms())
+        self._adopted_until_ms = max(self._adopted_until_ms, written_ms)
         return True
+
+    def on_all_rows_read(self) -> None:
+        """Have the adopted calls verified, and those that are ringing resumed."""
+        if self._adopted_until_ms:
+            Outage(self.in_memory_dialog_table).on_calls_adopted(self._adopted_until_ms, wall_ms())
+            self._adopted_until_ms = 0
+            broadcast_to_workers(self.process_context, InternalMessage.CALLS_ADOPTED, b"")
 
     def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
         """Suspend writes to the `dialog` table after a schema error, and retry them periodically.
@@ -202,7 +221,7 @@ class DialogSqlMirror(SqlMirror):
         # the calls that an older copy of the table lacked are loaded
         note_record_creation(self.table, min(self.started_at_ms, int(time.time() * 1_000)))
         for key, known_rows in list(self.db_state_by_key.items()) if self.needs_full_table_rewrite else ():
-            if self._should_dialog_have_database_row(key, self.table.read_with_cas_token(key)[0]):
+            if self._should_dialog_have_database_row(self.table.read_with_cas_token(key)[0]):
                 self.db_state_by_key[key] = known_rows._replace(static_fields_digest=COMMIT_OUTCOME_UNKNOWN_SENTINEL)
         self.needs_full_table_rewrite = False
         return changed
@@ -243,7 +262,7 @@ class DialogSqlMirror(SqlMirror):
         if record.version > unix_time_to_record_version(now + MAX_TIMESTAMP_AHEAD_OF_CLOCK_S):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
         is_adopted = self.handover is not None and record.owner_node not in (0, self.node_id)
-        while self._is_stored(record.key, record.state) and (record.version or record.state != DialogState.DELETED):
+        while record.state in STATES_STORED_IN_DATABASE or (self.stores_all_calls and record.version):
             payload, cas_token = self.table.read_with_cas_token(record.key)
             version_floor = 0
             if payload is not None and is_record_well_formed(payload):
@@ -260,9 +279,9 @@ class DialogSqlMirror(SqlMirror):
             if not record.version or is_adopted:
                 self._take_ownership(record, now, max(version_floor, record.version))
             confirm_dialog_without_ack(record)  # the ACK reaches the callee before it reaches the database
-            record.next_check_at = next_dialog_timer_deadline(
-                record, now, make_dialog_timer_settings(self.process_context.config.dialog)
-            )
+            if record.state > DialogState.EARLY:
+                timers = make_dialog_timer_settings(self.process_context.config.dialog)
+                record.next_check_at = next_dialog_timer_deadline(record, now, timers)
             encoded = encode_dialog_record(record)
             if self.table.commit(
                 record.key,

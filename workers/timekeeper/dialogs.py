@@ -95,7 +95,7 @@ class DialogMaintenance:
         store.set_time(wall_ms, now)
         SteadyClock(store.table).save_system_clock_adjustment(wall_ms, int(now * 1_000))
         self._process_context.heartbeat_and_yield_cpu()
-        if self._outage_check.is_waiting_for_database(now):
+        if self._outage_check.is_table_outdated(now):
             return
         self._outage_check.tick(wall_ms)
         self._check_sharing_tags(now)

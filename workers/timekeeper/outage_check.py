@@ -16,7 +16,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 
 _CALLS_PER_TICK: Final = 2_000
-_MAX_DATABASE_WAIT_S: Final = 15.0
+_MAX_START_WAIT_S: Final = 15.0
 _MAX_CHECK_MS: Final = 600_000  # longer than the wait for a peer
 
 
@@ -28,14 +28,17 @@ class OutageCheck:
         self._outage = Outage(tracker.store.table)
         self._checked_outage = (0, 0)
         self._keys: list[bytes] = []
-        self._database_deadline = 0.0
+        self._start_deadline = 0.0
 
-    def is_waiting_for_database(self, now: float) -> bool:
-        """Return True until the database has shown whether a cold standby finished this table's calls."""
-        context = self._process_context
-        self._database_deadline = self._database_deadline or now + _MAX_DATABASE_WAIT_S
-        is_possible = context.config.dialog.is_stored_in_database and not self._tracker.store.rules.replicated
-        if not is_possible or now >= self._database_deadline:
+    def is_table_outdated(self, now: float) -> bool:
+        """Return True after a start, until a peer or the database has shown which calls another node has finished."""
+        context, store = self._process_context, self._tracker.store
+        self._start_deadline = self._start_deadline or now + (_MAX_START_WAIT_S if store.table.count else 0.0)
+        if now >= self._start_deadline:
+            return False
+        if store.rules.replicated:
+            return store.cluster is not None and not store.cluster.is_synced(context.config.cluster.id)
+        if not context.config.dialog.is_stored_in_database:
             return False
         status = orjson.loads(context.tables.storage_status.read() or b"{}")
         return not (status.get("loaded") or status.get("away"))

@@ -17,7 +17,7 @@ from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_
 from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
-from workers.runtime.internal_messages import worker_index_for_call
+from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
@@ -49,9 +49,7 @@ class RequestRecoveryAfterCrash:
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
         if self.cluster_state is not None:
             addresses = _virtual_ips(process_context)
-            self.virtual_ip_watcher = VirtualIpWatcher(
-                proxy_core, self.cluster_state, addresses, self._on_sharing_tag_change
-            )
+            self.virtual_ip_watcher = VirtualIpWatcher(proxy_core, self.cluster_state, addresses, self._resume_all)
         self.orphaned_call_takeover: CallSetupFailover | None = None
         if CallTracker in proxy_core.worker.features:
             proxy_core.worker.features[CallTracker].bridged_calls.resume_transfer_callback = partial(
@@ -61,6 +59,7 @@ class RequestRecoveryAfterCrash:
                 proxy_core, request_store.worker_pid, self._is_call_owned_by_this_worker
             )
             self.orphaned_call_takeover.virtual_ip_watcher = self.virtual_ip_watcher
+            proxy_core.worker.internal_message_handlers[InternalMessage.CALLS_ADOPTED] = lambda _: self._resume_all()
 
     def tick(self, now: float = 0.0) -> None:
         """Run the periodic work: react to a failover by taking over or giving up pending requests,
@@ -69,7 +68,7 @@ class RequestRecoveryAfterCrash:
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
             if self.is_waiting_for_cluster_sync:
-                self._on_sharing_tag_change()
+                self._resume_all()
             if self.orphaned_call_takeover is not None:
                 self.orphaned_call_takeover.tick()
         if self.proxy_core.worker.now >= self.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S:
@@ -86,10 +85,10 @@ class RequestRecoveryAfterCrash:
         self.cluster_sync_deadline = self.proxy_core.worker.now + _MAX_CLUSTER_SYNC_WAIT_S
         if self.orphaned_call_takeover is not None:
             self.orphaned_call_takeover.resend_final_responses()
-        self._on_sharing_tag_change()
+        self._resume_all()
 
-    def _on_sharing_tag_change(self) -> None:
-        """Take over a failed node's pending calls and stored requests after a sharing tag has changed.
+    def _resume_all(self) -> None:
+        """Take over a failed node's pending calls and stored requests.
 
         A change between active and backup may have made this node responsible for those requests.
         If this node has just restarted, it first waits until its replicated data is in sync.

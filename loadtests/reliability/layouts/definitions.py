@@ -93,7 +93,7 @@ LAYOUTS: Final = {
             has_shared_database=True,
             is_cold=True,
             lost_in_failover={
-                **dict.fromkeys(("call setup", "push"), "The database holds no ringing calls. The caller dials again."),
+                "push": "The database holds no call that is waiting for a push notification. The caller dials again.",
                 "subscription": "The database holds no subscriptions. BLF keys work again when the phone resubscribes.",
             },
         ),

@@ -525,7 +525,7 @@ class CallSetupFailover:
         """
         cluster, node = self.dialog_store.cluster, state.owner_node_and_pid[0]
         if cluster is None:
-            return node == self.own_node_and_pid[0]
+            return read_owner_node(dialog.encoded_record) == self.own_node_and_pid[0]  # also after adopting its row
         tag = read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)
         return cluster.is_this_node_responsible_for_record(tag, node)
 
