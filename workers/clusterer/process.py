@@ -54,6 +54,9 @@ SLEEP_MS_PER_MS_OF_CPU_TIME: Final = 10
 MAX_SLEEP_BETWEEN_BATCHES_MS: Final = 25
 MIN_SLEEP_BETWEEN_BATCHES_MS: Final = 5
 MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES: Final = 8  # records per iteration that count as load
+# A short burst is not load. This many records, earned at one per 4 ms, are replicated without any sleep.
+MAX_BURST_RECORDS: Final = 500
+_BURST_RECORDS_PER_MS: Final = 0.25
 CPU_TIME_BEFORE_YIELDING_NS: Final = 300_000  # CPU time after which the process yields
 
 
@@ -68,7 +71,8 @@ class ReplicationThrottle:
         self.next_tick_at = 0  # earliest time of the next tick
         self._sent_record_count = 0  # records sent up to the last iteration
         self._applied_record_count = 0
-        self._last_cpu_time_ns = 0
+        self._last_cpu_time_ns = self._last_tick_at = 0
+        self._burst_credit = 0.0  # in records
         # the last iteration exceeded `CPU_TIME_BEFORE_YIELDING_NS`
         self.last_iteration_exceeded_cpu_limit = False
 
@@ -78,6 +82,8 @@ class ReplicationThrottle:
         On average, steps are at least `MIN_TICK_INTERVAL_MS` apart. After an idle period, a few
         steps may run back to back, so that a new change is sent at once.
         """
+        earned, self._last_tick_at = (now - self._last_tick_at) * _BURST_RECORDS_PER_MS, now
+        self._burst_credit = min(self._burst_credit + earned, MAX_BURST_RECORDS)
         self.next_tick_at = (
             min(max(self.next_tick_at, now - MAX_TICK_CREDIT_FROM_IDLE_TIME_MS), now) + MIN_TICK_INTERVAL_MS
         )
@@ -93,6 +99,9 @@ class ReplicationThrottle:
         new_records, self._sent_record_count = sent_records - self._sent_record_count, sent_records
         newly_applied = applied_records - self._applied_record_count
         self._applied_record_count = applied_records
+        self._burst_credit = max(self._burst_credit - new_records - newly_applied, 0)
+        if self._burst_credit:
+            return 0
         if new_records >= MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES:
             sleep_ms = SLEEP_MS_PER_MS_OF_CPU_TIME * iteration_ns // 1_000_000
             return min(max(sleep_ms, MIN_SLEEP_BETWEEN_BATCHES_MS), MAX_SLEEP_BETWEEN_BATCHES_MS)

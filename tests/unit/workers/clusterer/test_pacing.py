@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from workers.clusterer.process import (
     CPU_TIME_BEFORE_YIELDING_NS,
+    MAX_BURST_RECORDS,
     MAX_SLEEP_BETWEEN_BATCHES_MS,
     MAX_TICK_CREDIT_FROM_IDLE_TIME_MS,
     MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES,
@@ -122,6 +123,13 @@ def test_long_iteration_is_detected_for_yielding_cpu():
         pacing.sleep_ms_before_next_batch(0, 0, used_ns)
         results.append(pacing.last_iteration_exceeded_cpu_limit)
     assert results == [False, True, False]
+
+
+def test_short_burst_is_replicated_without_a_nap():
+    pacing = ReplicationThrottle()
+    pacing.on_tick(60_000)
+    naps = [pacing.sleep_ms_before_next_batch(sent, 0, 0) for sent in (20, 60, MAX_BURST_RECORDS)]
+    assert naps == [0, 0, MIN_SLEEP_BETWEEN_BATCHES_MS]
 
 
 def test_nap_duration_is_limited():
