@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
+from proxy.core.request import ServerRequest
 from proxy.dialog.rejection_sources import REJECTED_DATABASE_FAILURE
 
 
@@ -16,7 +16,7 @@ class DatabaseReadinessGate(Feature):
     def __init__(self, names: Iterable[str]) -> None:
         self.unread_names = set(names)
 
-    def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
+    def on_request(self, request: ServerRequest, policy: PolicyHandler) -> PolicyHandler | None:
         """Bypass the policy for an initial request. Established calls continue."""
         return policy if request.in_dialog else _reject_as_unavailable
 
@@ -30,6 +30,6 @@ def mark_table_as_loaded(worker: WorkerContext, name: str) -> None:
             worker.features[DatabaseReadinessGate] = None
 
 
-async def _reject_as_unavailable(request: Any) -> None:
+async def _reject_as_unavailable(request: ServerRequest) -> None:
     request.rejected_by = REJECTED_DATABASE_FAILURE
     request.reject(503, b"Retry-After: 5\r\n")

@@ -4,13 +4,13 @@ from proxy.core.branch cimport Branch
 from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.header cimport has_bridge_state, has_flag, read_leg_answered_ms
 from proxy.dialog.legs cimport has_gateway_party, is_gateway_party
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.dialog_tracking.failover_hooks cimport FailoverHooks
 from proxy.features.dialog_tracking.gateway_legs cimport has_reached_recipient
-from proxy.shm.packed cimport get_u32, get_u64
 
-cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE, FLAG_GATEWAY_BYE_PENDING, LEG_ANSWERED_MS_OFFSET
+cdef int FLAG_GATEWAY_BYE_PENDING
 cdef unsigned int KEEPALIVE_FLAGS
 cdef Py_ssize_t _MAX_PENDING_BYES
 

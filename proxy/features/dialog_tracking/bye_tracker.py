@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import cython
+from typing import cast
 
 from proxy.core.branch import CHALLENGE_STATUSES, Branch
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.deadlines import KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.header import has_bridge_state, has_flag, read_leg_answered_ms
 from proxy.dialog.layout import (
     FLAG_GATEWAY_BYE_PENDING,
-    FLAG_HAS_BRIDGE_STATE,
-    FLAGS_OFFSET,
-    LEG_ANSWERED_MS_OFFSET,
 )
 from proxy.dialog.legs import has_gateway_party, is_gateway_party
 from proxy.dialog.tracker import DialogTracker
+from proxy.features.dialog_tracking.collaborators import BridgedCallHandler
 from proxy.features.dialog_tracking.failover_hooks import FailoverHooks
 from proxy.features.dialog_tracking.gateway_byes import (
     confirm_end,
@@ -28,9 +25,6 @@ from proxy.features.dialog_tracking.gateway_legs import (
     has_reached_recipient,
 )
 
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u32, get_u64
-
 _MAX_PENDING_BYES = 4_096  # beyond this, the oldest no longer takes precedence over a failed ping
 
 
@@ -39,7 +33,7 @@ class ByeTracker(FailoverHooks):
 
     def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
         super().__init__(worker, dialog_tracker)
-        self.bridged_calls: Any = None  # the manager of bridged (transferred or parked) calls
+        self.bridged_calls = cast("BridgedCallHandler", None)  # set by `enable_bridging`
         self._pending_byes: dict[bytes, float] = {}  # arrival times by dialog key, oldest first
 
     def _remember_pending_bye(self, dialog: Dialog) -> None:
@@ -85,17 +79,17 @@ class ByeTracker(FailoverHooks):
         if not has_gateway_party(record, leg):
             self._apply_bye_status(dialog, cseq, status)
             return
-        if not get_u64(record, leg + LEG_ANSWERED_MS_OFFSET):
+        if not read_leg_answered_ms(record, leg):
             dialog.reload()  # the 2xx may have crossed the BYE
         is_unconfirmed = is_gateway_party(record, leg, not dialog.from_caller) and not (has_arrived and status < 300)
         needs_own_bye = is_sender_unverified or is_unconfirmed
         if needs_own_bye:
             needs_own_bye = require_own_byes(dialog, cseq, is_sender_unverified, is_unconfirmed)
-        if get_u64(dialog.encoded_record, dialog.callee_leg_offset + LEG_ANSWERED_MS_OFFSET):
+        if read_leg_answered_ms(dialog.encoded_record, dialog.callee_leg_offset):
             self._apply_bye_status(dialog, cseq, status if status == 408 else 200)
         elif not is_sender_unverified and (has_arrived or not is_unconfirmed):
             self._apply_bye_status(dialog, cseq, status)
-        if has_arrived and status < 300 and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_GATEWAY_BYE_PENDING:
+        if has_arrived and status < 300 and has_flag(dialog.encoded_record, FLAG_GATEWAY_BYE_PENDING):
             confirm_end(dialog, not dialog.from_caller)
         # After a challenge, the sender has until the next sweep to repeat its BYE with credentials.
         if needs_own_bye and status not in CHALLENGE_STATUSES:
@@ -106,10 +100,7 @@ class ByeTracker(FailoverHooks):
 
     def _apply_bye_status(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Record a BYE's final status, and end the other leg if the call is bridged."""
-        if status >= 200 and get_u32(dialog.encoded_record, FLAGS_OFFSET) & KEEPALIVE_FLAGS:
+        if status >= 200 and has_flag(dialog.encoded_record, KEEPALIVE_FLAGS):
             self._pending_byes.pop(dialog.key, None)
-        if (
-            dialog.on_bye_response(cseq, status)
-            and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
-        ):
+        if dialog.on_bye_response(cseq, status) and has_bridge_state(dialog.encoded_record):
             self.bridged_calls.end_other_leg(dialog)

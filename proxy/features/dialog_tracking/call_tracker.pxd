@@ -3,6 +3,7 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.header cimport has_bridge_state, has_flag, read_invite_cseq, read_state
 from proxy.dialog.legs cimport has_gateway_party
 from proxy.dialog.record cimport dialog_key
 from proxy.dialog.tracker cimport DialogTracker
@@ -13,11 +14,10 @@ from proxy.features.dialog_tracking.cseq cimport (
 )
 from proxy.features.dialog_tracking.fork_tracker cimport ForkTracker
 from proxy.features.dialog_tracking.gateway_legs cimport exhausts_cseq, identify_sender, route_by_record
-from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
-cdef int STATE_ANSWERED, FLAGS_OFFSET, STATE_OFFSET, _BRIDGE_RESULT_FORWARD_NORMALLY, FLAG_HAS_BRIDGE_STATE
+cdef int STATE_ANSWERED, _BRIDGE_RESULT_FORWARD_NORMALLY
 cdef unsigned int FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 
 

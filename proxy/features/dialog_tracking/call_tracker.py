@@ -6,20 +6,13 @@ messages that are forwarded statelessly after a worker crash (rule R4 in ARCHITE
 
 from __future__ import annotations
 
-import cython
-
 from proxy.core.branch import CHALLENGE_STATUSES
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import copy_response_with_cseq
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import (
-    FLAG_HAS_BRIDGE_STATE,
-    FLAGS_OFFSET,
-    INVITE_CSEQ_OFFSET,
-    STATE_OFFSET,
-)
+from proxy.dialog.header import has_bridge_state, has_flag, read_invite_cseq, read_state
 from proxy.dialog.legs import has_gateway_party
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
@@ -57,9 +50,6 @@ from proxy.features.topology_hiding.glare import reject_conflicting_in_dialog_re
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.message import Message
-
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u32
 
 STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
 _SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
@@ -107,7 +97,7 @@ class CallTracker(ForkTracker):
             dialog = self.dialog_tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
             if dialog is None and forwarding_state.dialog_id:
                 dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding_state)
-            elif dialog is not None and dialog.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
+            elif dialog is not None and read_state(dialog.encoded_record) < STATE_ANSWERED:
                 mark_answered_if_2xx_was_missed(dialog, forwarding_state.message.method)
             forwarding_state.dialog = dialog
         return forwarding_state.dialog
@@ -130,7 +120,7 @@ class CallTracker(ForkTracker):
             identify_sender(forwarding_state, dialog)
             if method == "BYE" and not dialog.is_live and not forwarding_state.is_sender_unverified:
                 confirm_end(dialog, dialog.from_caller)
-        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE and dialog.callee_leg_offset >= 0:
+        if has_bridge_state(dialog.encoded_record) and dialog.callee_leg_offset >= 0:
             status = self._on_bridged_request(forwarding_state, dialog)
             if status != _BRIDGE_RESULT_FORWARD_NORMALLY:
                 return status
@@ -141,7 +131,7 @@ class CallTracker(ForkTracker):
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
-            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & KEEPALIVE_FLAGS:
+            if has_flag(dialog.encoded_record, KEEPALIVE_FLAGS):
                 self._remember_pending_bye(dialog)
         elif method in _SUBSCRIPTION_METHODS or dialog.is_live or not dialog.store.rules.rejects_requests_after_end:
             dialog.on_in_dialog_request(forwarding_state.message)
@@ -193,7 +183,7 @@ class CallTracker(ForkTracker):
         """
         dialog = self.find_dialog(forwarding_state)
         if dialog is not None and dialog.callee_leg_offset >= 0:
-            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
+            if has_bridge_state(dialog.encoded_record):
                 if self.bridged_calls.absorb_ack_or_cancel_if_uas(forwarding_state, dialog):
                     return False
                 if self.bridged_calls.rewrite_ack_or_cancel_for_other_leg(forwarding_state, dialog):
@@ -219,7 +209,7 @@ class CallTracker(ForkTracker):
         )
         dialog.on_ack(is_proof and len(forwarding_state.dialog_id) > 0)
         # SDP answer
-        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP and forwarding_state.message.body:
+        if has_flag(dialog.encoded_record, FLAGS_NEEDING_STORED_SDP) and forwarding_state.message.body:
             if dialog.from_caller:
                 store_dialog_sdp(dialog, forwarding_state.message.to_tag, forwarding_state.message, None)
             else:
@@ -239,7 +229,7 @@ class CallTracker(ForkTracker):
         if restored is response and response.cseq_method == "INVITE":
             dialog = self.dialog_tracker.get_dialog(dialog_key(response.call_id, response.from_tag))
             if dialog is not None and find_stored_branch(dialog, response.branch) is not None:
-                return copy_response_with_cseq(response, get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET))
+                return copy_response_with_cseq(response, read_invite_cseq(dialog.encoded_record))
         return restored
 
     def on_unmatched_response(self, response: Message) -> bool:

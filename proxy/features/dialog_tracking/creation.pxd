@@ -7,18 +7,18 @@ from proxy.core.loop_detection cimport original_via_branch_of_spiral
 from proxy.core.privacy cimport is_anonymous_uri, asks_for_identity_privacy
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.ended_call cimport extract_user_at_host
+from proxy.dialog.header cimport has_flag, set_flags, set_lifetime
 from proxy.dialog.nat cimport caller_nat_address
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.dialog_tracking.gateway_legs cimport store_caller_trunk
 from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
 from proxy.shm.named_values cimport encode_pairs
-from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int FLAGS_OFFSET, FROM, TO, DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
+cdef int FROM, TO, DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
 cdef int FLAG_CALLER_AUTHENTICATED, FLAG_CALLER_ANONYMOUS, FLAG_CALLER_IS_GATEWAY, MAX_DIALOG_URI_BYTES
 cdef unsigned int FLAG_STORE_CALLER_SDP, MAX_CSEQ_TO_GATEWAY
 cdef bytes EMPTY_BYTES

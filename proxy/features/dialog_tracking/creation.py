@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-import cython
-
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
@@ -13,6 +11,7 @@ from proxy.core.loop_detection import original_via_branch_of_spiral
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import extract_user_at_host
+from proxy.dialog.header import has_flag, set_flags, set_lifetime
 from proxy.dialog.layout import (
     FLAG_CALLER_ANONYMOUS,
     FLAG_CALLER_AUTHENTICATED,
@@ -20,8 +19,6 @@ from proxy.dialog.layout import (
     FLAG_CALLER_TLS_VERIFIED,
     FLAG_SPIRALLED,
     FLAG_STORE_CALLER_SDP,
-    FLAGS_OFFSET,
-    LIFETIME_S_OFFSET,
     SHARING_TAG_INDEX,
 )
 from proxy.dialog.nat import caller_nat_address
@@ -42,16 +39,12 @@ from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.bounds import MAX_CSEQ_TO_GATEWAY, MAX_DIALOG_URI_BYTES
 from proxy.limits.counters import DIALOGS_NOT_CREATED_TABLE_FULL
 from proxy.registrar.lookup import Target
-from proxy.shm.little_endian import put_u32
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.header_ids import DIVERSION, FROM, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID, TO
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
-
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u32
 
 EMPTY_BYTES = b""
 
@@ -124,7 +117,7 @@ class DialogCreator:
         forwarding_state.dialog = dialog
         if self._calls_before_reserve < 0:
             self._table_reserve.add_call(forwarding_state, dialog.key)
-        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_CALLER_IS_GATEWAY:
+        if has_flag(dialog.encoded_record, FLAG_CALLER_IS_GATEWAY):
             store_caller_trunk(forwarding_state, dialog)
         return True
 
@@ -182,8 +175,8 @@ def _with_dialog_options(flags: int, lifetime_s: int, sharing_tag: bytes, record
     Return None if that changes nothing.
     """
     draft = bytearray(replace_dialog_field(record, SHARING_TAG_INDEX, sharing_tag) if sharing_tag else record)
-    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | flags)
-    put_u32(draft, LIFETIME_S_OFFSET, lifetime_s or get_u32(record, LIFETIME_S_OFFSET))
+    set_flags(draft, flags)
+    set_lifetime(draft, lifetime_s)
     return None if draft == record else draft
 
 

@@ -6,16 +6,15 @@ from proxy.core.forwarding cimport ForwardingState
 from proxy.core.hooks cimport DialogObserver
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.header cimport read_answered_ms, read_end_reason, read_owner_node, read_state
 from proxy.dialog.record cimport dialog_key, format_dialog_id
 from proxy.dialog.store cimport DialogStore
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
-from proxy.shm.packed cimport get_u16, get_u64
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
-cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_DELETED, ANSWERED_MS_OFFSET, OWNER_NODE_OFFSET
-cdef int STATE_OFFSET
+cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_DELETED
 
 
 cdef class FailoverHooks(DialogObserver):

@@ -4,23 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
-import cython
-
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
-from proxy.core.branch import Branch, BranchEventHandler
+from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
+from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver
+from proxy.core.request import ServerRequest
 from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.layout import (
-    ANSWERED_MS_OFFSET,
-    END_REASON_OFFSET,
-    OWNER_NODE_OFFSET,
-    STATE_OFFSET,
-)
+from proxy.dialog.header import read_answered_ms, read_end_reason, read_owner_node, read_state
 from proxy.dialog.record import dialog_key, format_dialog_id
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
+from proxy.features.dialog_tracking.collaborators import SetupTakeover
 from proxy.features.dialog_tracking.early_legs import (
     is_ringing_via_another_node,
     mark_legs_lost_in_worker_crash,
@@ -33,9 +29,6 @@ from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.message import Message
-
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u16, get_u64
 
 STATE_UNCONFIRMED = int(DialogState.UNCONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
@@ -50,10 +43,10 @@ class FailoverHooks(DialogObserver):
         self.worker = worker
         self.dialog_tracker = dialog_tracker
         self.trusted_addresses = worker.features[GatewayAndTrustedAddresses]
-        self.call_setup_takeover: Any = None  # the `CallSetupFailover`, if this worker resumes calls in setup
+        self.call_setup_takeover: SetupTakeover | None = None  # set if this worker resumes calls in setup
         self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
 
-    def on_initial_invite(self, request: Any) -> None:
+    def on_initial_invite(self, request: ServerRequest) -> None:
         """Prepare to take the call over if another worker or node has already forwarded this INVITE.
 
         The policy's `relay()` calls then restore the branches that are stored in the dialog record,
@@ -66,35 +59,38 @@ class FailoverHooks(DialogObserver):
             if dialog is not None:
                 self.call_setup_takeover.attach_recovery_state_to_invite(request, dialog)
 
-    def is_call_owned_by_other_worker_or_node(self, fork: BranchEventHandler) -> bool:
+    def is_call_owned_by_other_worker_or_node(self, fork: Fork) -> bool:  # type: ignore[override]
         """Return True if another worker or node has taken over the unanswered INVITE that `fork` forwards."""
         return self.call_setup_takeover is not None and self.call_setup_takeover.must_stop_handling_invite(fork)
 
-    def has_peer_node_sent_final_response(self, fork: Any) -> bool:
+    def has_peer_node_sent_final_response(self, fork: Fork) -> bool:
         """Return True if the INVITE that `fork` forwards has already been answered, rejected or
         cancelled through another cluster node.
         """
         dialog, store = fork.forwarding.dialog, self.dialog_tracker.store
-        if not store.rules.replicated or store.rules.is_anycast_cluster or fork.is_in_dialog or dialog is None:
+        if not store.rules.replicated or fork.is_in_dialog or dialog is None:
             return False
         if fork.server_transaction.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             return False  # a resumed transfer needs the 2xx again
         record = store.read_record(dialog.key)[0]
-        if record is None or format_dialog_id(record) != dialog.did or get_u64(record, ANSWERED_MS_OFFSET):
+        if record is None:
             return True
-        if record[STATE_OFFSET] != STATE_DELETED:
+        if format_dialog_id(record) != dialog.did or read_answered_ms(record):
+            # two anycast nodes may both have forked it, and `are_responses_routed_to_anycast_peer` decides
+            return not store.rules.is_anycast_cluster
+        if read_state(record) != STATE_DELETED:
             return False
-        reason = get_u16(record, END_REASON_OFFSET)
+        reason = read_end_reason(record)
         # a call that this worker has cancelled, as for a transfer, still owes its caller the 487
         return reason == END_REASON_FAILED or (reason == END_REASON_CANCELLED and not dialog.cancelled)
 
-    def should_delay_ring_timeout(self, fork: Any) -> bool:
+    def should_delay_ring_timeout(self, fork: Fork) -> bool:
         """Return True if a fork's ring timeout must not take effect now, because another cluster
         node may have seen the call answered or cancelled.
         """
         return self.call_setup_takeover is not None and self.call_setup_takeover.postpone_ring_timeout_until_487(fork)
 
-    def on_487_response(self, fork: Any, branch: Branch) -> bool:
+    def on_487_response(self, fork: Fork, branch: Branch) -> bool:
         """Handle a 487 for a branch that has no final status yet. Return True if the 487 results
         from a ring timeout on this node or a peer, and so must be treated as that timeout.
         """
@@ -141,11 +137,11 @@ class FailoverHooks(DialogObserver):
         payload = store.read_record(dialog.key)[0]
         if payload is None or format_dialog_id(payload) != dialog.did:
             return False
-        if get_u64(payload, ANSWERED_MS_OFFSET) > 0:
+        if read_answered_ms(payload) > 0:
             return True
-        if has_response or payload[STATE_OFFSET] == STATE_UNCONFIRMED:
+        if has_response or read_state(payload) == STATE_UNCONFIRMED:
             return False
-        if payload[STATE_OFFSET] == STATE_DELETED or get_u16(payload, OWNER_NODE_OFFSET) != store.rules.node_id:
+        if read_state(payload) == STATE_DELETED or read_owner_node(payload) != store.rules.node_id:
             return True
         return is_ringing_via_another_node(decode_dialog_record(dialog.key, payload), unresponsive_branches)
 

@@ -7,6 +7,7 @@ from proxy.core.header_changes cimport contact_uri_set_by_policy
 from proxy.core.privacy cimport has_privacy_header
 from proxy.core.response_context cimport ResponseContext
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.header cimport count_legs, has_bridge_state, has_flag, read_state
 from proxy.dialog.legs cimport is_gateway_party
 from proxy.dialog.nat cimport sender_nat_address
 from proxy.dialog.record cimport dialog_key
@@ -19,13 +20,12 @@ from proxy.features.dialog_tracking.gateway_legs cimport has_reached_recipient, 
 from proxy.features.dialog_tracking.setup_state cimport (
     end_dialog_with_final_response, remove_pending_invite_on_next_write, store_pending_invite_state,
 )
-from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 from proxy.transaction.layer cimport Transaction
 
-cdef int STATE_ANSWERED, STATE_DELETED, FLAGS_OFFSET, LEG_COUNT_OFFSET, STATE_OFFSET
-cdef int LEG_FLAG_CALLEE_IS_EXTERNAL, FLAG_HAS_BRIDGE_STATE, LEG_FLAG_STORE_SDP, LEG_FLAG_GATEWAY
+cdef int STATE_ANSWERED, STATE_DELETED
+cdef int LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_FLAG_STORE_SDP, LEG_FLAG_GATEWAY
 cdef unsigned int FLAGS_NEEDING_STORED_SDP
 cdef bytes EMPTY_BYTES
 

@@ -4,28 +4,24 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from typing import Any
-
-import cython
 
 from proxy.core.branch import Branch, BranchEventHandler
 from proxy.core.context import WorkerContext
+from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
 from proxy.core.privacy import has_privacy_header
 from proxy.core.reject_reasons import record_branch_failure
+from proxy.core.request import ServerRequest
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.header import count_legs, has_bridge_state, has_flag, read_state
 from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
-    FLAG_HAS_BRIDGE_STATE,
-    FLAGS_OFFSET,
-    LEG_COUNT_OFFSET,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_FLAG_GATEWAY,
     LEG_FLAG_STORE_SDP,
-    STATE_OFFSET,
 )
 from proxy.dialog.legs import is_gateway_party
 from proxy.dialog.nat import sender_nat_address
@@ -60,9 +56,6 @@ from proxy.features.dialog_tracking.setup_state import (
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u32
-
 STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
 STATE_DELETED = int(DialogState.DELETED)
 EMPTY_BYTES = b""
@@ -78,7 +71,7 @@ class ForkTracker(ByeTracker):
         # the Via branch, To tag and payer of gateways' answers, in case another follows after the call has ended
         self.recent_answers: deque[tuple[bytes, bytes, bytes]] = deque(maxlen=_MAX_RECENT_ANSWERS)
 
-    def on_branches_changed(self, fork: BranchEventHandler) -> None:
+    def on_branches_changed(self, fork: Fork) -> None:  # type: ignore[override]
         """Store an unanswered INVITE's current branches in its dialog record, so that another
         worker can take the call over. The call's setup timeout is extended too.
         """
@@ -90,7 +83,7 @@ class ForkTracker(ByeTracker):
             if self.dialog_tracker.store.rules.replicated and self.peers_may_have_unreplicated_calls():
                 _send_100_trying_now(fork)
 
-    def _identify_gateway_branches(self, fork: Any, dialog: Dialog) -> None:
+    def _identify_gateway_branches(self, fork: Fork, dialog: Dialog) -> None:
         for branch in fork.branches:
             if branch.destination is None or (branch.is_gateway and branch.failure_status):
                 continue
@@ -124,9 +117,9 @@ class ForkTracker(ByeTracker):
             if to_gateway and not has_reached_recipient(forwarding, dialog, branch):
                 return
             self._apply_target_refresh(forwarding, contact or remote_target(message), branch.responder_address)
-            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
+            if has_bridge_state(dialog.encoded_record):
                 self.bridged_calls.store_exchanged_sdp(dialog, forwarding.message, message)
-        if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP:
+        if not has_flag(dialog.encoded_record, FLAGS_NEEDING_STORED_SDP):
             return
         if dialog.from_caller:
             store_dialog_sdp(dialog, message.to_tag, forwarding.message, message)
@@ -169,9 +162,7 @@ class ForkTracker(ByeTracker):
             fork.answered_tag = message.to_tag
             payer = dialog.get_optional_field(b"forwarded_by") or forwarding.authenticated_caller
             self.recent_answers.append((branch.via_branch, fork.answered_tag, payer))
-            if dialog.encoded_record[STATE_OFFSET] == STATE_DELETED and require_bye_after_answer(
-                dialog, message.to_tag
-            ):
+            if read_state(dialog.encoded_record) == STATE_DELETED and require_bye_after_answer(dialog, message.to_tag):
                 self._send_pending_byes(dialog)
         elif branch.is_gateway and message.status >= 200:
             on_answer_retransmitted(dialog)
@@ -192,10 +183,10 @@ class ForkTracker(ByeTracker):
         if forwarding_state.is_sender_unverified:
             sender_contact = EMPTY_BYTES
         dialog.on_target_refresh(sender_contact, sender_address, contact, nat_address)
-        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
+        if has_bridge_state(dialog.encoded_record):
             self.bridged_calls.on_target_refresh(dialog, sender_contact, sender_address)
 
-    def on_fork_succeeded(self, fork: BranchEventHandler) -> None:
+    def on_fork_succeeded(self, fork: Fork) -> None:  # type: ignore[override]
         """Remember in `fork` which dialog it belongs to, after the first 2xx to its INVITE.
 
         Only the dialog's key and ID are kept, so that the `Dialog` object can be freed. They are
@@ -216,7 +207,7 @@ class ForkTracker(ByeTracker):
         dialog.cancelled = fork.cancelled
         return dialog
 
-    def on_all_branches_failed(self, fork: BranchEventHandler, best_branch: Branch | None) -> None:
+    def on_all_branches_failed(self, fork: Fork, best_branch: Branch | None) -> None:  # type: ignore[override]
         """Update the dialog record after all branches of an initial INVITE or a BYE have failed.
         `best_branch` is the one with the best failure response.
         """
@@ -237,7 +228,7 @@ class ForkTracker(ByeTracker):
             status = 408 if best_branch.response is None else best_branch.status
             self._on_forwarded_bye_result(forwarding, status, best_branch)
 
-    def on_branch_ended(self, fork: BranchEventHandler, branch: Branch, message: Message | None) -> None:
+    def on_branch_ended(self, fork: Fork, branch: Branch, message: Message | None) -> None:  # type: ignore[override]
         """End the early dialog of a rejected or cancelled branch while the fork continues.
 
         BLF and call pickup depend on this.
@@ -246,7 +237,7 @@ class ForkTracker(ByeTracker):
         if dialog is None or dialog.callee_leg_offset >= 0:
             return
         store_pending_invite_state(dialog, fork, self.pid)
-        if not dialog.encoded_record[LEG_COUNT_OFFSET]:
+        if not count_legs(dialog.encoded_record):
             return
         store = dialog.store
         if store.rules.is_anycast_cluster and message is None and not branch.has_provisional_response:
@@ -267,9 +258,9 @@ class ForkTracker(ByeTracker):
         if dialog is None:
             return False
         record = dialog.store.table.read(dialog.key)
-        return record is None or record != dialog.encoded_record or record[STATE_OFFSET] >= STATE_ANSWERED
+        return record is None or record != dialog.encoded_record or read_state(record) >= STATE_ANSWERED
 
-    def hang_up_late_answer(self, fork: BranchEventHandler, branch: Branch, response: Message) -> bool:
+    def hang_up_late_answer(self, fork: Fork, branch: Branch, response: Message) -> bool:  # type: ignore[override]
         """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
         return bool(self.bridged_calls.in_dialog_sender.late_answers.on_branch_answer(fork, branch, response))
 
@@ -279,17 +270,17 @@ class ForkTracker(ByeTracker):
             self.bridged_calls.in_dialog_sender.late_answers.on_stray_answer(response, source, listener, has_failed)
         )
 
-    def _expect_late_answers(self, fork: Any, dialog: Dialog) -> None:
+    def _expect_late_answers(self, fork: Fork, dialog: Dialog) -> None:
         for branch in fork.branches:
             if branch.is_gateway and not 200 <= branch.status < 300:
                 self.bridged_calls.in_dialog_sender.late_answers.remember_attempt(fork, dialog, branch)
 
 
-def _send_100_trying_now(fork: Any) -> None:
+def _send_100_trying_now(fork: Fork) -> None:
     """Send 100 Trying at once to stop the caller's INVITE retransmissions. A retransmission could
     reach a cluster peer that lacks the dialog record and would route the INVITE again.
     """
-    if fork.owner is not None and not fork.server_transaction.datagram:
+    if isinstance(fork.owner, ServerRequest) and not fork.server_transaction.datagram:
         fork.owner.send_response(100, b"Trying", b"", b"")
 
 

@@ -9,12 +9,12 @@ ringing. The node that receives the 487 continues the policy.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from proxy.core.branch import Branch
 from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED, PROCEEDING
 from proxy.core.fork import Fork
-from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS
+from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import SHARING_TAG_INDEX
 from proxy.dialog.record import read_dialog_string
@@ -92,7 +92,7 @@ class RingTimeoutVerifier(TimerOwner):
         return cancel is None or cancel.state >= TransactionState.COMPLETED
 
 
-def on_487_without_caller_cancel(fork: Any, branch: Branch, is_peer_unreachable: bool) -> bool:
+def on_487_without_caller_cancel(fork: Fork, branch: Branch, is_peer_unreachable: bool) -> bool:
     """Handle a 487 to an INVITE for which this node has received no CANCEL from the caller.
 
     Return True if the branch's ring timeout has expired. The 487 then results from the CANCEL that
@@ -110,7 +110,7 @@ def on_487_without_caller_cancel(fork: Any, branch: Branch, is_peer_unreachable:
     if branch.final_response_deadline_ms and is_due:
         branch.is_failover_stopped, fork.untried_q_value_groups = True, None
         return True
-    if is_peer_unreachable and not branch.is_failover_stopped:
+    if is_peer_unreachable and not branch.is_failover_stopped and isinstance(fork.owner, ServerRequest):
         branch.state = FINAL_RESPONSE_RECEIVED  # so that only the other branches get a CANCEL
         fork.owner.cancel(b"", fork.worker.now)
     return False

@@ -20,13 +20,12 @@ final response (rule R27).
 
 from __future__ import annotations
 
-from typing import Any
-
 import cython
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
+from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.request import ServerRequest
@@ -89,7 +88,7 @@ class CallSetupState:
         self.branches = [StoredBranch(block) for block in branches]
 
 
-def store_pending_invite_state(dialog: Dialog, fork: Any, worker_pid: int) -> None:
+def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> None:
     """Store an unanswered INVITE and its branches in the dialog record, so that another worker can take the call over.
 
     Nothing is written if they are unchanged. `worker_pid` is this worker's PID, which is stored as
@@ -98,7 +97,7 @@ def store_pending_invite_state(dialog: Dialog, fork: Any, worker_pid: int) -> No
     The CDR fields of the gateway that was tried last are stored too. Another node may see only the
     ACK of the call, and the ACK does not identify the gateway.
     """
-    request = fork.owner
+    request: ServerRequest | None = fork.owner  # type: ignore[assignment]
     # a replay has only some of the branches
     if request is None or request.stored_invite_replay is not None:
         return
@@ -121,7 +120,7 @@ def store_pending_invite_state(dialog: Dialog, fork: Any, worker_pid: int) -> No
         remove_pending_invite_state(dialog)
 
 
-def _store_remote_phones(dialog: Dialog, fork: Any) -> None:
+def _store_remote_phones(dialog: Dialog, fork: Fork) -> None:
     """Have the next write store the phones that a fork calls through their home nodes."""
     targets = [branch.target for branch in fork.branches if branch.target.remote_binding is not None]
     phones = [describe_remote_phone(fork.worker, target) for target in targets]
@@ -147,7 +146,7 @@ def remove_pending_invite_state(dialog: Dialog) -> None:
     dialog.set_optional_field(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 
-def end_dialog_with_final_response(dialog: Dialog, fork: Any) -> None:
+def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
     """End the dialog of a failed INVITE, and store its final response in the same write.
 
     The response is only queued so far, and no worker takes over a call that has ended.
@@ -238,7 +237,7 @@ def restore_target_uri_and_path(target: Target, stored_target: Target) -> None:
 # -- encoding -------------------------------------------------------------------------------------
 
 
-def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
+def _encode_setup_state(request: ServerRequest, fork: Fork, pid: int) -> bytes:
     """Encode an unanswered INVITE and its branches for the dialog record. The result is empty if
     there is no branch yet or the encoding is too large.
     """

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.cseq import MAX_CSEQ_OFFSET, read_cseq_offset
 from proxy.core.hooks import Feature
+from proxy.core.request import ServerRequest
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.header import read_leg_state
@@ -55,7 +56,7 @@ class UnreplicatedDialogFilter(Feature):
         self.cancelled_calls = RecentlySeenMessages()
         self.forwarded_failures = RecentlySeenMessages()
 
-    def on_unsigned_route_header(self, request: Any) -> None:
+    def on_unsigned_route_header(self, request: ServerRequest) -> None:
         """Drop an in-dialog request for a topology-hidden call whose record has not been replicated
         here yet. It cannot be routed without the record, and its sender will retransmit it.
         """

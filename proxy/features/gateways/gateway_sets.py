@@ -8,9 +8,11 @@ from typing import Any
 
 from proxy.constants import TRANSPORT_SPECS
 from proxy.core.context import WorkerContext
+from proxy.core.fork import Fork
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
+from proxy.core.request import ServerRequest
 from proxy.dialog.trunk import Trunk
 from proxy.features.gateways.affinity import GatewayAuthChallengeTracker
 from proxy.features.gateways.channels import active_call_count
@@ -103,7 +105,7 @@ class Gateways(Feature):
         port = uri.port or TRANSPORT_SPECS[address.transport].default_port
         return Trunk(b"" if is_ip_address(uri.host) else uri.host.lower(), port, gateway.advertised_hostport)
 
-    def on_all_branches_failed(self, request: Any, fork: Any, now: float) -> bool:
+    def on_all_branches_failed(self, request: ServerRequest, fork: Fork, now: float) -> bool:
         """Send an in-dialog request again with credentials if a gateway has challenged it."""
         return bool(fork.is_in_dialog) and retry_with_trunk_auth(self, request, fork, now)
 

@@ -25,6 +25,7 @@ from proxy.core.branch import STATUS_FLOW_FAILED
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.next_hop.flows import is_reachable
+from proxy.core.request import ServerRequest
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.remote_phones import RemotePhone
 from proxy.registrar.lookup import Target, lookup, target_for
@@ -61,7 +62,7 @@ class RegistrarNodeRouter(Feature):
         # by name: the handlers that get a peer's request and the arguments of `target_for_operation`
         self.operations: dict[bytes, Callable[..., Coroutine[Any, Any, None]]] = {}
 
-    def on_unsigned_route_header(self, request: Any) -> None:
+    def on_unsigned_route_header(self, request: ServerRequest) -> None:
         """Set `request.is_from_peer_node` if another cluster node has forwarded the request for
         delivery to a local phone.
 
@@ -70,7 +71,7 @@ class RegistrarNodeRouter(Feature):
         """
         request.is_from_peer_node = self.is_from_peer(request.message)
 
-    def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
+    def on_request(self, request: ServerRequest, policy: PolicyHandler) -> PolicyHandler | None:
         """Bypass the routing policy for a request that another cluster node has already routed."""
         if not request.is_from_peer_node:
             return policy
@@ -80,7 +81,7 @@ class RegistrarNodeRouter(Feature):
         arguments = [bytes.fromhex(text.decode()) for text in operation[2].split(b".")[1:]]
         return partial(_run_operation, self.operations.get(operation[1]), arguments)
 
-    def select_contacts(self, request: Any, called_uri: bytes, contacts: list[Target]) -> list[Target]:
+    def select_contacts(self, request: ServerRequest, called_uri: bytes, contacts: list[Target]) -> list[Target]:
         """Return the targets for registered contacts, routing remote ones via their home node.
 
         For a peer's request, return the local binding that it names.

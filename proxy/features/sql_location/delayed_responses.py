@@ -11,7 +11,7 @@ response is 500 (RFC 3261 §10.3).
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, Protocol
+from typing import Protocol
 
 from proxy.constants import reason_phrase
 from proxy.core.hooks import Feature
@@ -66,7 +66,7 @@ class DelayedRegisterResponses(Feature):
         # Entries: ring position, deadline, request, result to send, version of the change.
         self.queue: deque[tuple[int, float, ServerRequest, RegisterResult, int]] = deque()
 
-    def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
+    def delay_register_response(self, request: ServerRequest, result: RegisterResult) -> bool:
         """Delay the 200 to a REGISTER until the database has stored the bindings.
 
         Return True if this feature will send the response, or False if the 200 can be sent at once.

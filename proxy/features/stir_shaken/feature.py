@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
+from proxy.core.request import ServerRequest
 from proxy.features.stir_shaken.numbers import calling_number
 from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID_PATTERN
 from proxy.features.stir_shaken.signing import AuthenticationService
@@ -228,7 +229,7 @@ class StirShaken(Feature):
             worker.transaction_layer.timers.start(worker.now, _CALL_STATE_CLEANUP_INTERVAL_S, call, 0)
         return call
 
-    def before_relay(self, request: Any, targets: list[Target] | None) -> None:
+    def before_relay(self, request: ServerRequest, targets: list[Target] | None) -> None:
         """Bring `verstat` and the signature up to date with the policy's changes and the time."""
         call = self.call_states_by_invite.get(request.forwarding)
         if call is None:

@@ -7,10 +7,10 @@ address that the policy has not chosen, reaches the rules in refer.py and destin
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
+from proxy.core.proxy_request import ProxyRequest
 from proxy.core.request import ServerRequest
 from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication
 from proxy.features.toll_fraud.destinations import (
@@ -53,7 +53,7 @@ class TollFraudGuard(Feature):
             return drop_request_of_unreplicated_dialog
         return partial(identify_refer_sender, policy) if is_refer else policy
 
-    def before_relay(self, request: Any, targets: list[Target] | None) -> None:
+    def before_relay(self, request: ProxyRequest, targets: list[Target] | None) -> None:
         """Reject a REFER whose sender may not send it to these targets."""
         received: ServerRequest = request
         if _is_refer(received.message) and not received.is_from_peer_node:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
@@ -23,7 +23,7 @@ class ProtectedMode(Feature):
         """Subscribe ahead of the other features, because one of them may start the policy itself."""
         feature_registry.hooks_for_on_request = (self, *feature_registry.hooks_for_on_request)
 
-    def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
+    def on_request(self, request: ProxyRequest, policy: PolicyHandler) -> PolicyHandler | None:
         """Return `policy` if the sender is served, and otherwise the handler that rejects the request."""
         host = request.source.host
         return policy if host.startswith(b"127.") or host == b"::1" or _is_known_sender(request) else _reject

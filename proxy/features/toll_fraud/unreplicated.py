@@ -8,9 +8,8 @@ Without the record, that looks like an attempt to dial a new call, and the reque
 
 from __future__ import annotations
 
-from typing import Any
-
 from proxy.core.forwarding import ForwardingState
+from proxy.core.proxy_request import ProxyRequest
 from proxy.core.targets import target_for_request_uri
 from proxy.dialog.layout import LEG_DESTINATION_INDEX
 from proxy.dialog.record import dialog_key, read_leg_field
@@ -54,7 +53,7 @@ def _dialog_has_next_hop_address(tracker: DialogTracker, forwarding_state: Forwa
     return bool(read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_DESTINATION_INDEX))
 
 
-async def drop_request_of_unreplicated_dialog(request: Any) -> None:
+async def drop_request_of_unreplicated_dialog(request: ProxyRequest) -> None:
     """Drop a request whose dialog record has not yet been replicated to this node, and count the drop.
 
     This runs instead of the routing policy. The sender retransmits the request, and by then the

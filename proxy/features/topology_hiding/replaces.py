@@ -5,8 +5,9 @@ The sender may know the dialog by another Call-ID and other tags than the receiv
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
+from proxy.core.context import WorkerContext
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key, find_leg_offset
@@ -20,7 +21,7 @@ from proxy.sip.references import DIALOG_TAG_PARAM_PATTERN, split_replaces_value
 _HEADERS_REFERENCING_A_DIALOG: Final = (b"Replaces", b"Target-Dialog", b"Join")
 
 
-def find_referenced_dialog(worker: Any, request: Message, dialog_id: bytes) -> Dialog | None:
+def find_referenced_dialog(worker: WorkerContext, request: Message, dialog_id: bytes) -> Dialog | None:
     """Return the dialog that a request's Replaces, Join or Target-Dialog header refers to, or None.
     The dialog must have the ID `dialog_id`, which this proxy assigned to it.
     """
@@ -58,7 +59,7 @@ def translate_dialog_reference_headers(
     return changes
 
 
-def translate_replaces(worker: Any, request: Message) -> Message | None:
+def translate_replaces(worker: WorkerContext, request: Message) -> Message | None:
     """Translate the Replaces header of an INVITE for topology hiding. Return the INVITE with the
     Call-ID and tags by which its recipient knows the replaced dialog, or None if the header needs
     no change.

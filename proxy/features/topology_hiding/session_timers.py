@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import CallPartyReference, read_bridge_state, read_optional_field
 from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.deadlines import next_dialog_timer_deadline
@@ -147,7 +148,7 @@ def _granted_timer_headers(timer: SessionTimer) -> bytes:
 
 
 def negotiate_session_timers_in_2xx(
-    worker: Any, dialog: Dialog | None, response: Message, requested_timer: bytes, from_caller: bool
+    worker: WorkerContext, dialog: Dialog | None, response: Message, requested_timer: bytes, from_caller: bool
 ) -> tuple[HeaderLineChanges, bytes]:
     """Handle the session timer headers (RFC 4028) of a 2xx that is forwarded in B2BUA mode.
 
@@ -175,7 +176,7 @@ def negotiate_session_timers_in_2xx(
     return strip_timer_headers(response), b"" if session_timer is None else _granted_timer_headers(session_timer)
 
 
-def on_2xx_to_own_reinvite(worker: Any, dialog: Dialog, to_caller: bool, response: Message) -> None:
+def on_2xx_to_own_reinvite(worker: WorkerContext, dialog: Dialog, to_caller: bool, response: Message) -> None:
     """Restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
     timer = active_session_timers(dialog.record()).get(to_caller)
     session_timer = parse_session_timer(response, b"uac")
@@ -184,7 +185,7 @@ def on_2xx_to_own_reinvite(worker: Any, dialog: Dialog, to_caller: bool, respons
         store_session_timers(worker, dialog, {to_caller: new_timer if timer.refresh_method else session_timer})
 
 
-def _store_bridged_leg_session_timer(worker: Any, dialog: Dialog | None, timer: SessionTimer | None) -> None:
+def _store_bridged_leg_session_timer(worker: WorkerContext, dialog: Dialog | None, timer: SessionTimer | None) -> None:
     """Store `timer` as the session timer of the one party that is left in the bridged call `dialog`.
 
     Do nothing unless the call is bridged and in B2BUA mode.
@@ -194,7 +195,7 @@ def _store_bridged_leg_session_timer(worker: Any, dialog: Dialog | None, timer: 
         store_session_timers(worker, dialog, {not bridge.has_caller_left: timer})
 
 
-def store_session_timers(worker: Any, dialog: Dialog, timers_by_leg: dict[bool, SessionTimer | None]) -> None:
+def store_session_timers(worker: WorkerContext, dialog: Dialog, timers_by_leg: dict[bool, SessionTimer | None]) -> None:
     """Store the session timers of a call's legs in its dialog record.
 
     In `timers_by_leg`, the key True stands for the caller's leg and False for the callee's. A value

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from proxy.core.branch import Branch
+from proxy.core.fork import Fork
 from proxy.core.hooks import get_topology_hiding_hooks
 from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import gateway_cdr_fields
@@ -71,16 +72,16 @@ class LateAnswers:
         self._attempts: dict[bytes, Attempt] = {}  # by Via branch
         self._hung_up: dict[bytes, None] = {}  # Via branch and To tag
 
-    def remember_attempt(self, fork: Any, dialog: Dialog, branch: Branch) -> None:
+    def remember_attempt(self, fork: Fork, dialog: Dialog, branch: Branch) -> None:
         """Remember a branch to a gateway that has not answered, when its call has failed or been answered."""
         _remember(self._attempts, branch.via_branch, _attempt_of_branch(fork, dialog, branch))
 
     # -- deciding ------------------------------------------------------------------------------------------------------
 
-    def on_branch_answer(self, fork: Any, branch: Branch, response: Message) -> bool:
+    def on_branch_answer(self, fork: Fork, branch: Branch, response: Message) -> bool:
         """Handle a gateway's 2xx for a call that is not simply ringing. Return True if it is hung up."""
         assert branch.destination is not None
-        if fork.forwarding is not None:
+        if fork.forwarding is not None and fork.forwarding.dialog is not None:
             attempt = _attempt_of_branch(fork, fork.forwarding.dialog, branch)
         else:
             source = fork.server_transaction.address.hostport_with_uri_params
@@ -257,7 +258,7 @@ class LateAnswers:
         return record
 
 
-def _attempt_of_branch(fork: Any, dialog: Dialog, branch: Branch) -> Attempt:
+def _attempt_of_branch(fork: Fork, dialog: Dialog, branch: Branch) -> Attempt:
     return Attempt(dialog.key, dialog.did, dialog.encoded_record, gateway_cdr_fields(fork.forwarding, branch.target))
 
 
