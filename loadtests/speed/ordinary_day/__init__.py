@@ -1,0 +1,1 @@
+"""The headline benchmark: a provider's ordinary day, on sipherd and on Kamailio."""

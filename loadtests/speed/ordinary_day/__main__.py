@@ -1,0 +1,128 @@
+"""Compare the CPU time and memory of sipherd and Kamailio on a provider's ordinary day.
+
+    python -m loadtests.speed.ordinary_day
+    python -m loadtests.speed.ordinary_day --kamailio kamailio,/srv/trixie
+    python -m loadtests.speed.ordinary_day --phones 10000 --ramp 30 --windows 2 --seconds 30
+
+All servers run at the same time in a private network namespace, and are measured in the same windows.
+loadtests/README.md describes the traffic and the method. Exit status: 1 if the goal is missed against any Kamailio,
+or if a server has not done all its work.
+"""
+
+from __future__ import annotations
+
+import argparse
+import resource
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from loadtests.comparison.report import format_table, format_with_range
+from loadtests.comparison.rounds import LoadFailed
+from loadtests.machine.isolation import enter_private_network
+from loadtests.machine.namespaces import NamespacesNotPermitted
+from loadtests.nodes.servers import PROJECT_ROOT, wait_until
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
+from loadtests.speed.ordinary_day.measurement import summarize, take_sample
+from loadtests.speed.ordinary_day.population import PING_INTERVAL_S, RING_S, Traffic
+from loadtests.speed.ordinary_day.providers import KamailioProvider, Provider, SipherdProvider
+
+_MAX_CPU_RATIO: Final = 0.7
+_PHONES_PER_CPS: Final = 2_000
+_SETTLING_S: Final = RING_S + PING_INTERVAL_S + 5  # until the ramp's calls are pinged and their transactions freed
+_PREPARATION_TIMEOUT_S: Final = 600
+
+
+def _create_providers(args: argparse.Namespace, directory: Path) -> list[Provider]:
+    traffic = Traffic(args.phones, args.rate or args.phones / _PHONES_PER_CPS, args.ramp)
+    providers: list[Provider] = [SipherdProvider(traffic, directory / "sipherd", PROJECT_ROOT, "sipherd")]
+    if args.sipherd:
+        providers.append(SipherdProvider(traffic, directory / "other", Path(args.sipherd).resolve(), args.sipherd))
+    for number, program in enumerate(filter(None, args.kamailio.split(","))):
+        providers.append(KamailioProvider(traffic, directory / f"kamailio-{number}", program))
+    return providers
+
+
+def _wait_for_all_phones(providers: Sequence[Provider], state: str, count: Callable[[Provider], float]) -> None:
+    for provider in providers:
+        if not wait_until(lambda each=provider: count(each) >= each.traffic.phones, _PREPARATION_TIMEOUT_S, 2):
+            raise LoadFailed(f"{provider.title}: {count(provider)} phones are {state}\n{provider.server.log[-2_000:]}")
+    print(f"{time.strftime('%X')} all phones are {state}", file=sys.stderr)
+
+
+def _reach_steady_state(providers: Sequence[Provider], cleanup: ExitStack) -> None:
+    for provider in reversed(providers):  # Kamailio first, because it takes longest to store the bindings
+        provider.start(cleanup)
+    _wait_for_all_phones(providers, "registered", lambda provider: provider.population.report()["registered"])
+    for provider in providers:
+        provider.population.start_calls()
+    time.sleep(providers[0].traffic.ramp_s + _SETTLING_S)
+    _wait_for_all_phones(providers, "in the database", Provider.count_location_rows)
+
+
+def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
+    """Run the day; return the report, and True if all work was done and the goal is met."""
+    if not enter_private_network():
+        raise NamespacesNotPermitted("this test needs permission to create a network namespace")
+    max_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+    providers = _create_providers(args, directory)
+    with ExitStack() as cleanup:
+        _reach_steady_state(providers, cleanup)
+        samples = {provider: [take_sample(provider)] for provider in providers}
+        for _ in range(args.windows):
+            time.sleep(args.seconds)
+            for provider in providers:
+                samples[provider].append(take_sample(provider))
+        results = [summarize(provider, samples[provider]) for provider in providers]
+    has_passed = True
+    for provider, result in zip(providers, results, strict=True):
+        windows = zip(results[0]["cpu_percent_by_window"], result["cpu_percent_by_window"], strict=True)
+        result["ratio_by_window"] = [ours / theirs for ours, theirs in windows]
+        result["ratio"] = results[0]["cpu_percent"] / result["cpu_percent"]
+        if result["problems"]:
+            print(f"{provider.title}'s log ends with:\n{provider.server.log[-2_000:]}", file=sys.stderr)
+        misses_goal = isinstance(provider, KamailioProvider) and result["ratio"] > _MAX_CPU_RATIO
+        has_passed = has_passed and not result["problems"] and not misses_goal
+    return {"options": vars(args), "goal": _MAX_CPU_RATIO, "servers": results}, has_passed
+
+
+def _print_table(report: LoadTestJsonReport) -> None:
+    costs = ("CPU, % of a core", "sipherd's ratio to it", "Memory, MB", "MariaDB, % of a core")
+    lines = [["Server", *costs, "INVITE delay, ms: median, p99", "Problems"]]
+    for result in report["servers"]:
+        windows = {name: result[f"{name}_by_window"] for name in ("cpu_percent", "ratio")}
+        lines.append(
+            [
+                result["server"],
+                *(format_with_range(result[name], (min(each), max(each)), "{:.2f}") for name, each in windows.items()),
+                f"{result['memory_mb']:,.0f}",
+                f"{result['database_cpu_percent']:.1f}",
+                f"{result['p50_ms']:.2f}, {result['p99_ms']:.1f}",
+                "; ".join(result["problems"]) or "None",
+            ]
+        )
+    print(format_table(lines), end="\n\n")
+
+
+def main() -> int:
+    args = build_option_parser(
+        __doc__,
+        phones=100_000,
+        rate=(0.0, f"calls per second; by default one per {_PHONES_PER_CPS:,} phones"),
+        ramp=(60.0, "seconds in which the calls build up; a multiple of 30 spreads their pings evenly"),
+        windows=6,
+        seconds=(60.0, "duration of a window"),
+        kamailio=("kamailio", "programs or chroot directories, separated by commas; empty for none"),
+        sipherd=("", "also run the sipherd in this compiled source tree"),
+    ).parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that the servers are stopped
+    return run_load_test_and_print_report(measure, args, _print_table)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

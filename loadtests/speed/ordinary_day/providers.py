@@ -1,0 +1,163 @@
+"""The tutorial's provider on sipherd or on Kamailio, each with its own phones, database and media relays."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import subprocess
+from contextlib import ExitStack
+from itertools import count
+from math import ceil
+from pathlib import Path
+from typing import Final
+
+from loadtests.databases.mariadb import MariaDb
+from loadtests.databases.subscribers import PASSWORD
+from loadtests.machine.certificates import generate_certificate
+from loadtests.machine.ports import find_free_port, unique_loopback_address
+from loadtests.nodes.rtpengine import Rtpengine
+from loadtests.nodes.servers import DOMAIN, Kamailio, Server, Sipherd
+from loadtests.nodes.setups import settings
+from loadtests.speed.ordinary_day.population import Population, Traffic
+from proxy.storage.modes import WRITE_BACK
+
+_DATABASE: Final = "provider"
+_CALLS_PER_RELAY: Final = 3_200  # a call takes four ports and file descriptors
+_RELAY_OPTIONS: Final = ("--timeout=3600", "--log-level=3")  # the parties send no RTP
+_KAMAILIO_SCHEMA_DIR: Final = "usr/share/kamailio/mysql"
+# Arguments: a directory that must be visible in the chroot, the chroot, and the command.
+_CHROOT_SCRIPT: Final = 'mount -t tmpfs none "$1/tmp" && mount --mkdir --bind "$0" "$1$0" && exec chroot "$@"'
+_relay_numbers = count(100)  # the second byte of the address, above those of the phones
+
+
+class Provider:
+    """A server with everything around it."""
+
+    title: str
+    ha1_algorithm_by_column: dict[str, str]
+    server: Server
+    population: Population
+
+    def __init__(self, traffic: Traffic, directory: Path) -> None:
+        self.traffic, self.directory = traffic, directory
+        self.party_port = find_free_port()
+        self.north, self.south, self.voicemail = (f"127.0.0.{host}:{self.party_port}" for host in (2, 3, 4))
+        (directory / "db").mkdir(parents=True)
+        # Kamailio commits each row, and would otherwise wait for the disk.
+        self.database = MariaDb(
+            directory / "db", "--innodb-flush-log-at-trx-commit=0", "--innodb-buffer-pool-size=256M"
+        )
+        self.database_url = f"mysql://load:{PASSWORD}@127.0.0.1:{self.database.port}/{_DATABASE}"
+        self.relays = [
+            Rtpengine(directory, unique_loopback_address(next(_relay_numbers)), options=_RELAY_OPTIONS)
+            for _ in range(ceil(traffic.concurrent_calls / _CALLS_PER_RELAY))
+        ]
+
+    def start(self, cleanup: ExitStack) -> None:
+        """Start all processes. The phones begin to register."""
+        cleanup.callback(self.database.stop)
+        self.database.start()
+        self._create_tables()
+        self._insert_subscribers()
+        for relay in self.relays:
+            cleanup.enter_context(relay)
+        generate_certificate(self.directory)
+        self.server = self._configure_server(find_free_port(2))
+        cleanup.callback(self.server.kill_all_processes)
+        self.server.start()
+        self.population = Population(self.server, self.party_port, self.traffic)
+        cleanup.callback(self.population.stop)
+
+    def count_location_rows(self, min_cseq: int = 0) -> int:
+        """Return the number of bindings in the database."""
+        return int(self.database.execute_sql(f"SELECT COUNT(*) FROM location WHERE cseq >= {min_cseq}", _DATABASE))
+
+    def _insert_subscribers(self) -> None:
+        rows = []
+        for number in range(self.traffic.phones):
+            user = f"{settings.SUBSCRIBER_NUMBER_PREFIX}{number}"
+            a1 = f"{user}:{DOMAIN}:{PASSWORD}".encode()
+            hashes = (hashlib.new(name, a1).hexdigest() for name in self.ha1_algorithm_by_column.values())
+            rows.append(repr((user, DOMAIN, *hashes)))
+        insert = f"INSERT INTO subscriber (username, domain, {', '.join(self.ha1_algorithm_by_column)}) VALUES"
+        statements = [f"{insert} {','.join(rows[at : at + 10_000])}" for at in range(0, len(rows), 10_000)]
+        statements.append(f"GRANT ALL ON {_DATABASE}.* TO 'load'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}'")
+        self.database.execute_sql(";\n".join(statements), _DATABASE)
+
+    def _create_tables(self) -> None:
+        raise NotImplementedError
+
+    def _configure_server(self, tcp_port: int) -> Server:
+        """Return the server, not yet started. It listens for TLS on the port after `tcp_port`."""
+        raise NotImplementedError
+
+
+class SipherdProvider(Provider):
+    """The tutorial's two files, with media anchoring, write-back to MariaDB and capacities that fit."""
+
+    def __init__(self, traffic: Traffic, directory: Path, source_root: Path, title: str) -> None:
+        super().__init__(traffic, directory)
+        self.title, self._source_root = title, source_root
+        self.ha1_algorithm_by_column = {"ha1": "md5", "ha1_sha256": "sha256"}
+
+    def _create_tables(self) -> None:
+        self.database.prepare_empty_database(_DATABASE)
+
+    def _configure_server(self, tcp_port: int) -> Server:
+        server = Sipherd(self.directory)
+        server.tcp_port, server.source_root = tcp_port, self._source_root
+        phones, calls = self.traffic.phones * 5 // 4, 2 * self.traffic.concurrent_calls
+        text = settings.tutorial_file("toml").replace("203.0.113.2", self.south).replace('"tls.', '"server.')
+        for pattern, replacement in {
+            "^secret = .*": 'secret = "load-and-end-to-end-tests-0001"',
+            "^runtime_dir = .*": f'runtime_dir = "{server.runtime_dir}"',
+            "^cdr_file = .*": f'cdr_file = "cdr.jsonl"\ncapacity = {calls}',
+            "^urls = .*": f'urls = ["{self.database_url}"]\nmode = "{WRITE_BACK}"',
+            r"^\[auth\]": f"[auth]\ncache = {phones}\nnonces = {2 * phones}",
+            "192.0.2.10:5060": f"{server.host}:{server.port}",
+            "192.0.2.10:5061": f"{server.host}:{tcp_port + 1}",
+            "203.0.113.1": self.north,
+            "192.0.2.20": self.voicemail,
+            "calls = 30": f"calls = {calls}",
+        }.items():
+            text = settings.replace_once(text, pattern, replacement)
+        relays = json.dumps([relay.address for relay in self.relays])
+        server.config_path.write_text(f"{text}[location]\ncapacity = {phones}\n[media]\nrtpengine = {relays}\n")
+        (self.directory / "routing.py").write_text(settings.example_provider_policy_source("request.anchor_media()"))
+        return server
+
+
+class KamailioProvider(Provider):
+    """The equivalent on Kamailio. `program` is its executable, or a chroot in which it is installed."""
+
+    def __init__(self, traffic: Traffic, directory: Path, program: str) -> None:
+        super().__init__(traffic, directory)
+        self._root = Path("/")
+        self._command: tuple[str, ...] = (program,)
+        if Path(program, _KAMAILIO_SCHEMA_DIR).is_dir():
+            self._root = Path(program).resolve()
+            self._command = ("unshare", "-m", "sh", "-c", _CHROOT_SCRIPT, str(directory), str(self._root), "kamailio")
+        version = re.findall(r"\d[\d.]+", subprocess.check_output([*self._command, "-v"], text=True))[0]
+        self.title = f"Kamailio {version}"
+        self.ha1_algorithm_by_column = {"ha1": "md5"}
+
+    def _create_tables(self) -> None:
+        self.database.create_database(_DATABASE)
+        for module in ("standard", "auth_db", "usrloc"):
+            schema = self._root / _KAMAILIO_SCHEMA_DIR / f"{module}-create.sql"
+            self.database.execute_sql(schema.read_text(), _DATABASE)
+
+    def _configure_server(self, tcp_port: int) -> Server:
+        server = Kamailio(self.directory)
+        server.command, server.tcp_port = self._command, tcp_port
+        server.config_template_path = settings.SETUPS_DIR / "kamailio.cfg"
+        server.preprocessor_defines = ("PROVIDER", "MEDIA", "STREAMS", "AUTH_DB", "DAY")
+        server.template_substitutions = {
+            "DIRECTORY": str(self.directory),
+            "DATABASE": self.database_url,
+            "RELAY": " udp:".join(relay.address for relay in self.relays),
+        }
+        sets = f"1 sip:{self.north} 0 2\n1 sip:{self.south} 0 1\n2 sip:{self.south}\n3 sip:{self.voicemail}\n"
+        (self.directory / "gateways.list").write_text(sets)
+        return server
