@@ -156,7 +156,7 @@ PROVIDER_TLS_CASES: Final = {
     for name, title, mode, load, ratio in (
         ("register", "REGISTER", "refresh", _REGISTER_GENERATOR_OPTIONS, 0.7),
         ("call", "call to a phone", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.7),
-        ("storm", "reconnection storm", "storm", ("-w", 1_000), 1.0),
+        ("storm", "reconnection storm", "storm", ("-w", 200), 1.0),  # 1,000 overflow a queue in Kamailio
     )
 }
 ALL_CASES: Final = {**VOIP_PROVIDER_BENCHMARKS, **PROVIDER_TLS_CASES, **MINIMAL_CONFIG_CASES, **STREAM_TRANSPORT_CASES}

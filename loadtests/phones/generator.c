@@ -8,7 +8,7 @@
  *                                                               BYE 200 between two sockets
  *   generator mix      -t ... -u 1000 -d 60 -r 20000 -c 5 -H 2  fill, then one call in five operations,
  *                                                               hung up after two seconds, and refreshes
- *   generator storm    -t ... -u 10000 -w 1000 -T               fill, then each user connects and registers again
+ *   generator storm    -t ... -u 10000 -w 200 -T                fill, then each user connects and registers again
  *
  * Closed loop (-w N): N operations are in flight all the time. Open loop (-r N): N operations start
  * per second whatever the server does, and latency counts from the moment an operation was due,
@@ -258,6 +258,7 @@ static void start(double due, int user) {
                                           .sent = now(), .timeout = FIRST_RETRY_MS * 1e-3};
     if (!filling && config.mode != REFRESH_MODE && config.mode != OPTIONS_MODE)
         operations[slot].is_call = config.mode == CALL_MODE || serial % (uint32_t)config.call_every == 0;
+    if (config.mode == STORM_MODE) tls_close(user);
     registering[user] = config.mode == REFRESH_MODE;
     send_request(slot);
 }
@@ -462,12 +463,6 @@ static void run_once_per_user(int registers) {
     filling = 0;
 }
 
-/* Make all phones lose their connections and register again, as after a failover. */
-static void run_storm(void) {
-    for (int phone = 0; phone < config.users; phone++) tls_close(phone);
-    run_once_per_user(1);
-}
-
 static void run_timed_load(void) {
     double started_at = now(), end = started_at + config.seconds, last_retry = started_at;
     long started = earlier_operations < 0 ? 0 : earlier_operations, paced = 0;
@@ -595,7 +590,7 @@ static int measure(void) {
     double before = tree_cpu(config.root_pid), own_before = own_cpu(), started_at = now();
     if (config.mode == FILL_MODE || config.leaves_calls_up) run_once_per_user(config.mode == FILL_MODE);
     else if (config.mode != STORM_MODE) run_timed_load();
-    else if (config.seconds > 0) run_storm();
+    else if (config.seconds > 0) run_once_per_user(1);
     double elapsed = now() - started_at;
     report(elapsed, tree_cpu(config.root_pid) - before, own_cpu() - own_before);
     return counters.gave_up || counters.refused || counters.skipped;
