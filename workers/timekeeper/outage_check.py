@@ -28,12 +28,13 @@ class OutageCheck:
         self._outage = Outage(tracker.store.table)
         self._checked_outage = (0, 0)
         self._keys: list[bytes] = []
+        self._start_wait_s = _MAX_START_WAIT_S if tracker.store.table.count else 0.0
         self._start_deadline = 0.0
 
     def is_table_outdated(self, now: float) -> bool:
         """Return True after a start, until a peer or the database has shown which calls another node has finished."""
         context, store = self._process_context, self._tracker.store
-        self._start_deadline = self._start_deadline or now + (_MAX_START_WAIT_S if store.table.count else 0.0)
+        self._start_deadline = self._start_deadline or now + self._start_wait_s
         if now >= self._start_deadline:
             return False
         if store.rules.replicated:

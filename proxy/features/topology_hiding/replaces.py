@@ -25,6 +25,8 @@ def find_referenced_dialog(worker: WorkerContext, request: Message, dialog_id: b
     """Return the dialog that a request's Replaces, Join or Target-Dialog header refers to, or None.
     The dialog must have the ID `dialog_id`, which this proxy assigned to it.
     """
+    if worker.dialog_tracker is None:
+        return None
     for index in _indexes_of_headers_naming_a_dialog(request):
         call_id, _, tag_params = decrypt_dialog_ids_in_header(
             worker.branch_and_route_signer, request.value(index)
@@ -32,7 +34,7 @@ def find_referenced_dialog(worker: WorkerContext, request: Message, dialog_id: b
         tags = [match[3] for match in DIALOG_TAG_PARAM_PATTERN.finditer(tag_params)]
         for tag in tags:
             for key in (dialog_key(call_id, tag), dialog_key(call_id, tag) + b"\0" + dialog_id):
-                dialog: Dialog | None = worker.dialog_tracker.get_dialog(key)
+                dialog = worker.dialog_tracker.get_dialog(key)
                 if dialog is None or dialog.did != dialog_id:
                     continue
                 legs = [find_leg_offset(dialog.encoded_record, leg_tag) for leg_tag in tags]

@@ -169,6 +169,7 @@ def negotiate_session_timers_in_2xx(
         sender_timer, receiver_timer = (
             (session_timer, responder_timer) if is_requester else (responder_timer, session_timer)
         )
+        assert worker.dialog_tracker is not None
         _store_bridged_leg_session_timer(worker, dialog, sender_timer)
         _store_bridged_leg_session_timer(
             worker, find_other_dialog_of_bridge(worker.dialog_tracker, dialog), receiver_timer
