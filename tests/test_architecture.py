@@ -342,6 +342,13 @@ def test_the_core_imports_no_feature():
     assert [(one, each) for one in core for each in graph[one] if each.startswith(above)] == []
 
 
+def test_only_the_dialog_package_uses_record_offsets():
+    offsets = set(re.findall(r"(?m)^\w+_OFFSET\b", (ROOT / "proxy/dialog/layout.py").read_text()))
+    for path in sources():
+        if path.parent.name != "dialog" and "proxy.dialog.layout" in imports(path):
+            assert not offsets & set(re.findall(r"\w+", path.read_text())), f"{path}: use proxy/dialog/header.py"
+
+
 def test_features_import_each_other_in_one_order():
     packages = {path.parent.name for path in ROOT.glob("proxy/features/*/__init__.py")}
     assert packages == set(FEATURES), "add a new feature to FEATURES, after those that it imports"

@@ -12,8 +12,8 @@ LAYOUT is one of the following (default: all):
 --only selects the failover events whose names contain WORD. For each event a new cluster is built
 in network namespaces (requires root), using the shipped resource agent and configuration files.
 Requires Debian's pacemaker, crmsh, corosync, resource-agents, keepalived, nftables and
-mariadb-server. Prints one JSON line per event with the longest outage and the lost calls and
-registrations.
+mariadb-server. Prints one JSON line per event with the longest outage, the lost calls and
+registrations, and the number of CDRs written by then.
 
 The event "link cut" ends during the split brain, in which a phone that has just registered with one
 node is unknown to the other. In the layouts with a database per node, it can therefore report lost
@@ -57,6 +57,7 @@ from loadtests.nodes.servers import DOMAIN, PROJECT_ROOT, ServerFailed
 from loadtests.phones.agents import MAX_REGISTER_RETRIES, Registrant, TrafficCounters, respond_in_dialog
 from loadtests.phones.failover_calls import FailoverCall, FailoverCallee, FailoverEvents
 from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket, UacTransaction, build_request
+from loadtests.reliability.ledger.audit import read_cdrs
 from loadtests.results.command import build_option_parser
 
 # -- Phones that measure how long their server is unreachable -------------------------------------
@@ -223,6 +224,7 @@ capacity = 10_000
 [dialog]
 enabled = true
 capacity = 1_000
+cdr_file = "cdr.jsonl"
 """
 _CLUSTER_CONFIG_TOML: Final = """
 [cluster]
@@ -482,6 +484,7 @@ _FAILOVER_EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] 
     "link back": _restore_link,
 }
 _PACEMAKER_ONLY_FAILOVER_EVENTS: Final = ("standby",)
+_CDR_DELAY_S: Final = 8.0
 _SPLIT_BRAIN_DURATION_S: Final = 10.0
 
 
@@ -504,6 +507,8 @@ async def _run_event_and_observe_phones(pair: HighAvailabilityPair, event: str, 
     await asyncio.to_thread(_FAILOVER_EVENTS[event], pair, active_node)
     await asyncio.sleep(2.0)
     report = await phones.finish_and_report()
+    await asyncio.sleep(_CDR_DELAY_S)
+    report["cdrs"] = len(read_cdrs(host.disk_dir / "cdr.jsonl" for host in pair.hosts.values()))
     holders_after = await asyncio.to_thread(pair.virtual_ip_holders)
     return {"layout": pair.ha_setup_name, "event": event, **report, "from": active_node, "to": holders_after, **health}
 

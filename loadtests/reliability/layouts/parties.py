@@ -23,6 +23,7 @@ class Party(UserAgent):
         self.incoming_calls: list[Leg] = []
         self.keepalive_sources: list[str] = []
         self.blf_state = ""
+        self.binding_by_server: dict[str, str] = {}  # of a carrier: the Contact that each server has registered
         self.on_incoming_call = self._ring
         self._open_hosts: set[str] = set()
         if role == "phone":
@@ -38,6 +39,9 @@ class Party(UserAgent):
         if self.role != "phone" or host in self._open_hosts:
             if b";branch=z9hG4bKnat" in data:
                 self.keepalive_sources.append(host)
+            elif data.startswith(b"REGISTER "):
+                request = ReceivedSipMessage(data)
+                self.binding_by_server[host] = "" if request.get("expires") == "0" else request.contact_uri
             self.receive(data)
 
     def subscribe(self, number: str, on_response: ResponseHandler) -> None:

@@ -55,6 +55,12 @@ async def register_everywhere(case: Case, uses_outbound: bool) -> None:
         raise Failure("the phone rang twice")
 
 
+async def register_at_carrier(case: Case) -> None:
+    await case.checkpoint()
+    server, bindings = case.carrier(0).server, case.deployment.gateways["north"].binding_by_server
+    await expect(f"a binding of {server} at the carrier", lambda: server in bindings.get(server, ""))
+
+
 async def call(case: Case) -> None:
     caller = await case.phone(0)
     local, outgoing = await case.connect(caller, await case.phone(1)), await case.connect(caller)
@@ -225,6 +231,7 @@ SCENARIOS: Final = {
     "register": Scenario("Registration, NAT keepalives", 2, "binding", register),
     "two-servers": Scenario("Several flows", 2, "flows", partial(register_everywhere, uses_outbound=False)),
     "outbound": Scenario("Several flows", 2, "flows", partial(register_everywhere, uses_outbound=True)),
+    "trunk": Scenario("Registration with carriers", 1, "binding", register_at_carrier),
     "call": Scenario("Calls, hold, CDRs", 2, "call", call),
     "fork": Scenario("Parallel forking", 3, "call setup", fork),
     "voicemail": Scenario("Voicemail on no answer", 2, "call setup", voicemail),
