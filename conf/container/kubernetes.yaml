@@ -58,7 +58,7 @@ spec:
             periodSeconds: 1
             failureThreshold: 60
           readinessProbe:
-            httpGet: { path: /health, port: 9090 }
+            httpGet: { path: /ready, port: 9090 }  # also fails if the node lacks a [listen] address
             periodSeconds: 2
             failureThreshold: 1
           # sipherd restarts hung processes itself, so this probe is lenient.

@@ -195,7 +195,7 @@ def check_config_and_policy(config: Path) -> None:
     )
     from workers.settings.file_access import unreadable_file_warnings
     from workers.settings.stir_warnings import find_signing_certificate_warnings
-    from workers.supervisor.sockets import is_local_address
+    from workers.system.kernel_sockets import is_local_address
 
     print(f"{config}: the policy is {describe_policy(settings)}.")
     all_warnings = [*find_config_warnings(settings, time.time()), *find_policy_warnings(settings, script)]

@@ -59,7 +59,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.runtime.health_problems import SEVERITY_BY_HEALTH_PROBLEM
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import PROC_NET_UDP_FILES, format_proc_net_address, read_proc_file
+from workers.system.kernel_sockets import PROC_NET_UDP_FILES, format_proc_net_address, is_local_address, read_proc_file
 from workers.system.version import VERSION
 
 _MetricSampleValue = float | bool | None  # None: no sample at the moment
@@ -516,17 +516,19 @@ METRICS_CACHE_TTL_S: Final = 1.0
 _METRICS_PATH: Final = b"/metrics"
 _HEALTH_PATH: Final = b"/health"
 _LIVENESS_PATH: Final = b"/live"  # fails only if a restart could help
+_READINESS_PATH: Final = b"/ready"  # unlike /health, fails on a standby that lacks the virtual IP
 _ALLOWED_HTTP_METHODS_BY_PATH: Final = {
     _METRICS_PATH: (b"GET", b"HEAD"),
     _HEALTH_PATH: (b"GET", b"HEAD", b"OPTIONS"),
     _LIVENESS_PATH: (b"GET", b"HEAD"),
+    _READINESS_PATH: (b"GET", b"HEAD"),
     b"/": (b"OPTIONS",),  # the default request of HAProxy's `option httpchk`
 }
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MetricsEndpoint(HttpEndpoint):
-    """The HTTP endpoint for `/metrics`, `/health` and `/live`.
+    """The HTTP endpoint for `/metrics`, `/health`, `/ready` and `/live`.
 
     Clients that are slow, send too much or open too many connections are disconnected. Rendered
     metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
@@ -557,23 +559,16 @@ class MetricsEndpoint(HttpEndpoint):
         a read-only method that its path allows.
         """
         if request.method not in _ALLOWED_HTTP_METHODS_BY_PATH.get(request_path(request), ()):
-            raise HttpRejection(HTTPStatus.NOT_FOUND, "Only GET /metrics, /health and /live are available here.")
+            raise HttpRejection(HTTPStatus.NOT_FOUND, "Only GET /metrics, /health, /ready and /live are available.")
         if request_path(request) == _METRICS_PATH:
             host = dict(request.headers).get(b"host", b"")
             check_host_header(host, own_host_names(self._process_context.config))
 
     async def handle_request(self, path: bytes, body: bytes = b"", method: bytes = b"GET") -> HttpResponse:
-        """Respond to a request for `/metrics`, `/health` or `/live`.
-
-        `/health` returns 200 if the node is ready for traffic, and `/live` returns 200 unless its
-        status is "not serving". Otherwise they return 503.
-        """
+        """Respond to a request for the metrics or to a health probe."""
         if path != _METRICS_PATH:
-            health = evaluate_current_health(self._health_check_inputs)
-            is_alive = health.status is not HealthStatus.NOT_SERVING
-            is_ok = is_alive if path == _LIVENESS_PATH else health.is_ready
-            status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
-            return HttpResponse(status, f"{health.reason}\n".encode())
+            is_ok, reason = self._evaluate_probe(path)
+            return HttpResponse(HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE, f"{reason}\n".encode())
         now = self._clock()
         if now - self._rendered_at >= METRICS_CACHE_TTL_S:
             try:
@@ -583,3 +578,14 @@ class MetricsEndpoint(HttpEndpoint):
                 return HttpResponse(HTTPStatus.INTERNAL_SERVER_ERROR, b"Internal error: see the log.\n")
             self._rendered_at = self._clock()
         return HttpResponse(HTTPStatus.OK, self._cached_metrics, CONTENT_TYPE)
+
+    def _evaluate_probe(self, path: bytes) -> tuple[bool, str]:
+        """Return whether the node passes the probe at `path`, and the reason."""
+        health = evaluate_current_health(self._health_check_inputs)
+        if path == _LIVENESS_PATH:
+            return health.status is not HealthStatus.NOT_SERVING, health.reason
+        if path == _READINESS_PATH:
+            for host in self._process_context.config.listen.hosts:
+                if not is_local_address(host):
+                    return False, f"the address {host} is not assigned to this host"
+        return health.is_ready, health.reason

@@ -31,11 +31,12 @@ from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
 from workers.supervisor.slots import ChildProcessSlot, WorkerGeneration
-from workers.supervisor.sockets import ReuseportSocketGroup, fd_store_name, is_local_address, open_socket_group
+from workers.supervisor.sockets import ReuseportSocketGroup, fd_store_name, open_socket_group
 from workers.supervisor.steering import attach_call_id_steering
 from workers.supervisor.systemd import SystemdNotifier, close_unused_fds
 from workers.supervisor.upgrade_state import LiveUpgradeHistory
 from workers.system import priority
+from workers.system.kernel_sockets import is_local_address
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 from workers.system.wakeups import signal_eventfd
 from workers.tables.limits import create_configured_rate_limiters

@@ -9,7 +9,6 @@ queue. If the worker count is reduced, a worker reads several sockets.
 
 from __future__ import annotations
 
-import errno
 import os
 import socket
 from collections.abc import Sequence
@@ -18,7 +17,7 @@ from typing import Final
 
 from proxy.errors import SocketError
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import create_freebind_socket, describe_bind_error
+from workers.system.kernel_sockets import create_freebind_socket, describe_bind_error, is_local_address
 
 # Not named by Python 3.11's socket module.
 SO_RCVBUFFORCE: Final = 33
@@ -119,17 +118,6 @@ def is_any_listen_address_local(endpoints: Sequence[Endpoint]) -> bool:
     """
     hosts = {endpoint.host for endpoint in endpoints}
     return any(map(is_local_address, hosts - {"127.0.0.1", "::1"} or hosts))
-
-
-def is_local_address(host: str) -> bool:
-    """Return True if the IP address `host` is on this machine or can be bound anyway (`ip_nonlocal_bind`)."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.bind((host, 0))
-    except OSError as error:
-        return error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
-    return True
 
 
 def fd_store_name(endpoint: Endpoint) -> str:

@@ -30,6 +30,17 @@ def create_freebind_socket(endpoint: Endpoint, kind: int) -> socket.socket:
     return sock
 
 
+def is_local_address(host: str) -> bool:
+    """Return True if the IP address `host` is on this machine or can be bound anyway (`ip_nonlocal_bind`)."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except OSError as error:
+        return error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
+    return True
+
+
 def describe_bind_error(listener_name: str, error: OSError) -> str:
     """Return the error message for a failure to bind a listening address."""
     if error.errno == errno.EADDRINUSE:

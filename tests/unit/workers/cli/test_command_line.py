@@ -79,7 +79,7 @@ class Shell:
         self.directory, self.capsys, self.monkeypatch = directory, capsys, monkeypatch
         self.commands: list[str] = []
         monkeypatch.chdir(directory)
-        monkeypatch.setattr("workers.supervisor.sockets.is_local_address", lambda host: host == "127.0.0.1")
+        monkeypatch.setattr("workers.system.kernel_sockets.is_local_address", lambda host: host == "127.0.0.1")
         monkeypatch.setattr(client, "send_command", self.send_command)
 
     def send_command(self, directory: Path, method: str, params: dict[str, str]) -> Any:

@@ -593,12 +593,20 @@ def test_impairment_reaches_health_endpoints_and_metrics(
     result = health.evaluate_current_health(collect_health_check_inputs(context.tables))
     assert (result.status, result.reason.rpartition(": ")[2]) == (status, "broken")
     endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
-    statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/live")]
-    assert statuses == [readiness, 200]
+    statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/ready", b"/live")]
+    assert statuses == [readiness, readiness, 200]
     gauges = samples(context)
     impaired = [name for name in gauges if name.startswith("sipherd_impaired") and gauges[name]]
     assert impaired == [f"sipherd_impaired cause={cause}"]
     assert gauges["sipherd_handing_over"] == bool(successor)
+
+
+def test_node_without_its_address_is_not_ready(context, pages, monkeypatch):
+    monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
+    monkeypatch.setattr(metrics, "is_local_address", lambda host: False)
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
+    statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/ready", b"/live")]
+    assert statuses == [200, 503, 200]
 
 
 def test_message_counters_and_latency_histograms(full_node):
