@@ -7,7 +7,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from math import inf
 from queue import SimpleQueue
 from types import SimpleNamespace
@@ -93,7 +93,7 @@ def test_recovered_database_is_usable_at_once_unless_disabled():
 
 def test_read_only_database_is_not_back_after_successful_read(tmp_path):
     file = tmp_path / "a.db"
-    with sqlite3.connect(file) as plain:
+    with closing(sqlite3.connect(file)) as plain, plain:
         plain.execute("PRAGMA journal_mode = WAL")
         plain.execute("CREATE TABLE location (username TEXT)")
     log = RecordingLog()

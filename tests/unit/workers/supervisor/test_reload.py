@@ -39,6 +39,7 @@ from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.slots import NO_DEADLINE, ProcessExit
 from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, run_validation
+from workers.system.descriptors import create_memory_file
 
 
 def test_supervisor_applies_new_revision(context):
@@ -302,7 +303,7 @@ def test_any_failure_in_trial_gives_an_exit_status(where, error, status, output,
     for name in ("signal.alarm", "memory.set_memory_limit"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", lambda *args: None)
     monkeypatch.setattr(f"workers.supervisor.reload.{where}", failing)
-    os.set_blocking(write := os.memfd_create("said"), False)
+    os.set_blocking(write := create_memory_file("said"), False)
     work = partial(validate_config_files, ConfigReloadCoordinator(), OLD, b"", 0)
     assert (run_validation(work, write), entered) == (status, [True])
     assert os.get_blocking(write), "blocking, so that a trial with much output waits instead of failing"

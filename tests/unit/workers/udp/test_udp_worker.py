@@ -75,6 +75,7 @@ from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.routing import ResolverSettings as Settings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
+from workers.system.descriptors import EPOLLEXCLUSIVE
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 from workers.testing.fake_worker import FakeWorker
@@ -433,7 +434,7 @@ def wakes_only_one(poller: select.epoll, fd: int) -> bool:
     """Return True if `fd` is registered with EPOLLEXCLUSIVE."""
     fdinfo = Path(f"/proc/self/fdinfo/{poller.fileno()}").read_text()
     (events,) = re.findall(rf"tfd: +{fd} events: +(\w+)", fdinfo)
-    return bool(int(events, 16) & select.EPOLLEXCLUSIVE)
+    return bool(int(events, 16) & EPOLLEXCLUSIVE)
 
 
 def test_neighbour_socket_is_polled_only_while_watched(pair):
