@@ -47,7 +47,7 @@ from setup_support.sources import (
     package_files,
 )
 from setup_support.static_binding import bind_statically, find_static_bindings
-from workers.system.version import NEXT_RELEASE_VERSION, version_of_git_checkout
+from workers.system.version import RELEASE_VERSION, version_of_git_checkout
 
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
 # more CPU time. Modules that process each byte of a message get the full -O2.
@@ -473,7 +473,7 @@ def version():
     """Return the version from git or, in a source distribution, from PKG-INFO."""
     about = Path("PKG-INFO")
     packed = re.findall(r"(?m)^Version: (.*)", about.read_text()) if about.exists() else []
-    return version_of_git_checkout(Path()) or next(iter(packed), f"{NEXT_RELEASE_VERSION}.dev0")
+    return version_of_git_checkout(Path()) or next(iter(packed), RELEASE_VERSION)
 
 
 class BuildPy(build_py):

@@ -7,13 +7,15 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from workers.settings.routing import default_policy_path
-from workers.system.version import NEXT_RELEASE_VERSION, version_of_git_checkout
+from workers.system.version import RELEASE_VERSION, version_of_git_checkout
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -171,23 +173,37 @@ def test_stale_extension_does_not_shadow_source(clone):
 def test_each_commit_has_its_own_version(tmp_path, monkeypatch):
     git = ["git", "-c", "user.name=x", "-c", "user.email=x", "-C", str(tmp_path)]
 
-    def commit() -> str:
-        subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", "x"], check=True)
+    def commit(subject: str) -> str:
+        subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", subject], check=True)
         head = subprocess.run([*git, "rev-parse", "HEAD"], check=True, capture_output=True)
         return head.stdout.decode()[:8]
 
     assert version_of_git_checkout(tmp_path) == ""
     subprocess.run([*git, "init", "-q"], check=True)
-    for _ in "12":
-        commit_id = commit()
-        assert version_of_git_checkout(tmp_path) == f"{NEXT_RELEASE_VERSION}.dev0+g{commit_id}", (
-            "the clone does not contain the last release"
-        )
-    monkeypatch.setattr("workers.system.version.LAST_RELEASE_COMMIT", commit_id)
-    _, commit_id = commit(), commit()
-    assert version_of_git_checkout(tmp_path) == f"{NEXT_RELEASE_VERSION}.dev2+g{commit_id}"
+    for subject, suffix in (
+        (f"Prepare Release {RELEASE_VERSION}", "+g{}"),
+        (f"Release {RELEASE_VERSION}", ""),
+        ("Fix a bug", ".post1+g{}"),
+        (f"Release {RELEASE_VERSION}'s locks", ".post2+g{}"),
+        (f"Release {RELEASE_VERSION}", ""),
+    ):
+        commit_id = commit(subject)
+        assert version_of_git_checkout(tmp_path) == RELEASE_VERSION + suffix.format(commit_id)
     monkeypatch.setenv("PATH", "")
     assert version_of_git_checkout(tmp_path) == "", "without git"
+
+
+def test_lock_files_satisfy_pyproject():
+    """If this fails, run `.ci/lock`."""
+    pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    extras = pyproject["project"]["optional-dependencies"]
+    features = sorted(extras.keys() - {"load", "test"})
+    assert f"\nEXTRAS={','.join(features)}\n" in (ROOT / ".ci/packaging").read_text()
+    runtime = pyproject["project"]["dependencies"] + [line for name in features for line in extras[name]]
+    for name, lines in (("runtime", runtime), ("package", pyproject["build-system"]["requires"])):
+        pins = dict(re.findall(r"(?m)^(\S+)==(\S+)", (ROOT / f"requirements/{name}.txt").read_text()))
+        for requirement in map(Requirement, lines):
+            assert pins[requirement.name.lower()] in requirement.specifier
 
 
 def test_source_tree_uses_editable_default_policy():

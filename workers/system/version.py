@@ -11,29 +11,31 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
-NEXT_RELEASE_VERSION: Final = "0.2.0"
-# the commit of the previous release
-LAST_RELEASE_COMMIT: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"
+RELEASE_VERSION: Final = "1.0.0"  # the commit that changes it has the subject "Release VERSION"
 _SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 def version_of_git_checkout(checkout_dir: Path) -> str:
-    """Return a git clone's version, such as 0.2.0.dev214+g3fcbb6ca, or "" if it is no clone.
+    """Return a git clone's version, or "" if it is no clone. Tags are not needed.
 
-    The number counts commits since the last release; it is 0 if a shallow clone lacks that commit.
+    The newest commit with the subject "Release 1.0.0" is 1.0.0, and the fifth after it is 1.0.0.post5+g3fcbb6ca.
+    If the history lacks that commit, as in a shallow clone, the version is 1.0.0+g3fcbb6ca.
     """
     if not (checkout_dir / ".git").exists():
         return ""
-    git = ["git", "-c", "safe.directory=*", "-C", str(checkout_dir), "rev-list", "--abbrev-commit"]
-    for commits in (f"{LAST_RELEASE_COMMIT}..HEAD", "--max-count=1 HEAD"):
-        command = [*git, "--abbrev=8", *commits.split()]
-        try:
-            fields = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
-        except (OSError, subprocess.CalledProcessError):
-            continue
-        commit_count = len(fields) if LAST_RELEASE_COMMIT in commits else 0
-        return f"{NEXT_RELEASE_VERSION}.dev{commit_count}+g{fields[0]}"
-    return ""
+
+    def list_commits(*arguments: str) -> list[str]:
+        command = ["git", "-c", "safe.directory=*", "-C", str(checkout_dir), "rev-list", *arguments, "--"]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
+
+    try:
+        release = list_commits("-1", "--basic-regexp", f"--grep=^Release {RELEASE_VERSION}$", "HEAD")
+        if not release:
+            return f"{RELEASE_VERSION}+g{list_commits('-1', 'HEAD')[0][:8]}"
+        later = list_commits(f"{release[0]}..HEAD")
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+    return f"{RELEASE_VERSION}.post{len(later)}+g{later[0][:8]}" if later else RELEASE_VERSION
 
 
 def _installed_package_version() -> str:
