@@ -4,6 +4,7 @@ notifying the owning worker, and sending ACK and BYE.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES, reason_phrase
@@ -26,12 +27,16 @@ from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.record import read_leg_field
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.b2bua.leg_sdp import PARTY_RESPONSE, sdp_for_leg
+from proxy.features.b2bua.bridged_media import hops_to_party, party_address
+from proxy.features.b2bua.leg_sdp import session_of
 from proxy.features.b2bua.local_leg import CallParkingUas
 from proxy.features.b2bua.loopback import InternalRequestInjector
+from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
+from proxy.features.media.receiving_leg import ReceivingLeg, produce_sdp
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.sip.placeholder_sdp import build_hold_sdp
+from proxy.sip.sdp import extract_sdp
 
 
 class DialogAndCalleeLeg(NamedTuple):
@@ -143,9 +148,34 @@ class BridgedCalls:
             return 0
         return allocated_cseq[0]
 
-    def offer_for_leg(self, party: CallPartyReference, sdp: bytes) -> bytes:
-        """Return the offer `sdp` as a new version of the SDP session that `party` knows (RFC 3264 §8)."""
-        return sdp_for_leg(self.dialog_tracker, party, sdp)
+    def produce_own_sdp(
+        self,
+        party: CallPartyReference,
+        method: str,
+        sdp: bytes,
+        on_sdp: Callable[[bytes], object],
+        *,
+        uses_link: bool = True,
+        has_passed_relay: bool = False,
+    ) -> None:
+        """Call `on_sdp` with `sdp` as this server's next request to `party` must carry it; see `produce_sdp`."""
+        found = self.find_party(party)
+        if found is None:
+            on_sdp(sdp)
+            return
+        dialog, record, leg = found
+        request = wrap_sdp_in_synthetic_request(record, leg, party.is_caller, method, 1, sdp)
+        hops = [] if has_passed_relay else hops_to_party(self.worker, dialog, request.from_tag, uses_link)
+        is_local = not party.is_caller and is_leg_answered_locally(record, leg)
+        session = None if is_local else session_of(self.dialog_tracker, party)
+        receiver = ReceivingLeg(hops, party_address(dialog, request.to_tag), session)
+        produce_sdp(self.worker, receiver, request, lambda produced: on_sdp(extract_sdp(produced or request)))
+
+    def sdp_to_send(self, party: CallPartyReference, method: str, sdp: bytes) -> bytes:
+        """Return the SDP for a request that leaves at once, from a stored one that needs no relay any more."""
+        produced: list[bytes] = []
+        self.produce_own_sdp(party, method, sdp, produced.append, has_passed_relay=True)
+        return produced[0]
 
     def hold_sdp(self, party_sdp: bytes) -> bytes:
         """Return this server's own offer or answer that puts the sender of `party_sdp` on hold."""
@@ -171,7 +201,7 @@ class BridgedCalls:
         if not to_caller and is_leg_answered_locally(record, leg):
             self.uas_for_call_parking.on_server_generated_request(record, leg, "ACK", cseq, body)
             return None
-        body = sdp_for_leg(self.dialog_tracker, call_party, body, PARTY_RESPONSE)
+        body = body and self.sdp_to_send(call_party, "ACK", body)
         return self.in_dialog_sender.build_ack(record, leg, to_caller, cseq, body)
 
     def send_ack(self, call_party: CallPartyReference, cseq: int, body: bytes) -> AckRequest | None:

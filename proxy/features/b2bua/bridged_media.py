@@ -29,24 +29,23 @@ from proxy.dialog.bridge import (
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_field
-from proxy.features.b2bua.leg_sdp import party_of, party_tag
+from proxy.features.b2bua.leg_sdp import TransferableLegs, party_of, party_tag
 from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.b2bua.stored_transfer import find_transferee
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import (
     MediaAnchor,
-    SdpRewriteCallback,
     is_media_anchored,
     load_media_session,
 )
-from proxy.features.media.commands import ReceivingLeg, dialog_caller_tag
+from proxy.features.media.commands import RelayLeg, dialog_caller_tag
 from proxy.features.media.profiles import MEDIA_PROFILES, MediaProfile, is_websocket, profile_of_sdp
+from proxy.features.media.receiving_leg import ReceivingLeg, RelayHop, produce_sdp
 from proxy.features.media.session import Link, PartySdp
 from proxy.sip.address import Address, parse_address, parse_hostport_with_uri_params
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.message import Message, parse
-from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
 from proxy.sip.sdp_streams import fit_streams
 
 # steps in which the transferee exchanges SDP with the transfer target
@@ -54,21 +53,24 @@ _STEPS_WITH_TARGET_SDP: Final = (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TAR
 RewrittenMessageCallback = Callable[[Message], None]
 
 
-def pass_through_relay(
-    worker: WorkerContext, dialog: Dialog, message: Message, callback: RewrittenMessageCallback, uses_link: bool = True
-) -> None:
-    """Rewrite the SDP of this server's request to a party of `dialog`, or of the response, at that call's relay.
+def hops_to_party(worker: WorkerContext, dialog: Dialog, own_tag: bytes, uses_link: bool) -> list[RelayHop]:
+    """Return the relay, if any, between this server, which uses `own_tag` in `dialog`, and the party of that call.
 
-    Without a media relay, `callback` gets the message unchanged. With `uses_link` False, the SDP is
-    exchanged with the other original party of the same call.
+    With `uses_link` False, the SDP is exchanged with the other original party of the same call.
     """
     if not has_media_relay(dialog):
-        callback(message)
-        return
+        return []
     store_media_relay_sdp_origins(dialog)
-    link = _build_link(worker, dialog, message.from_tag, _find_future_peer(worker, dialog)) if uses_link else None
-    destination = _party_address(dialog, message.to_tag) if message.is_request else None
-    _rewrite_sdp_at_media_relay(worker, dialog, message, callback, destination, link)
+    link = _build_link(worker, dialog, own_tag, _find_future_peer(worker, dialog)) if uses_link else None
+    return [RelayHop(dialog, link, None)]
+
+
+def receive_through_relay(
+    worker: WorkerContext, dialog: Dialog, response: Message, callback: RewrittenMessageCallback, uses_link: bool = True
+) -> None:
+    """Pass a party's response to this server's request through its call's relay, if any, on to `callback`."""
+    receiver = ReceivingLeg(hops_to_party(worker, dialog, response.from_tag, uses_link), None, None)
+    produce_sdp(worker, receiver, response, lambda produced: callback(produced or response))
 
 
 def sdp_after_relay(dialog: Dialog, party: CallPartyReference) -> bytes:
@@ -89,9 +91,7 @@ def move_link(
         on_done(False)
         return
     session.sdp_by_tag[link_tag].received_sdp = fit_streams(sdp, session.sdp_from(tag), is_answer=False)
-    answerer = ReceivingLeg(
-        tag, link_tag, None, _build_link(worker, dialog, link_tag, _find_future_peer(worker, dialog))
-    )
+    answerer = RelayLeg(tag, link_tag, None, _build_link(worker, dialog, link_tag, _find_future_peer(worker, dialog)))
     media.replay_exchange(dialog, session, answerer, lambda response: on_done(b"sdp" in (response or ())))
 
 
@@ -113,12 +113,12 @@ def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPar
 
 def _profile_without_relay(dialog: Dialog, party: CallPartyReference) -> MediaProfile | None:
     """Return the media profile of a party whose own call has no media relay; None if it is unknown."""
-    leg, address = find_leg_of_party(dialog.record(), party), _party_address(dialog, party_tag(dialog, party))
+    leg, address = find_leg_of_party(dialog.record(), party), party_address(dialog, party_tag(dialog, party))
     by_transport = MEDIA_PROFILES["webrtc"] if address is not None and is_websocket(address.transport) else None
     return (None if leg is None else profile_of_sdp(leg.sdp)) or by_transport
 
 
-def _party_address(dialog: Dialog, tag: bytes) -> Address | None:
+def party_address(dialog: Dialog, tag: bytes) -> Address | None:
     """Return the signalling address of the party with this tag."""
     record = dialog.record()
     leg = record.find_callee(tag)
@@ -152,22 +152,6 @@ def _find_future_peer(worker: WorkerContext, dialog: Dialog) -> CallPartyReferen
     return None if transfer_call is None or state is None else find_transferee(transfer_call, state)
 
 
-def _rewrite_sdp_at_media_relay(
-    worker: WorkerContext,
-    dialog: Dialog,
-    message: Message,
-    callback: RewrittenMessageCallback,
-    destination: Address | None,
-    link: Link | None,
-) -> None:
-    """Rewrite a message's SDP at the media relay of `dialog`. If that fails, `callback` gets it unchanged."""
-    media = worker.features.get(MediaAnchor)
-    if media is None or not media.rewrite_sdp(
-        dialog, message, lambda rewritten: callback(rewritten or message), destination, b"", link
-    ):
-        callback(message)
-
-
 def has_media_relay(dialog: Dialog) -> bool:
     """Return True if this dialog itself has a session on a media relay.
 
@@ -176,71 +160,17 @@ def has_media_relay(dialog: Dialog) -> bool:
     return is_media_anchored(dialog) and load_media_session(dialog).relay_name != ""
 
 
-class BridgedSdpRewriter:
-    """The SDP rewriter for two bridged calls, which passes SDP through the media relays of both.
+class BridgedLegs(TransferableLegs):
+    """The legs of a request that passes from one call to the call bridged to it."""
 
-    It has the interface of `MediaAnchor`, the rewriter for a single call. `sender_dialog` is the
-    call of the request's sender and `receiver_dialog` that of its receiver. Each one's
-    `from_caller` gives the direction in which the request travels within that call.
-    """
-
-    def __init__(self, media_anchor: MediaAnchor, sender_dialog: Dialog, receiver_dialog: Dialog) -> None:
-        self.media_anchor = media_anchor
-        self.sender_dialog = sender_dialog
-        self.receiver_dialog = receiver_dialog
-
-    def rewrite_sdp(
-        self,
-        dialog: Dialog,
-        message: Message,
-        callback: SdpRewriteCallback,
-        destination: Address | None,
-        branch: bytes = b"",
-    ) -> bool:
-        """Pass a message's SDP through the media relay of each of the two bridged calls, starting
-        on the side of the message's sender. For arguments and result, see
-        `MediaAnchor.rewrite_sdp`.
-        """
-        if not extract_sdp(message):
-            # the response will carry the offer
-            if message.is_request and message.method == "INVITE":
-                for item in filter(has_media_relay, (self.sender_dialog, self.receiver_dialog)):
-                    self.media_anchor.rewrite_sdp(item, _with_dialog_tags(item, message), callback, None)
-            return False
-        sender = party_of(self.sender_dialog, self.sender_dialog.from_caller)
-        receiver = party_of(self.receiver_dialog, not self.receiver_dialog.from_caller)
-        first = partial(self._rewrite_in_call, self.sender_dialog, sender, receiver)
-        last = partial(self._rewrite_in_call, self.receiver_dialog, receiver, sender)
-        if not message.is_request:
-            first, last = last, first
-
-        def finish(rewritten: Message) -> None:
-            callback(copy_message_with_sdp(message, extract_sdp(rewritten)))
-
-        first(message, None, lambda rewritten: last(rewritten, destination, finish))
-        return True
-
-    def _rewrite_in_call(
-        self,
-        dialog: Dialog,
-        party: CallPartyReference,
-        peer: CallPartyReference,
-        message: Message,
-        destination: Address | None,
-        callback: RewrittenMessageCallback,
-    ) -> None:
-        """Pass a message between `party` and its `peer` through the relay of the party's own call, if it has one."""
-        if not has_media_relay(dialog):
-            callback(message)
-            return
-        worker = self.media_anchor.worker
-        link = _build_link(worker, dialog, party_tag(dialog, party.opposite_party), peer)
-        _rewrite_sdp_at_media_relay(worker, dialog, _with_dialog_tags(dialog, message), callback, destination, link)
-
-    def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
-        """Roll back a rejected offer at both media relays; see `MediaAnchor.roll_back_offer`."""
-        for item in filter(has_media_relay, (self.receiver_dialog, self.sender_dialog)):
-            self.media_anchor.roll_back_offer(item, _with_dialog_tags(item, request))
+    def list_relay_hops(self, message: Message) -> list[RelayHop]:
+        """Return those of the two calls that have a relay, starting with that of the message's sender."""
+        hops = []
+        for call, party, peer in zip(self.calls, self.parties, self.parties[::-1], strict=True):
+            if has_media_relay(call):
+                link = _build_link(self.worker, call, party_tag(call, party.opposite_party), peer)
+                hops.append(RelayHop(call, link, partial(_with_dialog_tags, call)))
+        return hops if message.is_request else hops[::-1]
 
 
 def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
@@ -46,9 +46,9 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.validation import remote_target_and_route_set
 from proxy.features.b2bua.attended_transfer import TransferTargetSdpFetcher
 from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
-from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, copy_message_with_header_values
+from proxy.features.b2bua.bridged_media import BridgedLegs, copy_message_with_header_values
 from proxy.features.b2bua.bridged_pickup import answer_ringing_call, retrieve_picked_up_call
-from proxy.features.b2bua.leg_sdp import LegSdpRewriter
+from proxy.features.b2bua.leg_sdp import TransferableLegs
 from proxy.features.b2bua.local_leg import has_local_callee
 from proxy.features.b2bua.parking import retrieve_or_recall_if_due, start_parking_recall
 from proxy.features.b2bua.recall import may_recall_transferor
@@ -322,28 +322,22 @@ class BridgeManager(BridgedCalls):
             return response  # another worker has the requester; this untranslated copy is dropped
         return message
 
-    def sdp_rewriter_for_dialog(self, dialog: Dialog, may_be_transferred: bool) -> Any:
-        """Return the object that rewrites the SDP of a call's in-dialog messages, or None if no rewriting is needed.
-
-        The object has the interface of `MediaAnchor`. It passes the SDP through the call's media
-        relays. It also rewrites the o= line if the call has been transferred or parked, or if
-        `may_be_transferred` is set.
+    def find_call_legs(self, dialog: Dialog, may_be_transferred: bool) -> TransferableLegs | None:
+        """Return the legs of an in-dialog request; None unless the call has been or may be transferred or parked.
 
         `dialog` is the dialog in which the request arrived, or the bridged dialog that
         `find_dialog_bridged_to` returned for it.
         """
-        media: Any = self.worker.features.get(MediaAnchor)
         if not (may_be_transferred or has_bridge_state(dialog.encoded_record) or has_stored_sdp_origins(dialog)):
-            return media
+            return None
         bridge, partner = (read_bridge_state(dialog.encoded_record), self.find_dialog_bridged_to(dialog))
         if bridge is None or partner is None:
-            return LegSdpRewriter(self.dialog_tracker, media, dialog, dialog)
+            return TransferableLegs(self.worker, self.dialog_tracker, dialog, (dialog, dialog))
         sender, receiver = dialog, partner
         if bool(bridge.has_caller_left) == dialog.from_caller:
             partner.from_caller = not partner.from_caller
             sender, receiver = partner, dialog
-        rewriter: Any = None if media is None else BridgedSdpRewriter(media, sender, receiver)
-        return LegSdpRewriter(self.dialog_tracker, rewriter, sender, receiver)
+        return BridgedLegs(self.worker, self.dialog_tracker, dialog, (sender, receiver))
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, nat_address: bytes) -> None:
         """Store the new Contact of a party that has sent a re-INVITE or UPDATE in a bridged call.

@@ -11,6 +11,7 @@ record every second. If the updates stop, another worker resends the same INVITE
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.context import WorkerContext
@@ -28,10 +29,9 @@ from proxy.dialog.bridge import (
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.transitions import extract_sdp_to_store
-from proxy.features.b2bua.bridged_media import copy_message_with_header_values, pass_through_relay
+from proxy.features.b2bua.bridged_media import copy_message_with_header_values
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.initial_offer import offer_for_first_party
-from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
 from proxy.features.b2bua.transfer import WATCHDOG_TIMER_ID, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -116,12 +116,11 @@ class _ClickToCall(Transfer):
         if self.own_offer or (transfer_state is not None and transfer_state.needs_transferee_offer and offer):
             self._call_second_party(cseq, b"", offer)
             return
-        ack = wrap_sdp_in_synthetic_request(
-            record, leg, False, "ACK", cseq, self.bridged_calls.hold_sdp(extract_sdp(response))
+        party, answer = (
+            CallPartyReference(self.dialog_key, b"", tag, False),
+            self.bridged_calls.hold_sdp(extract_sdp(response)),
         )
-        pass_through_relay(
-            self.worker, dialog, ack, lambda rewritten: self._call_second_party(cseq, extract_sdp(rewritten), offer)
-        )
+        self.bridged_calls.produce_own_sdp(party, "ACK", answer, partial(self._call_second_party, cseq, offer=offer))
 
     def _call_second_party(self, cseq: int, sdp_answer: bytes, offer: bytes) -> None:
         """Start calling the second party of a click-to-call, after the first has answered.

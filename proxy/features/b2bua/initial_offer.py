@@ -11,8 +11,7 @@ from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
 from proxy.features.b2bua.leg_sdp import party_tag
-from proxy.features.b2bua.offer_answer import reusable_sdp_offer
-from proxy.features.media.anchoring import MediaAnchor, is_media_anchored, load_media_session
+from proxy.features.media.anchoring import MediaAnchor, is_media_anchored, load_media_session, store_media_session
 from proxy.features.media.profiles import profile_of_sdp
 from proxy.features.media.session import MediaSession
 from proxy.registrar.lookup import Target
@@ -22,22 +21,20 @@ from proxy.sip.sdp import extract_sdp
 from proxy.sip.uri import parse_uri
 
 
-def offer_for_transfer_target(
-    worker: WorkerContext, dialog: Dialog, transferee: CallPartyReference, target: bytes
-) -> bytes:
-    """Return the offer for the INVITE to the URI `target`; empty if the target is to make the offer.
+def guess_target_profiles(worker: WorkerContext, dialog: Dialog, transferee: CallPartyReference, target: bytes) -> str:
+    """Return the media profiles to offer the URI `target` in turn; empty if one plain offer will do.
 
-    That is so if the transferee has chosen SRTP and the policy sets no profiles. The target may then
-    insist on either RTP or SRTP, and only its own offer tells which.
+    Where phones choose SRTP and the policy sets no profiles, the target may insist on any of them.
     """
     session = load_media_session(dialog)
-    has_profiles = session.caller_media_profile or session.callee_media_profile
-    if not has_profiles and _is_srtp_phone(session.sdp_from(party_tag(dialog, transferee))):
-        contacts = _registered_contacts(worker, target)
-        transferor_sdp = session.sdp_from(party_tag(dialog, transferee.opposite_party))
-        if not any(map(_is_browser, contacts)) and (contacts or _is_srtp_phone(transferor_sdp)):
-            return b""
-    return reusable_sdp_offer(dialog, transferee)
+    own, peer = (
+        _srtp_profile_name(session.sdp_from(party_tag(dialog, party)))
+        for party in (transferee, transferee.opposite_party)
+    )
+    if session.caller_media_profile or session.callee_media_profile or not (own or peer):
+        return ""
+    first = own if own and (peer or _registered_contacts(worker, target)) else "rtp"
+    return " ".join(dict.fromkeys((first, "rtp", "srtp", "dtls")))
 
 
 def offer_for_first_party(worker: WorkerContext, uri: bytes, prefers_own_offer: bool) -> bytes:
@@ -53,18 +50,28 @@ def offer_for_first_party(worker: WorkerContext, uri: bytes, prefers_own_offer: 
     return build_placeholder_sdp(b"", worker.server_identity.advertised_addresses[0], 1, plays_audio=True)
 
 
-def anchor_call_to_browser(worker: WorkerContext, dialog: Dialog, invite: Message) -> None:
-    """Anchor the server's own call to a browser, which cannot use its plain offer, in case the policy does not."""
+def prepare_conversion_of_offer(worker: WorkerContext, dialog: Dialog, invite: Message, profile_guesses: str) -> None:
+    """Store the guesses for the server's own call. Anchor it if its plain offer will not do."""
     media = worker.features.get(MediaAnchor)
-    if media is None or 0 not in media.relay_client.relay_sets_by_number or is_media_anchored(dialog):
+    if media is None or is_media_anchored(dialog) or not extract_sdp(invite):
         return
-    if extract_sdp(invite) and any(map(_is_browser, _registered_contacts(worker, invite.request_uri))):
-        media.anchor_call(dialog, MediaSession())
+    session = MediaSession()
+    session.callee_profile_guesses = profile_guesses
+    needs_relay = profile_guesses.startswith(("srtp", "dtls")) or any(
+        map(_is_browser, _registered_contacts(worker, invite.request_uri))
+    )
+    if needs_relay and 0 in media.relay_client.relay_sets_by_number:
+        media.anchor_call(dialog, session)
+    elif profile_guesses:
+        store_media_session(dialog, session)
 
 
-def _is_srtp_phone(sdp: bytes) -> bool:
+def _srtp_profile_name(sdp: bytes) -> str:
+    """Return "srtp" or "dtls" for the SDP of a phone that encrypts; empty for a browser or plain RTP."""
     profile = profile_of_sdp(sdp)
-    return profile is not None and profile.is_encrypted and not profile.uses_ice
+    if profile is None or not profile.is_encrypted or profile.uses_ice:
+        return ""
+    return "srtp" if profile.uses_sdes else "dtls"
 
 
 def _registered_contacts(worker: WorkerContext, uri: bytes) -> list[Target]:

@@ -1,14 +1,15 @@
-"""The offer/answer state of each leg, and the last step of every SDP that a party gets within a dialog.
+"""The offer/answer state of each leg, which `produce_sdp` continues after any media relays.
 
-After a transfer, the two parties of a call have negotiated different sessions. `sdp_for_leg` makes
-any SDP continue the receiver's: its o= line, its m= lines and, for an answer, the offered direction.
-Encryption, ICE and rtcp-mux are converted before that, by the media relay (`ReceivingLeg`).
+After a transfer, the two parties of a call have negotiated different sessions. Any SDP must continue
+the receiver's: its o= line, its m= lines and, for an answer, the offered direction.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
+from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
@@ -22,8 +23,9 @@ from proxy.features.b2bua.sdp_origin import (
     store_media_relay_sdp_origins,
     store_stream_outline,
 )
-from proxy.features.media.anchoring import MediaAnchor, SdpRewriteCallback, load_media_session
+from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import dialog_caller_tag
+from proxy.features.media.receiving_leg import CallLegs, MessageEditor, ReceivingLeg
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
@@ -35,17 +37,21 @@ PARTY_REQUEST: Final = b"request of "
 PARTY_RESPONSE: Final = b"response of "
 
 
-def sdp_for_leg(tracker: DialogTracker, receiver: CallPartyReference, sdp: bytes, replies_to: bytes = b"") -> bytes:
-    """Return `sdp` as the next SDP in the session of `receiver` (RFC 3264 §6, §8).
+def session_of(tracker: DialogTracker, receiver: CallPartyReference) -> MessageEditor:
+    """Return the `continue_session` of a party's `ReceivingLeg`."""
+    return partial(_continue_session, tracker, receiver)
 
-    `replies_to` is `PARTY_REQUEST` for the SDP of a response, `PARTY_RESPONSE` for that of an ACK,
-    and empty for that of any other request.
-    """
+
+def _continue_session(tracker: DialogTracker, receiver: CallPartyReference, message: Message) -> Message:
+    """Return a message whose SDP is the next one in the session of `receiver` (RFC 3264 §6, §8)."""
+    sdp = extract_sdp(message)
+    replies_to = PARTY_REQUEST if not message.is_request else PARTY_RESPONSE if message.method == "ACK" else b""
     dialog = tracker.get_dialog(receiver.dialog_key) if sdp else None
     if dialog is not None and has_server_sent_sdp(dialog, receiver):
         offer = replies_to and read_stream_outline(dialog, receiver, replies_to)
         sdp = fit_streams(sdp, offer or _streams_of_leg(dialog, receiver), is_answer=bool(offer))
-    return rewrite_sdp_origin(tracker, receiver, sdp)
+    sdp = rewrite_sdp_origin(tracker, receiver, sdp)
+    return message if sdp == extract_sdp(message) else copy_message_with_sdp(message, sdp)
 
 
 def on_message_from_leg(tracker: DialogTracker, sender: CallPartyReference, message: Message) -> None:
@@ -85,59 +91,24 @@ def party_of(dialog: Dialog, is_caller: bool) -> CallPartyReference:
     return CallPartyReference(dialog.key, dialog.did, tag, is_caller)
 
 
-def message_for_leg(tracker: DialogTracker, receiver: CallPartyReference, message: Message) -> Message:
-    """Return a message whose SDP has passed `sdp_for_leg`."""
-    sdp = extract_sdp(message)
-    replies_to = PARTY_REQUEST if not message.is_request else PARTY_RESPONSE if message.method == "ACK" else b""
-    new_sdp = sdp_for_leg(tracker, receiver, sdp, replies_to)
-    return message if new_sdp == sdp else copy_message_with_sdp(message, new_sdp)
+class TransferableLegs(CallLegs):
+    """The legs of an in-dialog request in a call whose parties may change, so that their sessions are tracked.
 
-
-class LegSdpRewriter:
-    """Applies `sdp_for_leg` to a relayed in-dialog request and its responses.
-
-    It is used in place of `MediaAnchor`. If the call has a media relay, `media_anchor` rewrites the
-    SDP first. `sender_dialog` is the dialog of the request's sender, and `receiver_dialog` is the
-    dialog of its receiver.
+    `dialog` is the dialog in which the request is handled, and `calls` has those of its sender and its
+    receiver. Each one's `from_caller` gives the direction in which the request travels there.
     """
 
     def __init__(
-        self,
-        dialog_tracker: DialogTracker,
-        media_anchor: MediaAnchor | None,
-        sender_dialog: Dialog,
-        receiver_dialog: Dialog,
+        self, worker: WorkerContext, tracker: DialogTracker, dialog: Dialog, calls: tuple[Dialog, Dialog]
     ) -> None:
-        self.dialog_tracker = dialog_tracker
-        self.media_anchor = media_anchor
-        self.request_sender = party_of(sender_dialog, sender_dialog.from_caller)
-        self.request_receiver = party_of(receiver_dialog, not receiver_dialog.from_caller)
+        super().__init__(worker, dialog)
+        self.tracker, self.calls = tracker, calls
+        self.parties = party_of(calls[0], calls[0].from_caller), party_of(calls[1], not calls[1].from_caller)
 
-    def rewrite_sdp(
-        self,
-        dialog: Dialog,
-        message: Message,
-        callback: SdpRewriteCallback,
-        destination: Address | None,
-        branch: bytes = b"",
-    ) -> bool:
-        """Rewrite a message's SDP for its receiver. For arguments and result, see `MediaAnchor.rewrite_sdp`."""
-        media, parties = self.media_anchor, (self.request_sender, self.request_receiver)
-        sender, receiver = parties if message.is_request else parties[::-1]
-        on_message_from_leg(self.dialog_tracker, sender, message)
-        if not extract_sdp(message):
-            return media is not None and media.rewrite_sdp(dialog, message, callback, destination, branch)
-
-        def finish(rewritten: Message | None) -> None:
-            callback(None if rewritten is None else message_for_leg(self.dialog_tracker, receiver, rewritten))
-
-        if media is not None and (current := self.dialog_tracker.get_dialog(receiver.dialog_key)) is not None:
+    def route_message(self, message: Message, address: Address | None) -> ReceivingLeg:
+        """Note the sender's m= lines, and return the leg that gets the message."""
+        sender, receiver = self.parties if message.is_request else self.parties[::-1]
+        on_message_from_leg(self.tracker, sender, message)
+        if extract_sdp(message) and (current := self.tracker.get_dialog(receiver.dialog_key)) is not None:
             store_media_relay_sdp_origins(current)
-        if media is None or not media.rewrite_sdp(dialog, message, finish, destination, branch):
-            finish(message)
-        return True
-
-    def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
-        """Undo a rejected SDP offer at the media relay; the o= version number is not rolled back."""
-        if self.media_anchor is not None:
-            self.media_anchor.roll_back_offer(dialog, request)
+        return ReceivingLeg(self.list_relay_hops(message), address, session_of(self.tracker, receiver))

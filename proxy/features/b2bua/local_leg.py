@@ -26,13 +26,14 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.record import read_leg_field
-from proxy.features.b2bua.leg_sdp import message_for_leg
+from proxy.features.b2bua.leg_sdp import session_of
 from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, wrap_sdp_in_synthetic_request
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored
 from proxy.features.media.commands import dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music, stop_music
+from proxy.features.media.receiving_leg import CallLegs, produce_sdp
 from proxy.features.media.session import MediaSession
-from proxy.features.media.stateless_sdp import get_sdp_rewriter
+from proxy.features.media.stateless_sdp import find_call_legs
 from proxy.features.topology_hiding.responses import hide_topology_in_response, restore_topology_in_response
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.registrar.lookup import target_for
@@ -84,7 +85,7 @@ class CallParkingUas:
             dialog.on_answer(response, listener.hostport_with_uri_params, listener.hostport)
             self._send_200(request, response)
 
-        self._accept_request(request, dialog, dialog, media, respond)
+        self._accept_request(request, CallLegs(self.worker, dialog), dialog, respond)
         if request.final_status == 200:  # otherwise the call ends with the policy, freeing its slot
             forwarding.dialog = None
 
@@ -104,22 +105,17 @@ class CallParkingUas:
         if not isinstance(request, ServerRequest):
             return 500
         dialog.on_in_dialog_request(message)
-        media, send = get_sdp_rewriter(self.worker, dialog), partial(self._send_200, request)
-        self._accept_request(request, dialog, local_dialog, media, send)
+        legs = find_call_legs(self.worker, dialog) or CallLegs(self.worker, dialog)
+        self._accept_request(request, legs, local_dialog, partial(self._send_200, request))
         return 200
 
     def _accept_request(
-        self,
-        request: ServerRequest,
-        dialog: Dialog,
-        local_dialog: Dialog,
-        media: MediaAnchor | None,
-        respond: SendResponseCallback,
+        self, request: ServerRequest, legs: CallLegs, local_dialog: Dialog, respond: SendResponseCallback
     ) -> None:
         """Build the 200 with which this server itself accepts an INVITE or UPDATE, and pass it to `respond`.
 
         `local_dialog` is the dialog in which this server is the callee. The request arrived in
-        `dialog`, which is either that dialog or one bridged to it.
+        `legs.dialog`, which is either that dialog or one bridged to it.
 
         The SDP of request and response goes through the call's media relay, if any. An offer
         without audio is rejected with 488.
@@ -134,23 +130,26 @@ class CallParkingUas:
             forwarding.build_branch_request(target, forwarding.make_via_branch(target, 0), forwarding.listener, 0)
         )
 
-        def build_response(rewritten: Message) -> None:
+        def build_response(received: Message | None) -> None:
+            offer, dialog = extract_sdp(received or request.message), legs.dialog
             response = self.build_200(
-                forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener, forwarding.our_name_in_responses
+                forwarded, offer, local_dialog, forwarding.listener, forwarding.our_name_in_responses
             )
-            _pass_through_media_relay(
-                media, dialog, restore_topology_in_response(self.worker, response), request.source, send_response
-            )
-
-        def send_response(response: Message) -> None:
+            response = restore_topology_in_response(self.worker, response)
             is_caller = response.from_tag == dialog_caller_tag(dialog)
-            tag = response.to_tag if is_caller else response.from_tag
-            party = CallPartyReference(dialog.key, dialog.did, tag, is_caller)
-            respond(message_for_leg(self.bridged_calls.dialog_tracker, party, response))
-            if (call := self.bridged_calls.load_dialog(dialog.key)) is not None:
+            party = CallPartyReference(
+                dialog.key, dialog.did, response.to_tag if is_caller else response.from_tag, is_caller
+            )
+            receiver = legs.route_message(response, request.source)
+            receiver.continue_session = session_of(self.bridged_calls.dialog_tracker, party)
+            produce_sdp(self.worker, receiver, response, lambda produced: send_response(party, produced or response))
+
+        def send_response(party: CallPartyReference, response: Message) -> None:
+            respond(response)
+            if (call := self.bridged_calls.load_dialog(party.dialog_key)) is not None:
                 store_sent_sdp(call, party, extract_sdp(response))
 
-        _pass_through_media_relay(media, dialog, request.message, None, build_response)
+        produce_sdp(self.worker, legs.route_message(request.message, None), request.message, build_response)
 
     def build_200(
         self, request: Message, offer: bytes, local_dialog: Dialog, listener: int, our_name: bytes = b""
@@ -274,20 +273,6 @@ class Invite2xxRetransmitter(TimerOwner):
         interval = min(self.elapsed_s + layer.t1, layer.t2)  # twice the previous interval
         self.elapsed_s += interval
         layer.timers.start(now, interval, self, 0)
-
-
-def _pass_through_media_relay(
-    media: MediaAnchor | None,
-    dialog: Dialog,
-    message: Message,
-    destination: Address | None,
-    callback: SendResponseCallback,
-) -> None:
-    """Pass a message through the call's media relay, if any, then call `callback` with it."""
-    if media is None or not media.rewrite_sdp(
-        dialog, message, lambda rewritten: callback(rewritten or message), destination
-    ):
-        callback(message)
 
 
 def _is_audio_or_no_offer(message: Message) -> bool:

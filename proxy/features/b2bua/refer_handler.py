@@ -49,7 +49,8 @@ from proxy.features.b2bua.bridged_calls import current_callee_tag
 from proxy.features.b2bua.bridged_media import has_media_relay, parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.hold_music import MusicOnHold
-from proxy.features.b2bua.initial_offer import anchor_call_to_browser, offer_for_transfer_target
+from proxy.features.b2bua.initial_offer import guess_target_profiles, prepare_conversion_of_offer
+from proxy.features.b2bua.offer_answer import reusable_sdp_offer
 from proxy.features.b2bua.refer import (
     ReferTarget,
     build_aor_uri,
@@ -113,6 +114,7 @@ class AcceptedTransfer:
         # the transferee's address, for which responses are prepared
         self.transferee_address = transferee_address
         self.verified_caller_uri = verified_caller_uri  # empty if nothing proves who the transferee is
+        self.profile_guesses = ""  # see `guess_target_profiles`
 
     def route_target_invite_through_policy(self, refer: ServerRequest, call: ServerRequest) -> AsyncOperation:
         """Start the INVITE to the transfer target, and return an awaitable for the policy.
@@ -133,7 +135,7 @@ class AcceptedTransfer:
         call.is_transfer_invite, call.verified_caller_uri = True, self.verified_caller_uri
         transfer.target_invite_server_request, transfer.target_invite = call, self.invite_to_target
         transfer.bridged_calls.channel_to_own_policy.inject_request(call, self.transferee_address, transfer.on_response)
-        _track_transfer_call(call, self.transfer_state, self.billed_user, transfer.dialog_key)
+        _track_transfer_call(call, self.transfer_state, self.billed_user, transfer.dialog_key, self.profile_guesses)
         if self.transfer_state.moh_uri == _HOLD_WITHOUT_MUSIC:
             self._hold_transferee()
         elif self.transfer_state.moh_uri:
@@ -422,9 +424,7 @@ def prepare_call_to_transfer_target(
     transfer.add_to_running_transfers()
     # otherwise the INVITE may already have been sent
     if not transfer_state.sdp_offered_to_target and bridged_calls.load_dialog(transfer_state.target_call_key) is None:
-        transfer_state.sdp_offered_to_target = offer_for_transfer_target(
-            bridged_calls.worker, transferee_call, transferee, transfer_state.target
-        )
+        transfer_state.sdp_offered_to_target = reusable_sdp_offer(transferee_call, transferee)
         transfer.set_transfer_state_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
@@ -437,7 +437,13 @@ def prepare_call_to_transfer_target(
     # with a media relay, the relay receives the SDP instead
     receiver = None if has_media_relay(transferee_call) else parse_stored_address(address)
     caller = verified_party_uri(bridged_calls.worker, record, party_leg, transferee.is_caller)
-    return AcceptedTransfer(transfer, transfer_state, invite, user, receiver or parse_address(b"127.0.0.1", 0), caller)
+    accepted = AcceptedTransfer(
+        transfer, transfer_state, invite, user, receiver or parse_address(b"127.0.0.1", 0), caller
+    )
+    accepted.profile_guesses = guess_target_profiles(
+        bridged_calls.worker, transferee_call, transferee, transfer_state.target
+    )
+    return accepted
 
 
 def _referred_by_and_diversion_lines(
@@ -533,7 +539,9 @@ def _local_tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message)
     return worker.branch_and_route_signer.via_branch_for_own_request(seed)[len(VIA_BRANCH_MAGIC_COOKIE) :]
 
 
-def _track_transfer_call(call: ServerRequest, transfer_state: TransferState, user: User | None, key: bytes) -> bool:
+def _track_transfer_call(
+    call: ServerRequest, transfer_state: TransferState, user: User | None, key: bytes, profile_guesses: str = ""
+) -> bool:
     """Create the dialog record for the call to a transfer target; False if the table is full.
 
     `key` identifies the dialog in which the transfer was requested.
@@ -556,7 +564,7 @@ def _track_transfer_call(call: ServerRequest, transfer_state: TransferState, use
         return True
 
     is_stored = dialog.modify_record(store_transferor)
-    anchor_call_to_browser(call.worker, dialog, call.message)
+    prepare_conversion_of_offer(call.worker, dialog, call.message, profile_guesses)
     if calls.call_setup_takeover is not None:  # the transfer may be resuming after a crash or failover
         calls.call_setup_takeover.attach_recovery_state_to_invite(call, dialog)
     return is_stored

@@ -13,10 +13,10 @@ from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.nat import is_private_address, nat_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
-from proxy.features.b2bua.bridged_media import parse_stored_address, pass_through_relay, sdp_after_relay
+from proxy.features.b2bua.bridged_media import parse_stored_address, receive_through_relay, sdp_after_relay
 from proxy.features.b2bua.connected_line import should_send_connected_line_updates
 from proxy.features.b2bua.leg_sdp import on_message_from_leg
-from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, GLARE_BACKOFF_S, wrap_sdp_in_synthetic_request
+from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, GLARE_BACKOFF_S
 from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.topology_hiding.session_timers import (
@@ -103,10 +103,10 @@ class Reinvite(TimerOwner):
         if recipient is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
-        dialog, record, leg = recipient
+        _, record, leg = recipient
 
-        def send(message: Message) -> None:
-            self.sent_sdp = extract_sdp(message)
+        def send(offer: bytes) -> None:
+            self.sent_sdp = offer
             headers = B2BUA_ALLOW_LINE + session_timer_headers_for_reinvite(record, self.recipient.is_caller)
             worker = self.transfer.worker
             if self.connected_line_header and should_send_connected_line_updates(
@@ -121,10 +121,9 @@ class Reinvite(TimerOwner):
                 record, leg, self.recipient.is_caller, *arguments, None, self.on_response
             )
 
-        relay_request = wrap_sdp_in_synthetic_request(
-            record, leg, self.recipient.is_caller, "INVITE", self.cseq, self.offer
+        self.transfer.bridged_calls.produce_own_sdp(
+            self.recipient, "INVITE", self.offer, send, uses_link=self.uses_link
         )
-        pass_through_relay(self.transfer.worker, dialog, relay_request, send, self.uses_link)
 
     def allocate_cseq(self) -> int:
         """Allocate a new CSeq for this re-INVITE, store it in the transfer state and return it.
@@ -185,17 +184,14 @@ class Reinvite(TimerOwner):
             return
         dialog, record, leg = party
 
-        def send(message: Message) -> None:
-            self.send_ack(extract_sdp(message))
+        def send(answer: bytes) -> None:
+            self.send_ack(answer)
             on_done()
 
         offer = (
             sdp_after_relay(dialog, self.recipient) or self.received_sdp or (record.caller if to_caller else leg).sdp
         )
-        ack = wrap_sdp_in_synthetic_request(
-            record, leg, to_caller, "ACK", self.cseq, sdp or bridged_calls.hold_sdp(offer)
-        )
-        pass_through_relay(self.transfer.worker, dialog, ack, send)
+        bridged_calls.produce_own_sdp(self.recipient, "ACK", sdp or bridged_calls.hold_sdp(offer), send)
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
@@ -212,7 +208,7 @@ class Reinvite(TimerOwner):
             self.on_sdp(b"", b"")
         elif self.offer or (raw_sdp and self.uses_link):
             response = self.final_response
-            pass_through_relay(
+            receive_through_relay(
                 worker, dialog, response, lambda rewritten: self.on_sdp(raw_sdp, extract_sdp(rewritten)), self.uses_link
             )
         else:  # an offer within one call passes the relay on its way to the other party

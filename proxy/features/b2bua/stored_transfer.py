@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from proxy.dialog.bridge import CallPartyReference, TransferState, read_bridge_state, read_transfer_state
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState, EndReason
-from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.states import TransferEvent, next_transfer_step
 from proxy.transaction.timers import TimerOwner
+
+if TYPE_CHECKING:
+    from proxy.features.b2bua.bridged_calls import BridgedCalls
 
 TransferStateUpdate = Callable[[DialogRecord, TransferState], bool]
 

@@ -46,13 +46,13 @@ from proxy.features.b2bua.attended_transfer import (
     restore_consultation_call,
 )
 from proxy.features.b2bua.bridged_calls import BridgedCalls
-from proxy.features.b2bua.bridged_media import pass_through_relay
+from proxy.features.b2bua.bridged_media import receive_through_relay
 from proxy.features.b2bua.bridging import can_complete_bridging, mark_transferee_and_target_as_bridged
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.leg_sdp import on_message_from_leg
 from proxy.features.b2bua.local_leg import release_parking_slot
-from proxy.features.b2bua.messages import GLARE_BACKOFF_S, wrap_sdp_in_synthetic_request
+from proxy.features.b2bua.messages import GLARE_BACKOFF_S
 from proxy.features.b2bua.offer_answer import (
     OfferlessReinviteToTransferee,
     ReinviteToTransferTarget,
@@ -367,17 +367,13 @@ class Transfer(TransferorDialog):
             self.set_transfer_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
             self.abort_after_target_answered(b"487 Request Terminated")
             return
-        target_call, record, leg = party
-        is_caller = transfer_state.target_endpoint.is_caller
-        cseq = last_sent_cseq(leg, is_caller)
+        target_call, target = party.dialog, transfer_state.target_endpoint
+        bridge = partial(self.start_bridging, last_sent_cseq(party.leg, target.is_caller))
 
         def pass_to_target(message: Message) -> None:
-            ack = wrap_sdp_in_synthetic_request(record, leg, is_caller, "ACK", cseq, extract_sdp(message))
-            pass_through_relay(
-                self.worker, target_call, ack, lambda rewritten: self.start_bridging(cseq, extract_sdp(rewritten))
-            )
+            self.bridged_calls.produce_own_sdp(target, "ACK", extract_sdp(message), bridge)
 
-        pass_through_relay(
+        receive_through_relay(
             self.worker,
             transferee_call,
             response,

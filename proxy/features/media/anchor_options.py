@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
 from proxy.features.dialog_tracking.profiles import track_call
-from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from proxy.features.media.profiles import MEDIA_PROFILES
 from proxy.features.media.session import MediaSession
 
@@ -51,6 +51,8 @@ def anchor_request_media(
     if dialog is None:  # a spiral: the call is tracked on its first pass
         return False
     session = MediaSession()
+    if request.is_transfer_invite:
+        session.callee_profile_guesses = load_media_session(dialog).callee_profile_guesses
     session.relay_set_number = str(relay_set) if relay_set else ""
     session.caller_media_profile, session.callee_media_profile = caller_profile, callee_profile
     session.relay_interface_names, session.codecs = names, " ".join(codecs) if codecs else ""

@@ -8,51 +8,55 @@ as not yet received. Everything else works as in any fork.
 from __future__ import annotations
 
 from functools import partial
+from typing import Final
 
 from proxy.core.branch import Branch
 from proxy.core.branch_states import RESOLVING_DNS
+from proxy.core.cseq import increase_cseq
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
-from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor
-from proxy.features.media.stateless_sdp import get_sdp_rewriter
+from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, is_media_anchored, load_media_session
+from proxy.features.media.receiving_leg import CallLegs, produce_sdp
+from proxy.features.media.stateless_sdp import find_call_legs
 from proxy.features.topology_hiding.responses import restore_topology_in_response
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
-from proxy.sip.address import parse_hostport_with_uri_params
+from proxy.sip.address import Address, parse_hostport_with_uri_params
 from proxy.sip.message import Message
+
+_OFFER_REJECTIONS: Final = (406, 415, 488)
 
 
 def create_sdp_rewriting_fork(forwarding_state: ForwardingState, dialog: Dialog) -> Fork:
     """Create the fork for a request in a call whose media is anchored. It is a plain `Fork` if no
     SDP needs rewriting.
     """
-    media = (
-        get_sdp_rewriter(forwarding_state.worker, dialog)
+    legs = (
+        find_call_legs(forwarding_state.worker, dialog)
         if forwarding_state.message.method in SIP_METHODS_WITH_SDP
         else None
     )
-    if media is None:
+    if legs is None:
         return Fork.__new__(Fork)
     anchored_fork = SdpRewritingFork.__new__(SdpRewritingFork)
-    anchored_fork.init_sdp_rewriting(media, forwarding_state.message, dialog)
+    anchored_fork.init_sdp_rewriting(legs, forwarding_state.message)
     return anchored_fork
 
 
 class SdpRewritingFork(Fork):
     """A fork that passes the SDP of its request and responses through the media relay."""
 
-    def init_sdp_rewriting(self, media: MediaAnchor, message: Message, dialog: Dialog) -> None:
+    def init_sdp_rewriting(self, legs: CallLegs, message: Message) -> None:
         """Initialise the state that this fork needs for SDP rewriting by the media relay. `message`
         is the request before any rewriting.
         """
-        self.media_anchor = media
+        self.legs = legs
         self.original_request = message
         # rewritten requests by Via branch; the key b"" is for an in-dialog request
         self.rewritten_offers: dict[bytes, Message | None] = {}
         # the branches that wait for each of those requests
         self.branches_awaiting_offer: dict[bytes, list[Branch]] = {}
-        self.anchored_dialog = dialog
         # queued responses, in order of arrival
         self.queued_responses: list[tuple[Branch, Message]] = []
 
@@ -64,9 +68,6 @@ class SdpRewritingFork(Fork):
         if message is not self.original_request and message not in self.rewritten_offers.values():
             self.original_request = message  # the policy has replaced the body
             self.rewritten_offers.clear()
-        address = branch.address_without_dns_lookup or branch.resolved_addresses[branch.resolved_address_index]
-        if branch.target.remote_binding is not None:  # the phone's transport decides on WebRTC, not its home node's
-            address = parse_hostport_with_uri_params(branch.target.remote_binding.received) or address
         offer_key = self._offer_key(branch)
         offer = self.rewritten_offers.get(offer_key)
         if offer is not None:
@@ -76,11 +77,18 @@ class SdpRewritingFork(Fork):
         branch.state = RESOLVING_DNS
         branches = self.branches_awaiting_offer.setdefault(offer_key, [])
         branches.append(branch)
-        on_rewritten = partial(self._on_offer_rewritten, offer_key)
-        if len(branches) == 1 and not self.media_anchor.rewrite_sdp(
-            self.anchored_dialog, self.original_request, on_rewritten, address, offer_key
-        ):
-            on_rewritten(self.original_request)
+        if len(branches) == 1:
+            receiver = self.legs.route_message(self.original_request, _phone_address(branch))
+            receiver.via_branch, receiver.rejected_offer_count = offer_key, self._count_rejected_offers(branch)
+            produce_sdp(self.worker, receiver, self.original_request, partial(self._on_offer_rewritten, offer_key))
+
+    def _count_rejected_offers(self, branch: Branch) -> int:
+        """Return how many earlier branches the target of `branch` has rejected because of their SDP."""
+        count = 0
+        for other in self.branches:
+            if other is not branch and other.target is branch.target and other.failure_status in _OFFER_REJECTIONS:
+                count += 1
+        return count
 
     def _offer_key(self, branch: Branch) -> bytes:
         """Return the key under which a branch's SDP offer, as rewritten by the media relay, is cached in this fork.
@@ -114,7 +122,7 @@ class SdpRewritingFork(Fork):
         """
         Fork.discard_failure_responses(self)
         if self.is_in_dialog:
-            self.media_anchor.roll_back_offer(self.anchored_dialog, self.original_request)
+            self.legs.roll_back_offer(self.original_request)
 
     # -- responses ----------------------------------------------------------------------------
 
@@ -136,9 +144,11 @@ class SdpRewritingFork(Fork):
             branch, message = self.queued_responses[0]
             # After a 2xx, another branch's early media must not take the callee's place at the relay.
             first_status = 200 if self.final_status or branch.is_timed_out else 101
-            if first_status <= message.status < 300 and self.media_anchor.rewrite_sdp(
-                self.anchored_dialog, message, self._on_response_rewritten, self.server_transaction.address
+            if first_status <= message.status < 300 and (
+                message.status >= 200 or message.body_end > message.body_start
             ):
+                receiver = self.legs.route_message(message, self.server_transaction.address)
+                produce_sdp(self.worker, receiver, message, self._on_response_rewritten)
                 return
             self.queued_responses.pop(0)
             self._process_response(branch, message)
@@ -153,6 +163,33 @@ class SdpRewritingFork(Fork):
         """Pass a branch's response to the base class `Fork`, once any SDP in it has been rewritten."""
         now = self.worker.now
         try:
-            Fork.on_branch_response(self, branch, message, now)
+            if message.status >= 400 and self._has_another_offer(branch, message.status):
+                self._send_next_offer(branch, message, now)
+            else:
+                Fork.on_branch_response(self, branch, message, now)
         except BadMessage as error:
             self.on_unusable_response(branch, message, error, now)
+
+    def _has_another_offer(self, branch: Branch, status: int) -> bool:
+        """Return True if a transfer target has rejected a guessed media profile, and another one is left."""
+        if status not in _OFFER_REJECTIONS or self.is_in_dialog or self.final_status or branch.is_failover_stopped:
+            return False
+        dialog, rejected_count = self.legs.dialog, self._count_rejected_offers(branch) + 1
+        if branch.status or not is_media_anchored(dialog):
+            return False
+        return load_media_session(dialog).guess_callee_profile(_phone_address(branch).transport, rejected_count) != ""
+
+    def _send_next_offer(self, branch: Branch, rejection: Message, now: float) -> None:
+        """Replace a branch by one with the next media profile, and a higher CSeq (RFC 3261 §8.1.3.5)."""
+        increase_cseq(self.forwarding, self._count_rejected_offers(branch) + 1)
+        self.open_branch_count += 1
+        self.close_branch(branch, rejection.status, rejection, now)
+        branch.status, branch.response = 503, None  # so that the new branch's response is preferred
+        self.start_branch(branch.target, branch.max_breadth, now)
+
+
+def _phone_address(branch: Branch) -> Address:
+    """Return the address of a branch's receiver. Its transport decides on WebRTC, not that of its home node."""
+    binding = branch.target.remote_binding
+    address = None if binding is None else parse_hostport_with_uri_params(binding.received)
+    return address or branch.address_without_dns_lookup or branch.resolved_addresses[branch.resolved_address_index]

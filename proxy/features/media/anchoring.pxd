@@ -4,17 +4,15 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.fields cimport copy_with_optional_field, read_optional_field_value
 from proxy.dialog.header cimport clear_flags, has_flag, read_answered_ms, set_flags
 from proxy.dialog.tracker cimport DialogTracker
-from proxy.features.media.commands cimport ReceivingLeg, call_id_at_media_relay, dialog_caller_tag
+from proxy.features.media.commands cimport RelayLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
 from proxy.features.media.relays cimport MediaRelayClient
 from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
 from proxy.gateways.selection cimport GatewaySelector
 from proxy.shm.packed cimport mutable_copy
-from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
-from proxy.sip.sdp cimport extract_sdp, copy_message_with_sdp
+from proxy.sip.sdp cimport extract_sdp
 
-cdef bytes SESSION_FIELD
 cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
 
 cpdef bint is_media_anchored(Dialog dialog) except -1
@@ -30,12 +28,8 @@ cdef class MediaAnchor:
     cpdef Dialog reload_dialog(self, Dialog dialog)
     @cython.locals(text=bytes, cached=bytes, current_dialog=Dialog, session=MediaSession,
                    rewrite=PendingSdpRewrite)
-    cpdef bint rewrite_sdp(
-        self, Dialog dialog, Message message, object callback, Address destination,
-        bytes branch=*,
-        object link=*) except -1
-    cdef bint _on_message_without_sdp(
-        self, Dialog dialog, MediaSession session, Message message) except -1
+    cdef rewrite_sdp(self, Dialog dialog, Message message, RelayLeg receiver, object callback)
+    cdef _on_message_without_sdp(self, Dialog dialog, MediaSession session, Message message)
     cdef _delete_session(
         self, Dialog dialog, MediaSession session, str relay_name, bytes session_id, object on_deleted)
     @cython.locals(session=MediaSession, session_id=bytes)
@@ -48,11 +42,11 @@ cdef class PendingSdpRewrite:
     cdef MediaAnchor media_anchor
     cdef Dialog dialog
     cdef Message message
-    cdef bytes sdp, sdp_for_relay, via_branch, encoded_stored_session
+    cdef bytes sdp, sdp_for_relay, encoded_stored_session
     cdef MediaSession session
     cdef GatewaySelector relay_selector
     cdef object callback
-    cdef ReceivingLeg receiver
+    cdef RelayLeg receiver
     cdef bint is_subsequent_offer
     cdef str relay_name
     cdef int sent_command_count
@@ -70,7 +64,7 @@ cdef class PendingSdpRewrite:
 
 cdef bytes _sdp_for_relay(MediaSession session, bytes sender_tag, bytes sdp)
 cpdef MediaSession load_media_session(Dialog dialog)
-cdef _store_media_session(Dialog dialog, MediaSession session)
+cpdef store_media_session(Dialog dialog, MediaSession session)
 @cython.locals(draft=bytearray)
 cpdef bytearray _copy_with_media_session(bytes session, bytes record)
 cpdef bytes copy_dialog_with_call_quality(dict new_stats, bytes encoded_dialog)

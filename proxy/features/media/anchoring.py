@@ -1,7 +1,6 @@
 """Media anchoring: passes each SDP of a call through its media relay (rtpengine).
 
-`MediaAnchor.rewrite_sdp` is used both by forks and by stateless forwarding. The message is
-forwarded once the relay has responded; the worker does not block meanwhile.
+`MediaAnchor.rewrite_sdp` is a step of `produce_sdp`. The worker does not block while the relay responds.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from proxy.dialog.fields import copy_with_optional_field, read_optional_field_va
 from proxy.dialog.header import clear_flags, has_flag, read_answered_ms, set_flags
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
 from proxy.features.media.bypass import MediaBypass
-from proxy.features.media.commands import ReceivingLeg, call_id_at_media_relay, dialog_caller_tag
+from proxy.features.media.commands import RelayLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.ice_restart import CHROMIUM_CANDIDATE_MARK, with_previous_ice_credentials
 from proxy.features.media.quality import (
     CallQualityStatsDict,
@@ -27,19 +26,18 @@ from proxy.features.media.quality import (
     parse_media_relay_quality_stats,
 )
 from proxy.features.media.relays import MediaRelayClient, NgCallback, NgResponse, ignore_response
-from proxy.features.media.session import Link, MediaSession, decode_media_session, sender_receiver_tags
+from proxy.features.media.session import MediaSession, decode_media_session, sender_receiver_tags
 from proxy.gateways.selection import GatewaySelector
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO, SDPS_FAILED_ON_ALL_MEDIA_RELAYS
-from proxy.sip.address import Address
 from proxy.sip.message import Message
-from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
+from proxy.sip.sdp import extract_sdp
 from proxy.sip.sdp_streams import fit_streams
 
 if not cython.compiled:
     from proxy.shm.little_endian import mutable_copy
 
-# called with None if no media relay accepted the SDP
-SdpRewriteCallback = Callable[[Message | None], None]
+# gets the new SDP; b"" if the SDP stays as it is, and None if no media relay has accepted it
+SdpRewriteCallback = Callable[[bytes | None], None]
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
 # optional fields of the dialog record
 _DIALOG_FIELD_FOR_MEDIA_SESSION: Final = b"media"
@@ -76,69 +74,52 @@ class MediaAnchor:
         reloaded = None if tracker is None else tracker.get_dialog(dialog.key)
         return reloaded if reloaded is not None and reloaded.did == dialog.did else None
 
-    def rewrite_sdp(
-        self,
-        dialog: Dialog,
-        message: Message,
-        callback: SdpRewriteCallback,
-        destination: Address | None,
-        branch: bytes = b"",
-        link: Link | None = None,
-    ) -> bool:
-        """Rewrite a message's SDP at the media relay; return False if that is not needed.
-
-        `callback` receives the rewritten message, possibly before this method returns.
-        `destination` is the receiver's address; it may be None if the receiver has sent SDP before.
-        `branch` is the Via branch of an initial INVITE. `link` is the leg of this call that a
-        transfer has connected to another call, if any.
-        """
+    def rewrite_sdp(self, dialog: Dialog, message: Message, receiver: RelayLeg, callback: SdpRewriteCallback) -> None:
+        """Have the call's media relay, if it has one, rewrite a message's SDP for `receiver`."""
         text = extract_sdp(message)
-        if not text and (message.method != "INVITE" or 0 < message.status < 200):
-            return False
-        current_dialog = self.reload_dialog(dialog)
+        is_relevant = len(text) > 0 or (message.method == "INVITE" and not 0 < message.status < 200)
+        current_dialog = self.reload_dialog(dialog) if is_relevant else None
         if current_dialog is None or not is_media_anchored(current_dialog):
-            return False
+            callback(b"")
+            return
         session = load_media_session(current_dialog)
         if not text:
-            return self._on_message_without_sdp(current_dialog, session, message)
-        sender_tag, receiver_tag = sender_receiver_tags(message)
-        if link is not None and link.tag == sender_tag:  # the relay matches m= lines by position
-            text = fit_streams(text, session.sdp_from(receiver_tag), session.carries_sdp_answer(message))
-        known = _sdp_for_relay(session, sender_tag, text)
+            self._on_message_without_sdp(current_dialog, session, message)
+            callback(b"")
+            return
+        if receiver.link is not None and receiver.link.tag == receiver.sender_tag:
+            # the relay matches m= lines by position
+            text = fit_streams(text, session.sdp_from(receiver.tag), session.carries_sdp_answer(message))
+        known = _sdp_for_relay(session, receiver.sender_tag, text)
         cached = session.cached_sdp_answer(message, known) or session.cached_sdp_offer(message, known)
         if cached:
-            callback(copy_message_with_sdp(message, cached))
+            callback(cached)
         else:
-            receiver = ReceivingLeg(receiver_tag, sender_tag, destination, link)
-            rewrite = PendingSdpRewrite(self, current_dialog, message, text, callback, receiver, branch)
+            rewrite = PendingSdpRewrite(self, current_dialog, message, text, callback, receiver)
             rewrite.send_sdp_to_relay(session)
-        return True
 
-    def _on_message_without_sdp(self, dialog: Dialog, session: MediaSession, message: Message) -> bool:
+    def _on_message_without_sdp(self, dialog: Dialog, session: MediaSession, message: Message) -> None:
         """Update the SDP offer/answer state for a message without SDP.
 
         An INVITE without SDP asks for an offer. A 2xx without SDP confirms the SDP answer that its
         callee sent in an early response. If another callee has sent an answer since, the confirmed
         answer is sent to the media relay again.
-
-        The result is always False, because nothing needs rewriting.
         """
         sender_tag, receiver_tag = sender_receiver_tags(message)
         if message.is_request:
             if message.method == "INVITE" and session.offerer_tag:
                 session.offerer_tag = b""
-                _store_media_session(dialog, session)
+                store_media_session(dialog, session)
         elif message.method == "INVITE" and 200 <= message.status < 300:
             party_sdp = session.sdp_by_tag.get(sender_tag)
             if party_sdp is not None and session.offerer_tag == receiver_tag and session.answerer_tag != sender_tag:
-                receiver = ReceivingLeg(receiver_tag, sender_tag, None, None)
+                receiver = RelayLeg(receiver_tag, sender_tag, None, None)
                 answer = receiver.build_command(dialog, session, party_sdp.received_sdp, True)
                 if message.branch in session.branches.split():
                     answer["via-branch"] = message.branch
                 self.relay_client.send_command(session.relay_name, answer, ignore_response)
                 session.answerer_tag = sender_tag
-                _store_media_session(dialog, session)
-        return False
+                store_media_session(dialog, session)
 
     def roll_back_offer(self, dialog: Dialog, message: Message) -> None:
         """Roll the media relay back after an in-dialog offer was rejected.
@@ -157,20 +138,18 @@ class MediaAnchor:
             session_id = call_id_at_media_relay(current_dialog, session.relay_call_id_suffix)
             self.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
             session.revert_to_previous_relay()
-            _store_media_session(current_dialog, session)
+            store_media_session(current_dialog, session)
         else:
-            answerer = ReceivingLeg(receiver_tag, sender_tag, None, None)
+            answerer = RelayLeg(receiver_tag, sender_tag, None, None)
             self.replay_exchange(current_dialog, session, answerer, ignore_response)
 
-    def replay_exchange(
-        self, dialog: Dialog, session: MediaSession, answerer: ReceivingLeg, on_done: NgCallback
-    ) -> None:
+    def replay_exchange(self, dialog: Dialog, session: MediaSession, answerer: RelayLeg, on_done: NgCallback) -> None:
         """Store `session`, and send its two SDPs to the relay as offer and answer, without telling the parties.
 
         `on_done` gets the relay's response to the answer.
         """
-        _store_media_session(dialog, session)
-        offerer = ReceivingLeg(answerer.sender_tag, answerer.tag, None, answerer.link)
+        store_media_session(dialog, session)
+        offerer = RelayLeg(answerer.sender_tag, answerer.tag, None, answerer.link)
         offer = answerer.build_command(dialog, session, session.negotiated_sdp_from(offerer.tag), False)
         answer = offerer.build_command(dialog, session, session.negotiated_sdp_from(answerer.tag), True)
         del offer["replace"], answer["replace"]  # the o= versions that the parties see must not skip
@@ -268,8 +247,7 @@ class PendingSdpRewrite:
         message: Message,
         sdp: bytes,
         callback: SdpRewriteCallback,
-        receiver: ReceivingLeg,
-        via_branch: bytes,
+        receiver: RelayLeg,
     ) -> None:
         self.media_anchor = media_anchor
         self.dialog = dialog
@@ -277,7 +255,6 @@ class PendingSdpRewrite:
         self.sdp = self.sdp_for_relay = sdp
         self.callback = callback
         self.receiver = receiver
-        self.via_branch = via_branch
         self.relay_name = ""  # the relay being queried
         self.sent_command_count = 0  # commands sent so far
         # the session as of the last command, and its stored form at that time
@@ -292,7 +269,7 @@ class PendingSdpRewrite:
         self.relay_name = session.relay_name
         is_offer = not session.carries_sdp_answer(self.message)
         if is_offer and session.select_link(self.receiver.link):
-            _store_media_session(self.dialog, session)
+            store_media_session(self.dialog, session)
         self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(
             self.receiver.sender_tag, self.receiver.tag
         )
@@ -333,7 +310,7 @@ class PendingSdpRewrite:
             session.move_to_relay(relay_name, self.media_anchor.worker.wall_ms)
         else:
             session.relay_name = relay_name
-        _store_media_session(self.dialog, session)
+        store_media_session(self.dialog, session)
 
     def send_command(self, session: MediaSession) -> None:
         """Send the offer or answer command to the session's media relay."""
@@ -346,8 +323,8 @@ class PendingSdpRewrite:
         is_answer = session.carries_sdp_answer(self.message)
         self.sdp_for_relay = _sdp_for_relay(session, self.receiver.sender_tag, self.sdp)
         command = self.receiver.build_command(self.dialog, session, self.sdp_for_relay, is_answer)
-        if self.via_branch:
-            command["via-branch"] = self.via_branch
+        if self.receiver.via_branch:
+            command["via-branch"] = self.receiver.via_branch
         elif is_answer and self.message.branch in session.branches.split():
             command["via-branch"] = self.message.branch
         self.media_anchor.relay_client.send_command(self.relay_name, command, self._on_relay_response)
@@ -357,7 +334,7 @@ class PendingSdpRewrite:
         current_dialog = self.media_anchor.reload_dialog(self.dialog)
         rewritten_sdp = None if ng_response is None else ng_response.get(b"sdp")
         if current_dialog is not None and current_dialog.is_live and not is_media_anchored(current_dialog):
-            self.callback(self.message)  # a parallel branch has made the call bypass the relays
+            self.callback(b"")  # a parallel branch has made the call bypass the relays
             return
         if current_dialog is not None:
             self.dialog = current_dialog
@@ -373,7 +350,7 @@ class PendingSdpRewrite:
             elif self._retry_or_fail_over(session, ng_response):
                 return
         if rewritten_sdp:
-            self.callback(copy_message_with_sdp(self.message, rewritten_sdp))
+            self.callback(rewritten_sdp)
         else:
             self._fail()
 
@@ -394,7 +371,7 @@ class PendingSdpRewrite:
             if self.is_subsequent_offer and not is_established_relay:
                 relay_client.deletes_for_down_relays.append(failed_session)
                 session.revert_to_previous_relay()
-                _store_media_session(self.dialog, session)
+                store_media_session(self.dialog, session)
             return False
         self.send_command(session)
         return True
@@ -404,8 +381,8 @@ class PendingSdpRewrite:
         another relay, delete its old session there.
         """
         session.update_offer_answer_state(self.message, self.sdp_for_relay, rewritten_sdp)
-        if self.via_branch:
-            session.add_branch(self.via_branch)
+        if self.receiver.via_branch:
+            session.add_branch(self.receiver.via_branch)
         for item in ng_response.get(b"recordings", ()):
             name = item.decode("utf-8", "replace")
             if name not in session.recording_files.split():
@@ -413,7 +390,7 @@ class PendingSdpRewrite:
         previous_relay = session.previous_relay if session.answerer_tag else ""
         if previous_relay:
             session.previous_relay = ""
-        _store_media_session(self.dialog, session)
+        store_media_session(self.dialog, session)
         if previous_relay:
             relay_name, _, session_number = previous_relay.partition(" ")
             self.media_anchor.delete_session_on_previous_relay(
@@ -434,7 +411,7 @@ class PendingSdpRewrite:
             session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
             self.media_anchor.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
         self.dialog.edit_encoded_record(partial(_copy_without_media_session, {}))
-        self.callback(self.message)
+        self.callback(b"")
 
 
 def _sdp_for_relay(session: MediaSession, sender_tag: bytes, sdp: bytes) -> bytes:
@@ -452,7 +429,7 @@ def load_media_session(dialog: Dialog) -> MediaSession:
     return decode_media_session(read_optional_field_value(dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION))
 
 
-def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
+def store_media_session(dialog: Dialog, session: MediaSession) -> None:
     """Store a media session in its dialog's record."""
     dialog.set_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION, session.encode())
 

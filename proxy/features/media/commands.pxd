@@ -11,10 +11,12 @@ cpdef bytes call_id_at_media_relay(Dialog dialog, str session_number)
 cpdef bytes dialog_caller_tag(Dialog dialog)
 
 @cython.final
-cdef class ReceivingLeg:
+cdef class RelayLeg:
     cdef readonly bytes tag, sender_tag
     cdef readonly Address address
     cdef readonly object link
+    cdef bytes via_branch
+    cdef int rejected_offer_count
     cpdef object media_profile(self, Dialog dialog, MediaSession session, bytes sdp)
     @cython.locals(command=dict)
     cpdef dict build_command(self, Dialog dialog, MediaSession session, bytes sdp, bint is_answer)

@@ -13,6 +13,7 @@ from proxy.features.media.profiles import (
     callee_codec_options,
     caller_codec_options,
     default_profile,
+    is_websocket,
     profile_of_sdp,
     relay_options,
 )
@@ -23,6 +24,7 @@ from proxy.sip.sdp_streams import assign_mids, without_sources
 
 # A browser's video offer is larger, and PJSIP rejects a message of more than 4,000 bytes.
 _MAX_OFFER_BYTES_FOR_PHONE: Final = 2_500
+_ICE_LITE: Final = b"a=ice-lite"
 _REPLACED_SDP_FIELDS: Final = ["origin", "SDP-version"]
 
 
@@ -41,7 +43,7 @@ def dialog_caller_tag(dialog: Dialog) -> bytes:
     return dialog.key.split(b"\0", 2)[1]
 
 
-class ReceivingLeg:
+class RelayLeg:
     """The leg of a call for which the media relay rewrites an SDP.
 
     Attributes:
@@ -49,6 +51,7 @@ class ReceivingLeg:
         sender_tag: The tag of the other leg, from which the SDP comes.
         address: The receiver's signalling address, if it is known.
         link: The leg of the call that has no party of its own, if any. It may be either of the two.
+        via_branch, rejected_offer_count: See `ReceivingLeg`.
     """
 
     def __init__(self, tag: bytes, sender_tag: bytes, address: Address | None, link: Link | None) -> None:
@@ -56,6 +59,8 @@ class ReceivingLeg:
         self.sender_tag = sender_tag
         self.address = address
         self.link = link
+        self.via_branch = b""
+        self.rejected_offer_count = 0
 
     def media_profile(self, dialog: Dialog, session: MediaSession, sdp: bytes) -> MediaProfile:
         """Return the leg's media profile: that of its own SDP, else the policy's, else a default for `sdp`."""
@@ -65,7 +70,9 @@ class ReceivingLeg:
         if learnt is not None:
             return learnt
         name = session.caller_media_profile if self.tag == dialog_caller_tag(dialog) else session.callee_media_profile
-        return MEDIA_PROFILES.get(name) or default_profile(UDP if self.address is None else self.address.transport, sdp)
+        transport = UDP if self.address is None else self.address.transport
+        name = name or session.guess_callee_profile(transport, self.rejected_offer_count)
+        return MEDIA_PROFILES.get(name) or default_profile(transport, sdp)
 
     def build_command(
         self, dialog: Dialog, session: MediaSession, sdp: bytes, is_answer: bool
@@ -74,7 +81,8 @@ class ReceivingLeg:
 
         Every offer repeats all options, because the relay may have restarted.
         """
-        command = dict(relay_options(self.media_profile(dialog, session, sdp)))
+        profile = self.media_profile(dialog, session, sdp)
+        command = dict(relay_options(profile))
         command["command"] = "answer" if is_answer else "offer"
         command["call-id"] = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         command["from-tag"] = session.tag_at_relay(self.tag if is_answer else self.sender_tag)
@@ -88,7 +96,25 @@ class ReceivingLeg:
                 command["endpoint-learning"] = ["off"]
         if not is_answer:
             self._add_offer_options(command, session, self.tag == dialog_caller_tag(dialog))
+            if (profile.uses_ice or b"a=fingerprint:" in sdp) and self._allows_ice_lite(session, profile, sdp):
+                command["ICE-lite"] = "both"
         return command
+
+    def _allows_ice_lite(self, session: MediaSession, profile: MediaProfile, offer: bytes) -> bool:
+        """Return True if the relay can be a lite ICE agent (RFC 8445 §2.5), which rules out role conflicts.
+
+        rtpengine 10.5 signs its 487 with the wrong password. Chromium ignores it, so the conflict
+        lasts, and the media stops seconds after a re-INVITE. But two lite agents never connect, and a
+        session that began with a full agent must keep it.
+        """
+        is_browser = self.address is not None and is_websocket(self.address.transport)
+        if _ICE_LITE in offer or (profile.uses_ice and not is_browser and not session.sdp_from(self.tag)):
+            return False
+        return not any(
+            _ICE_LITE in party.received_sdp
+            or (b"a=ice-ufrag:" in party.rewritten_sdp and _ICE_LITE not in party.rewritten_sdp)
+            for party in session.sdp_by_tag.values()
+        )
 
     def finish_sdp(self, session: MediaSession, sdp: bytes, is_answer: bool) -> bytes:
         """Make the changes to the relay's SDP that this leg needs and rtpengine 10.5 has no options for."""

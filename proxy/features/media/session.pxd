@@ -11,7 +11,7 @@ cdef class PartySdp:
 @cython.final
 cdef class MediaSession:
     cdef public str relay_name, relay_call_id_suffix, previous_relay, relay_set_number
-    cdef public str caller_media_profile
+    cdef public str caller_media_profile, callee_profile_guesses
     cdef public str callee_media_profile, relay_interface_names, codecs, is_recorded
     cdef public str recording_files
     cdef public bytes offerer_tag, answerer_tag, rollback_sdp, branches, separate_link_tag
@@ -22,6 +22,7 @@ cdef class MediaSession:
     @cython.locals(party_sdp=PartySdp)
     cpdef bytes sdp_from(self, bytes tag)
     cpdef bytes cached_sdp_offer(self, Message message, bytes sdp)
+    cpdef str guess_callee_profile(self, int sip_transport, int rejected_offer_count)
     cpdef bytes tag_at_relay(self, bytes tag)
     cpdef bint select_link(self, object link) except -1
     cpdef add_branch(self, bytes branch)

@@ -11,7 +11,7 @@ import zlib
 from typing import Final, NamedTuple
 
 from proxy.errors import CorruptRecord
-from proxy.features.media.profiles import MediaProfile
+from proxy.features.media.profiles import MediaProfile, is_websocket
 from proxy.features.media.zlib_format import compress, decompress
 from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_PARTIES_WITH_STORED_SDP, MAX_SDP_BYTES_PER_CALL
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
@@ -26,6 +26,7 @@ SESSION_STR_FIELDS_BY_RECORD_KEY: Final = {
     b"group": "relay_set_number",
     b"caller": "caller_media_profile",
     b"callee": "callee_media_profile",
+    b"guesses": "callee_profile_guesses",
     b"networks": "relay_interface_names",
     b"codecs": "codecs",
     b"records": "is_recorded",
@@ -78,6 +79,7 @@ class MediaSession:
         self.relay_set_number = ""  # number of the relay set, unless it is 0
         self.caller_media_profile = ""  # media profiles of both parties, if set by the policy
         self.callee_media_profile = ""
+        self.callee_profile_guesses = ""  # the profiles to offer a transfer target in turn, space-separated
         # the relay's interface names for caller and callee, space-separated
         self.relay_interface_names = ""
         self.codecs = ""  # the only codecs offered to the callee, space-separated
@@ -99,6 +101,7 @@ class MediaSession:
         _append_text_pair_if_set(pairs, b"group", self.relay_set_number)
         _append_text_pair_if_set(pairs, b"caller", self.caller_media_profile)
         _append_text_pair_if_set(pairs, b"callee", self.callee_media_profile)
+        _append_text_pair_if_set(pairs, b"guesses", self.callee_profile_guesses)
         _append_text_pair_if_set(pairs, b"networks", self.relay_interface_names)
         _append_text_pair_if_set(pairs, b"codecs", self.codecs)
         _append_text_pair_if_set(pairs, b"records", self.is_recorded)
@@ -124,6 +127,13 @@ class MediaSession:
     def relay_set(self) -> int:
         """The number of the configured set of media relays from which this call's relay is chosen."""
         return int(self.relay_set_number) if self.relay_set_number.isdecimal() else 0
+
+    def guess_callee_profile(self, sip_transport: int, rejected_offer_count: int) -> str:
+        """Return the name of the next profile to offer a transfer target; empty if there is nothing to guess."""
+        if not self.callee_profile_guesses or self.callee_media_profile or is_websocket(sip_transport):
+            return ""
+        guesses = self.callee_profile_guesses.split()
+        return guesses[rejected_offer_count] if rejected_offer_count < len(guesses) else ""
 
     def sdp_from(self, tag: bytes) -> bytes:
         """Return the latest SDP of the party with this tag, as it sent it; empty if there is none."""

@@ -11,6 +11,7 @@ from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor
+from proxy.features.media.receiving_leg import CallLegs, produce_sdp
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
 from proxy.sip.headers import parse_via
@@ -30,25 +31,29 @@ def rewrite_sdp_for_stateless_forwarding(
     if message.body_start == message.body_end and (message.method == "ACK" or MediaAnchor not in worker.features):
         return False
     dialog = _find_message_dialog(worker, message)
-    media = None if dialog is None else get_sdp_rewriter(worker, dialog)
-    if dialog is None or media is None:
+    legs = None if dialog is None else find_call_legs(worker, dialog)
+    if legs is None:
         return False
     if message.status >= 300:
-        media.roll_back_offer(dialog, message)
+        legs.roll_back_offer(message)
         return False
-    return media.rewrite_sdp(dialog, message, partial(_deliver_rewritten_message, message, callback), destination)
+    produce_sdp(
+        worker,
+        legs.route_message(message, destination),
+        message,
+        partial(_deliver_rewritten_message, message, callback),
+    )
+    return True
 
 
-def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | None:
-    """Return the object that rewrites a call's SDP, or None if there is none. For a bridged
-    (transferred or parked) call, the bridge manager provides it, so that it covers all of the
-    call's media relays.
-    """
-    call_tracker = worker.features.get(CallTracker)
-    if call_tracker is None or call_tracker.bridged_calls is None or dialog.callee_leg_offset < 0:
-        return worker.features.get(MediaAnchor)
-    handler: MediaAnchor | None = call_tracker.bridged_calls.sdp_rewriter_for_dialog(dialog, call_tracker.stores_sdp)
-    return handler
+def find_call_legs(worker: WorkerContext, dialog: Dialog) -> CallLegs | None:
+    """Return the legs between which a request of `dialog` is relayed; None if no SDP can need a change."""
+    call_tracker = worker.features.get(CallTracker) if dialog.callee_leg_offset >= 0 else None
+    if call_tracker is not None and call_tracker.bridged_calls is not None:
+        legs: CallLegs | None = call_tracker.bridged_calls.find_call_legs(dialog, call_tracker.stores_sdp)
+        if legs is not None:
+            return legs
+    return CallLegs(worker, dialog) if MediaAnchor in worker.features else None
 
 
 def _deliver_rewritten_message(

@@ -9,7 +9,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchored_fork import SdpRewritingFork
-from proxy.features.media.stateless_sdp import get_sdp_rewriter
+from proxy.features.media.stateless_sdp import find_call_legs
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 
@@ -17,9 +17,9 @@ from proxy.sip.sdp import extract_sdp
 def create_bridged_update_fork(forwarding_state: ForwardingState, dialog: Dialog) -> BridgedUpdateFork:
     """Create the fork for an UPDATE that is forwarded in the bridged call `dialog`."""
     fork = BridgedUpdateFork.__new__(BridgedUpdateFork)
-    rewriter = get_sdp_rewriter(forwarding_state.worker, dialog)
-    assert rewriter is not None
-    fork.init_sdp_rewriting(rewriter, forwarding_state.message, dialog)
+    legs = find_call_legs(forwarding_state.worker, dialog)
+    assert legs is not None
+    fork.init_sdp_rewriting(legs, forwarding_state.message)
     return fork
 
 
@@ -30,7 +30,7 @@ class BridgedUpdateFork(SdpRewritingFork):
         """Replace a 405 or 501 by the outcome of the fallback."""
         if message.status in (405, 501) and not self.final_status:
             self.worker.features[CallTracker].bridged_calls.retry_update_as_reinvite(
-                self.anchored_dialog, extract_sdp(self.forwarding.message), message, partial(self._on_outcome, branch)
+                self.legs.dialog, extract_sdp(self.forwarding.message), message, partial(self._on_outcome, branch)
             )
         else:
             self._on_outcome(branch, message)

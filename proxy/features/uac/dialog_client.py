@@ -182,7 +182,7 @@ class DialogClient:
         """
         if method not in SESSION_UPDATE_METHODS or not content.body:
             return content
-        return replace(content, body=self.bridged_calls.offer_for_leg(party, content.body))
+        return replace(content, body=self.bridged_calls.sdp_to_send(party, method, content.body))
 
     def _deliver_to_local_uas(self, request: DialogRequest) -> None:
         """Deliver a request to this server itself, as the callee of a parked call. Its status is always 200."""

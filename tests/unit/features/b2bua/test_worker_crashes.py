@@ -64,7 +64,7 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
         raise Killed
 
     with monkeypatch.context() as patch, suppress(Killed):
-        patch.setattr("proxy.features.b2bua.refer_handler.offer_for_transfer_target", die)
+        patch.setattr("proxy.features.b2bua.refer_handler.reusable_sdp_offer", die)
         if is_command:
             both = [ClickToDialParty(uri.encode(), b"") for uri in (first.contact, third.aor)]
             create_click_to_dial_dialog(harness.world.bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
