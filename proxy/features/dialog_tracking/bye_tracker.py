@@ -9,11 +9,12 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.deadlines import KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_bridge_state, has_flag, read_leg_answered_ms
+from proxy.dialog.header import has_bridge_state, has_flag, read_leg_answered_ms, read_leg_state
 from proxy.dialog.layout import (
     FLAG_GATEWAY_BYE_PENDING,
 )
 from proxy.dialog.legs import has_gateway_party, is_gateway_party
+from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.dialog_tracking.collaborators import BridgedCallHandler
 from proxy.features.dialog_tracking.failover_hooks import FailoverHooks
@@ -25,6 +26,7 @@ from proxy.features.dialog_tracking.gateway_legs import (
     has_reached_recipient,
 )
 
+_CONNECTED_STATES = (int(DialogState.CONFIRMED_NA), int(DialogState.CONFIRMED))
 _MAX_PENDING_BYES = 4_096  # beyond this, the oldest no longer takes precedence over a failed ping
 
 
@@ -37,6 +39,10 @@ class ByeTracker(FailoverHooks):
         self._pending_byes: dict[bytes, float] = {}  # arrival times by dialog key, oldest first
 
     def _remember_pending_bye(self, dialog: Dialog) -> None:
+        """Let a BYE take precedence over failed pings, unless its leg is not connected and so cannot end the call."""
+        leg = dialog.callee_leg_offset
+        if leg < 0 or read_leg_state(dialog.encoded_record, leg) not in _CONNECTED_STATES:
+            return
         if len(self._pending_byes) >= _MAX_PENDING_BYES:
             del self._pending_byes[next(iter(self._pending_byes))]
         self._pending_byes[dialog.key] = self.worker.now
