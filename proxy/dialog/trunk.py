@@ -22,6 +22,10 @@ class Trunk(NamedTuple):
     port: int = 0  # where it accepts connections; 0 if unknown
     our_name: bytes = b""  # our host and port in Via and Contact, which also selects our certificate
 
+    def encode(self) -> bytes:
+        """Return the stored form, which `decode` reads."""
+        return b"%b %d %b" % self
+
     @classmethod
     def decode(cls, text: bytes) -> Trunk:
         """Return the stored trunk; missing parts are empty."""
@@ -32,7 +36,7 @@ class Trunk(NamedTuple):
 def store_trunk(dialog: Dialog, callee_host: bytes, trunk: Trunk) -> None:
     """Store the trunk of the callee at an IP address, or that of the caller if `callee_host` is empty."""
     trunks = dict(decode_pairs(dialog.get_optional_field(b"trunks")))
-    trunks[callee_host] = b"%b %d %b" % trunk
+    trunks[callee_host] = trunk.encode()
     dialog.set_optional_field(b"trunks", encode_pairs([*trunks.items()]))
 
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import Final, NamedTuple
 
 from proxy.dialog.decoded import Leg
-from proxy.dialog.local_requests import MAX_FORWARDS, InDialogDestination, in_dialog_destination_of
+from proxy.dialog.local_requests import MAX_FORWARDS, InDialogDestination
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.subscriptions.subscriptions import (
@@ -41,19 +41,14 @@ class Notification(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Notification:
-        """Parse a notification serialized by `encode_bindings`."""
+        """Parse a notification serialized by `encode`."""
         aor, watcher, number, remaining_s, body = [value for _, value in decode_pairs(data)]
         return cls(aor, decode_bindings(watcher)[0], int(number), int(remaining_s), body)
 
-    def destination_of_watcher(self, nat_address: bytes) -> InDialogDestination:
-        """Return the Request-URI, Route, next hop and socket for sending this NOTIFY.
-
-        `nat_address` is the watcher's public address if it is behind NAT.
-        """
+    def build_watcher_leg(self) -> Leg:
+        """Return the watcher's remote target, route set, listener and address behind NAT."""
         watcher = self.watcher
-        party = Leg(contact=watcher.contact, route_set=watcher.path, socket=watcher.socket)
-        party.nat_address = nat_address
-        return in_dialog_destination_of(party)
+        return Leg(contact=watcher.contact, route_set=watcher.path, socket=watcher.socket, nat_address=watcher.received)
 
     def build_request(self, routing: InDialogDestination, method: str, via: bytes, local_address: bytes) -> bytes:
         """Build the NOTIFY request as a datagram."""

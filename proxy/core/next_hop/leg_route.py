@@ -1,6 +1,6 @@
-"""The way to one party of a dialog, for relayed and for locally generated requests alike (rule R28).
+"""Routing to one party of a dialog, for relayed and for locally generated requests alike (rule R28).
 
-A connection is only the preferred way. When it has closed, a phone is reached over the flow of its new registration,
+The party's own connection is preferred. When it has closed, a phone is reached over the flow of its new registration,
 and a trunk over a new connection.
 """
 
@@ -37,10 +37,10 @@ from proxy.sip.uri import parse_uri
 
 
 class Peer(NamedTuple):
-    """Who is at the far end of a leg."""
+    """The phone or gateway at the remote end of a leg."""
 
     aor: bytes  # the URI under which it registers, if it is a phone
-    host: bytes = b""  # the IP address that sent or answered the INVITE
+    host: bytes = b""  # the IP address that sent or accepted the initial request
     trunk: Trunk | None = None  # None unless it is a gateway
 
     @property
@@ -67,7 +67,7 @@ def find_closed_flow(worker: WorkerContext, nat_address: bytes) -> Address | Non
 
 
 def route_to_party(worker: WorkerContext, record: DialogRecord, callee: Leg, to_caller: bool) -> LegRoute:
-    """Return the way to the caller or a callee of a call. Raise BadMessage if its remote target is unknown."""
+    """Return the route to the caller or a callee of a call. Raise BadMessage if its remote target is unknown."""
     encoded, leg = encode_dialog_record(record), record.caller if to_caller else callee
     peer = read_peer(encoded, find_leg_offset(encoded, callee.tag), to_caller)
     address = parse_hostport_with_uri_params(callee.destination) if peer.trunk == Trunk() and not to_caller else None

@@ -6,12 +6,13 @@ from functools import partial
 
 from proxy.core.client_request import STATUS_TIMEOUT, UacRequest
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import party_address_after_reconnect
+from proxy.core.next_hop.leg_route import LegRoute, Peer
+from proxy.dialog.trunk import Trunk
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS, NOTIFY_REQUESTS_SENT
 from proxy.shm.named_values import decode_pairs
 from proxy.subscriptions.notification import Notification
-from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
+from proxy.subscriptions.subscriptions import TRUNK_FIELD, TRUNK_HOST_FIELD, WATCHER_URI_FIELD, Subscriptions
 
 _SUBSCRIPTION_ENDING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
 MAX_CSEQ_WITH_SHORT_TIMEOUT = 30  # highest CSeq within a subscription's first three seconds
@@ -55,21 +56,20 @@ class NotifySender:
 
     def _send_now(self, notification: Notification) -> None:
         """Build and send a NOTIFY at once, without checking whether an earlier one still awaits its response."""
-        watcher, subscription_id = notification.watcher, notification.watcher.instance
-        user = watcher.optional_fields.get(WATCHER_URI_FIELD, b"")
+        fields, subscription_id = notification.watcher.optional_fields, notification.watcher.instance
+        trunk = Trunk.decode(fields[TRUNK_FIELD]) if TRUNK_FIELD in fields else None
+        peer = Peer(fields.get(WATCHER_URI_FIELD, b""), fields.get(TRUNK_HOST_FIELD, b""), trunk)
         try:
-            dialog_routing = notification.destination_of_watcher(
-                party_address_after_reconnect(self.worker, user, watcher.contact, watcher.received)
-            )
+            route = LegRoute(self.worker, notification.build_watcher_leg(), peer)
         except BadMessage:
             return
         self.worker.counters.add(NOTIFY_REQUESTS_SENT, 1)
         branch_seed = b"%b %d" % (subscription_id, notification.cseq)
         on_result = partial(self._on_notify_result, notification)
-        build = partial(notification.build_request, dialog_routing)
+        build = partial(notification.build_request, route.destination)
         request = _NotifyRequest(self.worker, "NOTIFY", branch_seed, build, on_result)
         self.in_flight_notifies[subscription_id] = request
-        request.send_to(dialog_routing.next_hop, dialog_routing.socket)
+        request.send_on_leg(route)
         if notification.cseq <= MAX_CSEQ_WITH_SHORT_TIMEOUT:
             self.worker.transaction_layer.timers.start(self.worker.now, _INITIAL_NOTIFY_TIMEOUT_S, request, 0)
 
@@ -100,6 +100,8 @@ class _NotifyRequest(UacRequest):
         """Give up on one of a subscription's first NOTIFYs when its shortened response timeout
         expires, and report 408.
         """
-        if not self.is_finished and self.client_transaction is not None:
+        if timer:
+            super().on_timer(timer, now)
+        elif not self.is_finished and self.client_transaction is not None:
             self.worker.transaction_layer.abandon_transaction(self.client_transaction)
             self.report_final_status(STATUS_TIMEOUT)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.core.proxy_request import is_same_tenant
 from proxy.dialog.nat import caller_nat_address
 from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
+from proxy.dialog.trunk import Trunk
 from proxy.errors import LockTimeout, TableFull
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND
@@ -62,15 +63,15 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
     if status:
         request.reply(status)
         return True
-    seconds = requested_expires(message)
+    seconds, trunk = requested_expires(message), request.forwarding.find_sender_trunk()
     if existing is None or message.cseq > existing.cseq:  # otherwise a retransmission
-        watcher = _build_subscription(request, existing, wall + seconds)
+        watcher = _build_subscription(request, existing, wall + seconds, trunk)
         try:
             _store_subscription(request, subscriptions, aor, watcher, existing is None)
         except (TableFull, LockTimeout) as error:
             _reject_subscription(request, aor, error)
             return True
-    local_hostport = request.worker.server_identity.contact_address(request.listener, b"")
+    local_hostport = request.worker.server_identity.contact_address(request.listener, trunk.our_name)
     contact = b"Contact: <sip:%b@%b>\r\n" % (request.uri.user, local_hostport)
     request.reply(200, headers=b"Expires: %d\r\n" % seconds + contact)
     return True
@@ -179,7 +180,7 @@ def requested_expires(message: Message) -> int:
     return min(int(expires_text[:10]), _MAX_EXPIRES_S) if expires_text.isdigit() else _MAX_EXPIRES_S
 
 
-def _build_subscription(request: ProxyRequest, existing: Binding | None, expires: int) -> Binding:
+def _build_subscription(request: ProxyRequest, existing: Binding | None, expires: int, trunk: Trunk) -> Binding:
     """Build the stored subscription record from a SUBSCRIBE."""
     message, worker = request.message, request.worker
     listener: Address = worker.server_identity.listeners[request.listener]
@@ -204,4 +205,7 @@ def _build_subscription(request: ProxyRequest, existing: Binding | None, expires
             parse_uri(message.from_uri)
         ),
     }
+    if any(trunk):
+        watcher.optional_fields[subscription_fields.TRUNK_FIELD] = trunk.encode()
+        watcher.optional_fields[subscription_fields.TRUNK_HOST_FIELD] = request.source.host
     return watcher

@@ -19,11 +19,13 @@ from proxy.core.next_hop.flows import filter_reachable_targets
 from proxy.core.targets import is_reached_over_tls
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN, MAX_FORWARDS
 from proxy.errors import BadMessage
+from proxy.features.gateways.failover import Gateways
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.destinations import may_send_generated_request_to_contact
 from proxy.limits.bounds import MAX_POLICY_GENERATED_REQUEST_BYTES
 from proxy.limits.counters import REQUESTS_ORIGINATED_BY_POLICY
 from proxy.registrar.lookup import Target, is_sips, target_for
+from proxy.sip.address import Address
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
@@ -205,6 +207,15 @@ class _PolicyRequestBranch(UacRequest):
         super().__init__(worker, method, name, build, self._report_result)
         self.sender = sender
         self.response: Message | None = None
+
+    def _send(self, address: Address) -> None:
+        """Send the request, with the `listener` and `our_name` of a gateway unless a binding has set the listener."""
+        gateways = self.worker.features.get(Gateways) if self.preferred_listener < 0 else None
+        gateway = None if gateways is None else gateways.index_by_source_address.find_gateway(address, b"")
+        if gateway is not None:
+            self.preferred_listener = self.worker.server_identity.listener_by_socket.get(gateway.socket, -1)
+            self.advertised_name = gateway.advertised_hostport
+        super()._send(address)
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Handle a response on this branch, and store it if it is final, so that it can be reported to the policy."""

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.local_requests import in_dialog_destination_of
 from proxy.registrar.binding import Binding
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notify_bodies import (
@@ -82,11 +83,11 @@ def test_notify_headers_match_subscription(event, left, kind, state):
         b"",
         "<xmlé/>".encode(),
     )
-    routing = notice.destination_of_watcher(b"")
+    routing = in_dialog_destination_of(notice.build_watcher_leg())
     assert notice.build_request(routing, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(lines)
     assert (routing.next_hop, routing.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
-    watcher.path = b""
+    watcher.path, watcher.received = b"", b"203.0.113.9:4000"
     nearer = Notification(b"102@x", watcher, 7, left, b"")
-    assert nearer.destination_of_watcher(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", (
+    assert in_dialog_destination_of(nearer.build_watcher_leg()).next_hop == b"sip:203.0.113.9:4000", (
         "the watcher is behind NAT"
     )
