@@ -12,7 +12,7 @@ from proxy.features.toll_fraud.destinations import is_trusted_source, parse_ip_a
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, canonical_uri_host
 from proxy.registrar.lookup import Target, target_for
 
-_RESERVE_FROM_FILL_LEVEL: Final = 0.875
+_RESERVE_FROM_FILL_LEVEL: Final = 0.9  # where the health check starts to report the table
 _RECORDS_PER_SHARE: Final = 1_000  # an account's share of the reserve, per worker, is this part of the capacity
 _MAX_SHARE: Final = 64
 _MAX_ACCOUNTS: Final = 10_000  # beyond this, the oldest gets a new share
@@ -21,7 +21,7 @@ _UNCHECKED_CALLS_IN_SMALL_TABLE: Final = 16  # at most, because a check costs 3 
 
 
 class DialogTableReserve:
-    """One worker's guard of the last eighth of the dialog table, of which each account gets only a small share."""
+    """One worker's guard of the last tenth of the dialog table, of which each account gets only a small share."""
 
     def __init__(self, store: DialogStore) -> None:
         self._store = store
