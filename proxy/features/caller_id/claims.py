@@ -15,10 +15,11 @@ from proxy.sip.header_ids import (
     REMOTE_PARTY_ID,
 )
 
-_PARTY_HEADER_BITS = sum(1 << header for header in (P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID))
-_CLAIM_HEADER_BITS = _PARTY_HEADER_BITS + sum(
-    1 << header for header in (DIVERSION, HISTORY_INFO, IDENTITY, REFERRED_BY)
+_PARTY_HEADER_BITS = sum(
+    1 << header
+    for header in (P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, DIVERSION, HISTORY_INFO, IDENTITY)
 )
+_CLAIM_HEADER_BITS = _PARTY_HEADER_BITS + (1 << REFERRED_BY)  # which stays within a dialog, because REFER needs it
 # The parser has no IDs for these. Carriers choose the account to charge or the attestation level by them.
 _OTHER_CLAIM_HEADERS = frozenset(
     {

@@ -105,7 +105,7 @@ def test_own_name_and_alias_are_presented(tmp_path, sender):
 
 def test_identity_cannot_be_replaced_within_the_call(tmp_path):
     site = Site(tmp_path)
-    assert site.alice.dial(LANDLINE).send("UPDATE", *CLAIMS[:4]) == 200
+    assert site.alice.dial(LANDLINE).send("UPDATE", *CLAIMS[:8]) == 200
     assert VICTIM.encode() not in site.carrier.requests("UPDATE")[0].data
     assert site.carrier.calls[0].send("UPDATE", CLAIMS[0]) == 200
     assert VICTIM.encode() in site.alice.requests("UPDATE")[0].data
