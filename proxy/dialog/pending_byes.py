@@ -89,18 +89,18 @@ def schedule_bye_retry(record: DialogRecord, leg: Leg, to_caller: bool, status: 
 
 
 def mark_bye_as_completed(
-    record: DialogRecord, tag: bytes, pending_bye_flag: int, now: int, intervals: DialogTimerSettings, status: int = 0
+    record: DialogRecord, tag: bytes, flag: int, now: int, intervals: DialogTimerSettings, status: int = 0
 ) -> bool:
     """Mark a BYE as no longer pending in a dialog record; return False if it was not pending.
 
-    `tag` identifies the callee leg. `pending_bye_flag` says whether the BYE was for the caller or for the callee.
+    `tag` identifies the callee leg. `flag`, from `pending_bye_flag`, says which party the BYE was for.
     `status` is the BYE's final status, if any; a 200 shows that the call was still up until then.
     """
     leg = record.find_callee(tag)
-    if leg is None or not leg.flags & pending_bye_flag:
+    if leg is None or not leg.flags & flag:
         return False
-    leg.flags &= ~pending_bye_flag
-    to_caller = pending_bye_flag == layout.FLAG_BYE_TO_CALLER_PENDING
+    leg.flags &= ~flag
+    to_caller = flag == layout.FLAG_BYE_TO_CALLER_PENDING
     if status == 200:
         record.flags &= ~layout.FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
         # The call lasted until this BYE, unless the other party had already gone.

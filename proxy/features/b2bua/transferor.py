@@ -9,8 +9,8 @@ from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, STEP_CALLING_TARGET,
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
 from proxy.dialog.local_requests import HeadersAndBody
+from proxy.dialog.pending_byes import pending_bye_flag
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.refer import build_refer_notify_headers_and_body
 from proxy.features.b2bua.stored_transfer import PersistentTransfer, find_transferee
@@ -79,12 +79,16 @@ class TransferorDialog(PersistentTransfer):
         self._send_bye_to_transferor(report)
 
     def _send_bye_to_transferor(self, on_status: Callable[[int], None]) -> bool:
-        """Send BYE to the transferor; return False if its leg is gone."""
+        """Send BYE to the transferor; return False if its leg is gone. `on_status` does not wait for repeated BYEs."""
+        _, state = self.load_dialog_and_state()
+        if state is None:
+            return False
+        transferor = state.transferor_endpoint(self.dialog_key)
         cseqs: list[int] = []
 
         def assign_cseq(record: DialogRecord, transfer_state: TransferState) -> bool:
             leg = record.find_callee(transfer_state.callee_tag)
-            bit = FLAG_BYE_TO_CALLER_PENDING if transfer_state.transferor_is_caller else FLAG_BYE_TO_CALLEE_PENDING
+            bit = pending_bye_flag(transferor.is_caller)
             if leg is None:
                 return False
             if not leg.flags & bit:
@@ -93,8 +97,12 @@ class TransferorDialog(PersistentTransfer):
             cseqs[:] = [leg.proxy_cseq_to_caller if transfer_state.transferor_is_caller else leg.proxy_cseq_to_callee]
             return True
 
+        def report(status: int) -> None:
+            self.in_dialog_sender.repeat_unconfirmed_bye(transferor, status)
+            on_status(status)
+
         return self.update_stored_state(assign_cseq) and self._send_to_transferor(
-            "BYE", cseqs[0], on_status, HeadersAndBody()
+            "BYE", cseqs[0], report, HeadersAndBody()
         )
 
     def _send_to_transferor(

@@ -9,6 +9,7 @@ from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
 from proxy.dialog import layout
+from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.deadlines import ByeRetries, next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
@@ -72,6 +73,21 @@ class ByeSender(DialogClient):
                 continue
             self.send(request)
 
+    def repeat_unconfirmed_bye(self, party: CallPartyReference, status: int) -> None:
+        """Keep sending BYEs to a gateway that has left a continuing call, unless `status` confirms its first BYE."""
+
+        def mark(record: DialogRecord) -> bool:
+            leg = record.find_callee(party.callee_tag)
+            if leg is None or not record.is_gateway(leg, party.is_caller):
+                return False
+            leg.flags |= pending_bye_flag(party.is_caller)
+            record.flags |= layout.GATEWAY_BYE_PENDING_FLAGS
+            return True
+
+        dialog = None if _confirms_end(status) else self.load_owned_dialog(party.dialog_key)
+        if dialog is not None and dialog.modify_record(mark):
+            self._on_bye_result(party.dialog_key, party.callee_tag, party.is_caller, False, status)
+
     def _on_bye_result(self, key: bytes, tag: bytes, to_caller: bool, may_be_duplicate: bool, status: int) -> None:
         """Record the final status of a BYE to the caller, or to the callee with this tag."""
         dialog = self.load_owned_dialog(key)
@@ -94,7 +110,7 @@ class ByeSender(DialogClient):
         leg, flag, now = record.find_callee(tag), pending_bye_flag(to_caller), self.worker.wall
         if leg is None or not leg.flags & flag:
             return False
-        if record.is_gateway(leg, to_caller) and not 200 <= status < 300 and status != STATUS_NO_SUCH_DIALOG:
+        if record.is_gateway(leg, to_caller) and not _confirms_end(status):
             if schedule_bye_retry(record, leg, to_caller, status, now):
                 record.next_check_at = next_dialog_timer_deadline(record, now, self.timer_settings)
                 return True
@@ -120,6 +136,10 @@ class ByeSender(DialogClient):
         is_cut_off = is_unacknowledged or record.end_reason in _CUT_OFF_REASONS
         # A repeated BYE also gets 481 if only the response to the first was lost.
         return is_cut_off and bye_status == STATUS_NO_SUCH_DIALOG and not record.bye_retries
+
+
+def _confirms_end(bye_status: int) -> bool:
+    return 200 <= bye_status < 300 or bye_status == STATUS_NO_SUCH_DIALOG
 
 
 def find_initial_invites_of_dialog(worker: WorkerContext, dialog_key: bytes) -> list[ServerRequest]:
