@@ -62,4 +62,5 @@ cdef int _add_json_string_to_cdr(bytes prefix, bytes text) except -1
 @cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
 cdef int _add_seconds_to_cdr(bytes prefix, unsigned long long milliseconds) except -1
 cdef int _add_time_or_null_to_cdr(bytes prefix, unsigned long long milliseconds) except -1
+@cython.locals(digits="unsigned char[16]", start=int)
 cdef int _add_hex_number_to_cdr(unsigned long long number) except -1

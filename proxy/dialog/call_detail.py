@@ -287,6 +287,8 @@ def _add_json_string_to_cdr(prefix: bytes, text: bytes) -> int:
     """Append `prefix`, and then `text` as a JSON string, to the CDR being built."""
     p, is_plain, line = text, _IS_PLAIN_JSON_BYTE, _cdr_buffer
     line.add(prefix)
+    if not text:
+        return line.add(b'""')
     for index in range(len(text)):
         if not is_plain[p[index]]:
             return line.add(orjson.dumps(decode_utf8_for_json(text)))
@@ -318,9 +320,14 @@ def _add_time_or_null_to_cdr(prefix: bytes, milliseconds: int) -> int:
 
 
 def _add_hex_number_to_cdr(number: int) -> int:
-    if number > 15:
-        _add_hex_number_to_cdr(number >> 4)
-    return _cdr_buffer.add_slice(HEX_DIGITS, number & 15, (number & 15) + 1)
+    if not cython.compiled:
+        digits = bytearray(16)
+    start = 16
+    while number or start == 16:
+        start -= 1
+        digits[start] = HEX_DIGITS[number & 15]
+        number >>= 4
+    return _cdr_buffer.add(digits[start:16])  # type: ignore[arg-type]
 
 
 def ms_to_seconds(milliseconds: int) -> float:

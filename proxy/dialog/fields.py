@@ -36,6 +36,8 @@ _MAX_NAME_VALUE_LIST_BYTES = 0xFFFF
 def read_optional_field_value(encoded_dialog: bytes, name: bytes) -> bytes:
     """Return the optional named field `name` of an encoded dialog record, or empty bytes."""
     p = encoded_dialog
+    if not get_u16(p, STRING_LENGTHS_OFFSET + 2 * OPTIONAL_FIELDS_INDEX):
+        return EMPTY_BYTES
     start = _dialog_string_offset(p, OPTIONAL_FIELDS_INDEX)
     end = _extension_list_end(p, len(encoded_dialog), start)
     offset = find_name_value_pair(p, start, end, name)

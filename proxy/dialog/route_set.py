@@ -81,8 +81,15 @@ def _is_own_record_route(response: Message, first_header_index: int, dialog_id: 
     data = response.data
     start = response.value_start[first_header_index]
     end = find_byte(data, start, response.value_end[first_header_index], ord(">")) - _ROUTE_SIGNATURE_PARAM_LENGTH
-    offset = start + 1  # flow tokens may lie between the dialog ID and the cookie
-    return offset < end and data[start] == ord("<") and _DIALOG_ID_PARAMETER + dialog_id in data[offset:end]
+    if end <= start or data[start] != ord("<"):
+        return False
+    offset = find_byte(data, start, end, ord(";"))
+    while offset >= 0 and offset + len(_DIALOG_ID_PARAMETER) + len(dialog_id) <= end:
+        start = offset + len(_DIALOG_ID_PARAMETER)
+        if slice_equals(data, offset, start, _DIALOG_ID_PARAMETER):
+            return slice_equals(data, start, start + len(dialog_id), dialog_id)
+        offset = find_byte(data, offset + 1, end, ord(";"))
+    return False
 
 
 def _join_route_values(values: list[bytes]) -> bytes:

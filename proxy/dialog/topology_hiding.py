@@ -230,7 +230,7 @@ def build_topology_hiding_contact(
     if contains_text(hiding_state.flags, FLAG_PARAMS_IN_CONTACT_USER):
         user_suffix = call_info_param.replace(b";", b".").replace(b"=", b".")
         user, call_info_param = (user + user_suffix).removeprefix(b"."), b""
-    return b"<sip:" + (user + b"@" if user else b"") + hostport + call_info_param + b">"
+    return b"".join((b"<sip:", user, b"@" if user else b"", hostport, call_info_param, b">"))
 
 
 def find_parameter_value(text: bytes, name: bytes) -> bytes:

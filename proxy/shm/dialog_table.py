@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import cython
+
 from proxy.shm import layout
 from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.opensips_hash import opensips_dialog_id
@@ -74,11 +76,9 @@ class DialogTable(FileBackedHashTable):
         up to 65535 of each, and is recounted after a crash.
         """
         early = active = 0
-        for line in range(
-            self.lock_stripes_offset,
-            self.lock_stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
-            _CACHE_LINE_BYTES,
-        ):
+        stripe = cython.declare(cython.uint)
+        for stripe in range(self.lock_stripe_mask + 1):
+            line = self.stripe_lock_offset(stripe)
             gauge_sum = self.arena.u64(line + _DIALOG_COUNTS_OFFSET_IN_STRIPE)
             early += gauge_sum & _DIALOG_COUNT_MASK
             active += gauge_sum >> 16

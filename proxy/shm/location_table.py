@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import cython
+
 from proxy.shm import layout
 from proxy.shm.attach import FileBackedHashTable
 
@@ -30,11 +32,9 @@ class LocationTable(FileBackedHashTable):
         """Return the number of AoRs with a live binding and the number of live bindings."""
         users = self.count
         contacts = 0
-        for line in range(
-            self.lock_stripes_offset,
-            self.lock_stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
-            _CACHE_LINE_BYTES,
-        ):
+        stripe = cython.declare(cython.uint)
+        for stripe in range(self.lock_stripe_mask + 1):
+            line = self.stripe_lock_offset(stripe)
             gauge_sum = self.arena.u64(line + _BINDING_COUNTS_OFFSET_IN_STRIPE)
             users -= gauge_sum // _COUNT_INCREMENT_PER_UNREGISTERED_AOR
             contacts += gauge_sum % _COUNT_INCREMENT_PER_UNREGISTERED_AOR

@@ -61,7 +61,9 @@ def unquote(text: bytes) -> bytes:
 
 def quote_string(text: bytes) -> bytes:
     """Return `text` as a quoted-string (RFC 3261 §25.1)."""
-    return b'"' + text.replace(b"\\", b"\\\\").replace(b'"', b'\\"') + b'"'
+    if b"\\" in text or b'"' in text:
+        text = text.replace(b"\\", b"\\\\").replace(b'"', b'\\"')
+    return b'"' + text + b'"'
 
 
 @cython.no_gc

@@ -125,7 +125,7 @@ def _is_acceptable_name(name: bytes, uri: bytes) -> bool:
         if byte < ord(" ") or byte == 0x7F:
             return False
         has_digit = has_digit or ord("0") <= byte <= ord("9")
-    if len(name) > _MAX_DISPLAY_NAME_BYTES or name.lower() == b"anonymous":
+    if len(name) > _MAX_DISPLAY_NAME_BYTES or (len(name) == len(b"anonymous") and name.lower() == b"anonymous"):
         return False
     return not has_digit or not shows_other_number(name, uri)
 

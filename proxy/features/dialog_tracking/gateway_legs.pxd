@@ -31,9 +31,10 @@ cpdef identify_sender(ForwardingState forwarding, Dialog dialog)
 cpdef bint exhausts_cseq(Dialog dialog, unsigned int cseq) except -1
 @cython.locals(
     record=bytes, leg=Py_ssize_t, to_caller=bint, contact=bytes, routes=bytes, received_routes=bytes, is_spiral=bint,
-    listeners=dict,
 )
 cpdef route_by_record(ForwardingState forwarding, Dialog dialog)
+@cython.locals(index=int, listener=Address)
+cdef _use_listener(ForwardingState forwarding, bytes socket)
 cdef bint _is_addressed_to_us(ForwardingState forwarding) except -1
 @cython.locals(address=Address)
 cpdef bint has_reached_recipient(ForwardingState forwarding, Dialog dialog, Branch branch) except -1

@@ -1,7 +1,7 @@
 """Recognises the gateways of a call, and routes its in-dialog requests by the dialog record (rule R29).
 
-Each party knows both tags and writes its own Request-URI and Route. So none of these proves who sent a request or who
-responded to it.
+Each party knows both tags and writes its own Request-URI and Route. So none of these identifies the sender of a
+request or of a response.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def leads_to_gateway(
 
 
 def store_callee_trunk(forwarding: ForwardingState, dialog: Dialog, branch: Branch) -> None:
-    """Store the trunk of a branch to a gateway, unless its address says everything."""
+    """Store the trunk of a branch to a gateway, if it has a connection, a host name or `our_name`."""
     address = branch.destination
     if address is not None and (address.transport or branch.target.our_name or len(branch.resolved_addresses) > 0):
         host = forwarding.next_hop(branch.target).host.lower()
@@ -59,7 +59,7 @@ def store_callee_trunk(forwarding: ForwardingState, dialog: Dialog, branch: Bran
 
 
 def store_caller_trunk(forwarding: ForwardingState, dialog: Dialog) -> None:
-    """Store the trunk of the gateway that sent an initial INVITE, unless its address says everything."""
+    """Store the trunk of the gateway that sent an initial INVITE, if it has a connection or `our_name`."""
     if forwarding.source.transport or forwarding.worker.server_identity.advertised_name_by_hostport:
         trunk = forwarding.find_sender_trunk()
         if forwarding.source.transport or trunk.our_name:
@@ -147,11 +147,16 @@ def route_by_record(forwarding: ForwardingState, dialog: Dialog) -> None:
             return
         forwarding.replace_route(contact, forwarding.get_remaining_routes())
     if not is_spiral:
-        listeners = forwarding.worker.server_identity.listener_by_socket
-        forwarding.outgoing_listener = listeners.get(
-            read_party_socket(record, leg, to_caller), forwarding.outgoing_listener
-        )
+        _use_listener(forwarding, read_party_socket(record, leg, to_caller))
     forwarding.follows_record = True
+
+
+def _use_listener(forwarding: ForwardingState, socket: bytes) -> None:
+    """Send the request from the listener at `socket`, if that still exists. Our Route entry usually names it."""
+    identity, index = forwarding.worker.server_identity, forwarding.outgoing_listener
+    listener = identity.listeners[index] if index >= 0 else None
+    if listener is None or listener.hostport_with_uri_params != socket:
+        forwarding.outgoing_listener = identity.listener_by_socket.get(socket, index)
 
 
 def _is_addressed_to_us(forwarding: ForwardingState) -> bool:

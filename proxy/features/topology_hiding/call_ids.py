@@ -38,7 +38,7 @@ def external_call_id(signer: BranchAndRouteSigner, prefix: bytes, call_id: bytes
     if not prefix:
         return call_id
     # the NULs keep this key distinct from tag keys
-    cache_key = call_id + b"\0\0" + caller_tag + b"\0" + prefix
+    cache_key = b"".join((call_id, b"\0\0", caller_tag, b"\0", prefix))
     cached = signer.encrypted_call_id_and_tag_cache.get(cache_key)
     if cached is None:
         texts = [call_id, b"%08x" % hash_call_id(caller_tag)]

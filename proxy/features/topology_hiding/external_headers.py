@@ -75,11 +75,11 @@ def rewrite_message(
     last_index = -1
     for _ in range(len(header_changes)):  # in ascending order; cheaper than sorting so few lines
         index = message.header_count
-        for line in header_changes:
+        new_value = None
+        for line, value in header_changes.items():
             if last_index < line < index:
-                index = line
+                index, new_value = line, value
         last_index = index
-        new_value = header_changes[index]
         if new_value is None:
             draft.add_slice(data, offset, message.name_start[index])
         else:
