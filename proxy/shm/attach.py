@@ -2,8 +2,7 @@
 
 `FileBackedHashTable.open_and_recover` always runs the full recovery, even after a clean shutdown.
 It checks the header, reinitialises the locks and the page table, verifies the checksum of every
-record, frees orphaned slots, and rebuilds the free lists and counts. 100,000 records take about 0.1
-s.
+record, frees orphaned slots, and rebuilds the free lists and counts. It visits each record's data only once.
 
 The hash chains define which records exist. A record in no chain was uncommitted or replaced, and is
 freed. If its bucket is damaged, every valid record of that bucket is relinked instead, so that a
@@ -29,6 +28,8 @@ _PAGE_BYTES = layout.PAGE_BYTES
 _SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
 _FREE_LISTS_PER_SIZE_CLASS = layout.FREE_LISTS_PER_SIZE_CLASS
 _MIN_TABLE_BYTES = 8 << 20
+_STRIPE_COUNTS_OFFSET, _STRIPE_COUNTS_BYTES = layout.LOCK_BYTES + 4, 12  # of records and of their items
+_SLOT_ITEM_COUNT_OFFSET = layout.SLOT_STATISTICS_VALUE_OFFSET
 
 
 class FileBackedHashTable(SharedHashTable):
@@ -125,6 +126,8 @@ def _recover_table(table: SharedHashTable) -> layout.TableRecoveryResult:
     linked_slots = bytearray((table.arena.size >> 5) + 1)
     damaged = bytearray(table.bucket_mask + 1)
     _init_locks(table)
+    for stripe in range(table.lock_stripe_mask + 1):
+        table.arena.zero(table.stripe_lock_offset(stripe) + _STRIPE_COUNTS_OFFSET, _STRIPE_COUNTS_BYTES)
     _zero_unused_pages(table)
     dropped = _repair_chains_and_mark_linked_slots(table, linked_slots, damaged)
     freed, adopted = _sweep_unlinked_slots(table, linked_slots, damaged)
@@ -134,8 +137,6 @@ def _recover_table(table: SharedHashTable) -> layout.TableRecoveryResult:
     for size_class in range(_SIZE_CLASS_COUNT):
         for free_list in range(_FREE_LISTS_PER_SIZE_CLASS):
             table.slabs.rebuild_free_list(size_class, free_list)
-    for stripe in range(table.lock_stripe_mask + 1):
-        table.remove_corrupt_records_in_stripe(stripe)
     table.recount_records()
     records = table.count
     return layout.TableRecoveryResult(records, dropped - adopted, freed, was_clean=False, same_boot=False)
@@ -176,7 +177,7 @@ def _list_dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
 def _repair_chains_and_mark_linked_slots(
     table: SharedHashTable, linked_slots: bytearray, damaged_buckets: bytearray
 ) -> int:
-    """Repair all hash chains of a table and return the number of corrupt records dropped.
+    """Repair all hash chains of a table, count their records, and return the number of corrupt records dropped.
 
     Two arrays are filled for the next recovery step. `linked_slots` marks the slots that are still
     in a chain. `damaged_buckets` has one byte per bucket: 1 plus the number of records dropped from
@@ -184,6 +185,8 @@ def _repair_chains_and_mark_linked_slots(
     """
     dropped = 0
     for bucket in range(table.bucket_mask + 1):
+        if bucket % 64 == 0:
+            table.prefetch_buckets(bucket, min(bucket + 64, table.bucket_mask + 1), 4 * _CACHE_LINE_BYTES)
         link_offset = table.bucket_head_offset(bucket)
         if table.arena.u32(link_offset) == 0:
             continue
@@ -191,6 +194,7 @@ def _repair_chains_and_mark_linked_slots(
         offset = table.slabs.read_slot_pointer(link_offset)
         while offset != 0:
             linked_slots[offset >> 5] = 1
+            table._update_counts(bucket, 1, table.arena.u32(offset + _SLOT_ITEM_COUNT_OFFSET))
             offset = table.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         if chain_dropped:
             dropped += chain_dropped
@@ -247,4 +251,5 @@ def _relink_record(table: SharedHashTable, slot_offset: int, bucket: int) -> boo
         offset = table.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
     table.arena.put_u32(slot_offset + _SLOT_NEXT_LINK_OFFSET, table.arena.u32(table.bucket_head_offset(bucket)))
     table.arena.put_u32(table.bucket_head_offset(bucket), slot_offset >> 5)
+    table._update_counts(bucket, 1, table.arena.u32(slot_offset + _SLOT_ITEM_COUNT_OFFSET))
     return True
