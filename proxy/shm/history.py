@@ -49,7 +49,7 @@ class EventKind(IntEnum):
     """The type of a history event."""
 
     CALL = EVENT_KIND_CALL  # a call ended or was rejected
-    REGISTERED = 2
+    REGISTERED = history_codec.EVENT_KIND_REGISTERED
     MOVED = 3
     UNREGISTERED = 4
     EXPIRED = 5

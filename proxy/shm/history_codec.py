@@ -32,6 +32,7 @@ PREVIOUS_EVENT_IN_CATEGORY_OFFSET = 4
 CATEGORY_LIST_HEADS_OFFSET = FILE_SPECIFIC_HEADER_OFFSET + 24  # after the ring's own header words
 GATEWAY_CALLS_CATEGORY = 3
 EVENT_KIND_CALL = 1
+EVENT_KIND_REGISTERED = 2
 NODE_ID_OFFSET = 4
 CAUSE_MARKER = b"\0\0cause="
 
@@ -173,6 +174,21 @@ def add_answered_call_to_history(ring: EventRing, body: bytes) -> bool:
     has_gateways = _text_offset(p, _GATEWAYS_TEXT_INDEX + 1) > _text_offset(p, _GATEWAYS_TEXT_INDEX)
     append_and_index_history_event(ring, body, GATEWAY_CALLS_CATEGORY if has_gateways else 0)
     return True
+
+
+def add_first_registration_to_history(ring: EventRing, body: bytes, node: int, search_depth: int) -> bytes:
+    """Append the event of a new binding, with `node` unless it has one, and return it as it was stored.
+
+    Return b"" and store nothing if it is another kind of event, or may have to be merged with an earlier one.
+    """
+    if len(body) < _TEXT_FIELDS_OFFSET or body[0] != EVENT_KIND_REGISTERED:
+        return b""
+    if len(body) != _text_offset(body, _TEXT_FIELD_COUNT) or find_similar_recent_events(ring, body, search_depth):
+        return b""
+    if not get_u16(body, _NODE_ID_OFFSET):
+        body = body[:_NODE_ID_OFFSET] + node.to_bytes(2, "little") + body[_NODE_ID_OFFSET + 2 :]
+    append_and_index_history_event(ring, body, 0)
+    return body
 
 
 def find_similar_recent_events(ring: EventRing, encoded_event: bytes, search_depth: int) -> list[tuple[int, bytes]]:

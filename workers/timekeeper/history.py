@@ -20,15 +20,27 @@ from proxy.registrar.history_events import expiry_event
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
-from proxy.shm.history_codec import NODE_ID_OFFSET, add_answered_call_to_history, concatenate_events, is_answered_call
+from proxy.shm.history import (
+    MAX_EVENTS_TO_CHECK_FOR_DUPLICATES,
+    CallAndRegistrationHistory,
+    EventCategory,
+    EventKind,
+    HistoryEvent,
+)
+from proxy.shm.history_codec import (
+    NODE_ID_OFFSET,
+    add_answered_call_to_history,
+    add_first_registration_to_history,
+    concatenate_events,
+    is_answered_call,
+)
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper.daily_metrics import DailyMetricsSampler
 from workers.timekeeper.event_files import open_event_file
 from workers.timekeeper.traffic_samples import TrafficSampler
-from workers.timekeeper.webhook import MAX_OUTBOX_OPEN_FAILURES, WebhookOutboxWriter
+from workers.timekeeper.webhook import MAX_OUTBOX_OPEN_FAILURES, NAME_AND_FIELDS_BY_EVENT_KIND, WebhookOutboxWriter
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16
@@ -123,6 +135,9 @@ class EventHistoryWriter:
             return
         if not self._can_record_events and events.used_bytes < events.capacity_bytes // 2:
             return
+        reports_registrations = self.webhook.is_subscribed_to_event(
+            NAME_AND_FIELDS_BY_EVENT_KIND[EventKind.REGISTERED][0]
+        )
         for index in range(_MAX_EVENTS_PER_TICK):
             body = events.peek()
             if body is None:
@@ -130,7 +145,7 @@ class EventHistoryWriter:
             try:
                 if self._history is not None and is_answered_call(body) and get_u16(body, NODE_ID_OFFSET):
                     add_answered_call_to_history(self._history.ring_buffer, body)  # from a peer
-                else:
+                elif reports_registrations or not self._store_first_registration(body):
                     self._dispatch_event(HistoryEvent.decode(body))
             except ShmError:  # possibly an event from another program version
                 continue
@@ -138,6 +153,16 @@ class EventHistoryWriter:
                 events.remove_peeked_message()
             if index % _EVENTS_PER_CPU_YIELD == 0:
                 self._process_context.heartbeat_and_yield_cpu()
+
+    def _store_first_registration(self, body: bytes) -> bool:
+        """Store and replicate a user's first recent registration without decoding it; False for any other event."""
+        if self._history is None:
+            return False
+        ring, search_depth = self._history.ring_buffer, MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1
+        stored = add_first_registration_to_history(ring, body, self._node_id, search_depth)
+        if stored and not get_u16(body, NODE_ID_OFFSET):
+            self._replicate_event(stored)
+        return bool(stored)
 
     def close(self) -> None:
         """Close the history file."""
