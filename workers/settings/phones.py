@@ -165,7 +165,9 @@ class AuthSettings(SettingsSection):
     """Use the plain-text `password` column instead of `ha1` (OpenSIPS' `calculate_ha1`)."""
 
     cache: Annotated[WholeNumber, Field(ge=64, le=100_000_000)] = 100_000
-    """Capacity of the cache of database lookups, 400 bytes per entry. Allow at least one per user."""
+    """Number of users that the cache of database lookups holds, 600 bytes each. It has room for half as many aliases
+    and unknown names besides.
+    """
 
     cache_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 600
     """How long cached credentials are used. `auth_drop` removes them at once, for example after a password change."""

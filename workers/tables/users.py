@@ -17,7 +17,7 @@ from proxy.shm.nonce_table import NonceTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from workers.settings.phones import AuthSettings
 from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
-from workers.tables.persistent import create_table_file, open_shared_file_or_quarantine
+from workers.tables.persistent import open_and_resize_table, open_shared_file_or_quarantine
 
 DB_QUERY_CACHE_FILE: Final = "answers.table"
 _NONCES_FILE: Final = "nonces.table"
@@ -28,8 +28,9 @@ ADDRESS_CACHED_TABLE_ID: Final = 1
 TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE: Final = 2
 DIALPLAN_CACHED_TABLE_ID: Final = 2
 _TABLE_COUNT_IN_DIALPLAN_FILE: Final = 1
+_CACHE_ENTRIES_PER_USER: Final = 1.5  # aliases and unknown names need entries too
 
-FileT = TypeVar("FileT", QueryCacheTable, NonceTable, SharedDatabaseTableCache)
+FileT = TypeVar("FileT", NonceTable, SharedDatabaseTableCache)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,10 +67,8 @@ def _open_query_cache(context: TableSetupContext) -> QueryCacheTable | None:
     """Open the shared cache of user query results; return None if no database is used."""
     if not context.config.needs_storage_process:
         return None
-    capacity = context.config.auth.cache
-    attach = partial(QueryCacheTable.open_and_recover, boot_id=context.boot_id)
-    create = partial(create_table_file, context, QueryCacheTable, capacity)
-    return _reuse_or_create_file(context, DB_QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity)
+    capacity = int(context.config.auth.cache * _CACHE_ENTRIES_PER_USER)
+    return open_and_resize_table(context, DB_QUERY_CACHE_FILE, QueryCacheTable, capacity)
 
 
 def _open_db_table_copies(name: str, count: int, context: TableSetupContext) -> SharedDatabaseTableCache | None:
