@@ -57,7 +57,7 @@ from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.policy_tools.auto_answer import remove_auto_answer_headers
 from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.redirect.call_forwarding import follow_redirect
-from proxy.features.sql_location.sql_only import fetch_bindings_if_sql_only
+from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
@@ -554,7 +554,7 @@ class Request(ProxyRequest, Server):
             return False
         self.forwarding.request_uri = resolved
         self._uri = None
-        await fetch_bindings_if_sql_only(self)
+        await fetch_bindings_of_new_uri(self)
         return True
 
     def save(self) -> None:

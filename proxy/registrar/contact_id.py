@@ -23,8 +23,8 @@ def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     the same for all contacts of a user, because OpenSIPS uses them to find contacts when it pings.
     The remaining low bits are a hash of the contact and Call-ID.
     """
-    row_id: int = (opensips_hash(aor) & 0xFFFF) << 46 | crc32(aor) << 14
-    return row_id | crc32(call_id, crc32(contact)) & _CONTACT_HASH_MASK
+    bucket, aor_hash, contact_hash = opensips_hash(aor) & 0xFFFF, crc32(aor), crc32(call_id, crc32(contact))
+    return bucket << 46 | aor_hash << 14 | contact_hash & _CONTACT_HASH_MASK
 
 
 def compute_opensips_contact_ids(aor: bytes, uri_and_call_id_pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:

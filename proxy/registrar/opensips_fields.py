@@ -31,6 +31,9 @@ NO_OPENSIPS_DATA: Final = OpensipsContactData(None, (), 0, {})
 def extract_opensips_data(row: Mapping[str, Any]) -> OpensipsContactData:
     """Extract the OpenSIPS-only data from a `location` row."""
     texts = _parse_kv_store(row["kv_store"]) if row["kv_store"] else {}
+    has_other_columns = row["attr"] or row["flags"] or row["cflags"] not in (None, NAT_FLAG_NAME)
+    if not has_other_columns and _SIPHERD_KV_STORE_KEYS.issuperset(texts):
+        return NO_OPENSIPS_DATA
     keys = {
         name: value
         for name, value in texts.items()

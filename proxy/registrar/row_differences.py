@@ -79,9 +79,10 @@ def make_cached_row_versions(
             if unknown.
         newest_tombstone_version: The version of the last binding removal written to the database.
     """
-    return CachedRowVersionsOfAor(
-        tuple(item for pair in row_id_version_pairs for item in pair), static_fields_digest, newest_tombstone_version
-    )
+    flat: tuple[int, ...] = ()
+    for pair in row_id_version_pairs:
+        flat += pair
+    return CachedRowVersionsOfAor(flat, static_fields_digest, newest_tombstone_version)
 
 
 def compute_row_changes(
@@ -91,6 +92,7 @@ def compute_row_changes(
     to_db_time: DatetimeConverter,
     by_call_id: bool,
     default_domain: bytes = b"",
+    static_fields_digest: int = 0,
 ) -> RowChanges | None:
     """Return the database writes that bring an AoR's `location` rows up to date, or None if none are needed.
 
@@ -105,18 +107,21 @@ def compute_row_changes(
         to_db_time: Converts a Unix time to the database's format.
         by_call_id: If True, each row's ID depends on the Call-ID too.
         default_domain: The domain to omit from rows when OpenSIPS runs without domains.
+        static_fields_digest: The digest to remember for the written row.
     """
     known = known_rows or NO_KNOWN_ROWS
-    versions = known.versions_by_row_id
+    versions = {} if known_rows is None else known.versions_by_row_id
     live = [binding for binding in bindings if not binding.flags & TOMBSTONE_FLAG]
     tombstones = [binding for binding in bindings if binding.flags & TOMBSTONE_FLAG]
     removed = [tombstone for tombstone in tombstones if tombstone.replication_version > known.newest_tombstone_version]
-    is_equal = sorted(versions.values()) == sorted(binding.replication_version for binding in live)
+    live_versions = [binding.replication_version for binding in live]
+    is_equal = len(versions) == len(live) and sorted(versions.values()) == sorted(live_versions)
     if is_equal and not removed and known.static_fields_digest != COMMIT_OUTCOME_UNKNOWN_SENTINEL:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
     name = user if default_domain else key
-    binding_by_id = dict(zip(compute_contact_ids_for_bindings(name, live, by_call_id), live, strict=True))
+    row_ids = compute_contact_ids_for_bindings(name, live, by_call_id)
+    binding_by_id = {row_ids[index]: binding for index, binding in enumerate(live)}
     rows = [
         binding_to_location_row(key, binding, identity, to_db_time)
         for identity, binding in binding_by_id.items()
@@ -128,13 +133,9 @@ def compute_row_changes(
             row["domain"] = None
     deleted = _rows_to_delete(key, name, versions, binding_by_id, removed)
     new_rows = [(identity, item.replication_version) for identity, item in binding_by_id.items()]
-    removal_version = max([item.replication_version for item in tombstones], default=0)
-    return RowChanges(
-        rows,
-        deleted,
-        removed,
-        make_cached_row_versions(new_rows, 0, removal_version) if new_rows or tombstones else None,
-    )
+    removal_version = max([item.replication_version for item in tombstones]) if tombstones else 0
+    state = make_cached_row_versions(new_rows, static_fields_digest if new_rows else 0, removal_version)
+    return RowChanges(rows, deleted, removed, state if bindings else None)
 
 
 def _rows_to_delete(
@@ -198,12 +199,17 @@ def merge_database_bindings(
     """
     merged = list(in_memory)
     has_changed = False
-    removal_version = max([old.replication_version for old in in_memory if is_wildcard_tombstone(old)], default=0)
+    removal_version = 0
+    for old in in_memory:
+        if is_wildcard_tombstone(old):
+            removal_version = max(removal_version, old.replication_version)
     for row in from_database:
         if row.replication_version <= removal_version:
             continue
-        index = next((i for i, binding in enumerate(merged) if is_same_binding(binding, row)), -1)
-        if index < 0:
+        index = 0
+        while index < len(merged) and not is_same_binding(merged[index], row):
+            index += 1
+        if index == len(merged):
             if row.is_live(now):
                 merged.append(row)
                 has_changed = True

@@ -112,7 +112,7 @@ def binding_to_location_row(
     if binding.optional_fields:
         extensions = sorted(binding.optional_fields.items())
         texts = {name.decode("latin-1"): value.decode("latin-1") for name, value in extensions}
-        kv_items["_la"] = json.dumps(texts, separators=(",", ":"))
+        kv_items["_la"] = _encode_ascii_json(texts)
     if binding.sharing_tag:
         kv_items["_st"] = binding.sharing_tag.decode("latin-1")
     row["kv_store"] = _encode_kv_store(binding.replication_version, kv_items)
@@ -124,13 +124,16 @@ def _encode_kv_store(version: int, kv_items: Mapping[str, str]) -> str:
 
     `kv_items` must not be empty.
     """
-    texts = orjson.dumps(kv_items).decode()
+    texts = _encode_ascii_json(kv_items)
     if "\\u0000" in texts:
-        kv_items = {name: text.replace("\0", _NUL_PLACEHOLDER) for name, text in kv_items.items()}
-        texts = orjson.dumps(kv_items).decode()
-    if not texts.isascii():  # the column may accept only ASCII
-        texts = json.dumps(kv_items, separators=(",", ":"))
+        texts = _encode_ascii_json({name: text.replace("\0", _NUL_PLACEHOLDER) for name, text in kv_items.items()})
     return f'{KV_STORE_PREFIX}{version:016x}",{texts[1:]}'
+
+
+def _encode_ascii_json(items: Mapping[str, str]) -> str:
+    """Return compact JSON in ASCII, because the column may accept nothing else."""
+    text = orjson.dumps(items).decode()
+    return text if text.isascii() else json.dumps(items, separators=(",", ":"))
 
 
 def truncate_to_column_width(column: str, value: bytes, overflow_values: dict[str, str]) -> str:
@@ -281,8 +284,10 @@ def _parse_binding_optional_fields(text: str) -> dict[bytes, bytes]:
 
 
 def _int_from_column(value: Any, maximum: int = _ALL_SIP_METHODS_MASK) -> int:
+    if not value:
+        return 0
     try:
-        return min(max(int(value or 0), 0), maximum)
+        return min(max(int(value), 0), maximum)
     except (ValueError, OverflowError, TypeError):
         return 0
 

@@ -18,6 +18,7 @@ _CLEAN_SHUTDOWN_TOKEN_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 48
 _CLEAN_SHUTDOWN_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 56
 _NO_LOSS_SINCE_MILLISECONDS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 80
 _KNOWN_UNTIL_MS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 1_040
+_LACKS_STORED_RECORDS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 1_200
 
 
 def table_intact_since_ms(table: SharedHashTable) -> int:
@@ -71,6 +72,17 @@ def mark_records_lost(table: SharedHashTable) -> None:
     """Record that a table may lack records, so that no missing one counts as removed on purpose."""
     table.arena.put_u64(_NO_LOSS_SINCE_SECONDS_OFFSET, 0)
     write_clean_shutdown_marker(table, 0, 0)
+    set_lacks_stored_records(table, True)
+
+
+def set_lacks_stored_records(table: SharedHashTable, is_lacking: bool) -> None:
+    """Record whether a database is likely to have records that the table lacks. A finished load clears this."""
+    table.arena.put_u64(_LACKS_STORED_RECORDS_OFFSET, is_lacking)
+
+
+def lacks_stored_records(table: SharedHashTable) -> bool:
+    """Return True if a table is new, damaged or outdated, and has not been loaded from its database since."""
+    return table.arena.u64(_LACKS_STORED_RECORDS_OFFSET) != 0
 
 
 def mark_loss_found_by_recovery(table: SharedHashTable) -> None:

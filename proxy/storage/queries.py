@@ -53,6 +53,7 @@ class QueryKind(enum.IntEnum):
     PROVISIONING_SYNC_FROM_PEER = 30
     REGISTER = 20  # sql-only: [datagram, source, listener]
     LOOK_UP_BINDINGS = 21  # sql-only: [AoR]
+    LOAD_BINDINGS = 22  # [AoR]: load this user's bindings ahead of the rest of the table
 
 
 class QueryStatus(enum.IntEnum):

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import BindParameter, Table, TextClause, bindparam, delete, literal, or_, select, text
+from sqlalchemy import BindParameter, Table, TextClause, bindparam, delete, select, text
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.sql import Select
 from sqlalchemy.sql.dml import Delete, Insert
@@ -168,6 +168,7 @@ def delete_row_unless_newer(version_column: VersionColumn, dialect: str) -> Dele
     return delete(version_column.table).where(key_matches, text(condition).bindparams(known_version, own_prefix))
 
 
+@cache
 def select_page(table: Table, limit: int = ROWS_PER_PAGE) -> Select[Any]:
     """Build a SELECT for the next `limit` rows whose primary key exceeds the parameter `after`."""
     (key,) = table.primary_key.columns
@@ -191,17 +192,6 @@ def select_contacts_by_id(contact_ids: Iterable[int]) -> Select[Any]:
     """Build a SELECT for the `location` rows with the given contact ids."""
     table = schema.location_table
     return select(table).where(table.c.contact_id.in_(sorted(contact_ids)))
-
-
-def select_one_contact_written_by_opensips() -> Select[Any]:
-    """Build a SELECT for any one `location` row that OpenSIPS wrote.
-
-    Manually inserted rows have no modification time and do not match.
-    """
-    table = schema.location_table.c
-    opensips_conditions = (table.kv_store.is_(None), ~table.kv_store.startswith(KV_STORE_PREFIX, autoescape=True))
-    has_modified_time = table.last_modified > literal(schema.NEVER_MODIFIED_TIMESTAMP, schema.DATETIME_TYPE)
-    return select(table.contact_id).where(or_(*opensips_conditions), has_modified_time).limit(1)
 
 
 def select_expired_contacts() -> Select[Any]:

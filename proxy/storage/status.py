@@ -4,7 +4,20 @@ from __future__ import annotations
 
 import orjson
 
+from proxy.shm.table_ids import LOCATION_TABLE_ID
+
 JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS = "removals_written"
+
+
+def is_location_loaded(storage_status: bytes) -> bool:
+    """Return True if the storage process has loaded all registrations since the server's start."""
+    return LOCATION_TABLE_ID in orjson.loads(storage_status or b"{}").get("tables", ())
+
+
+def is_database_away(storage_status: bytes) -> bool:
+    """Return True if the storage process reports that no database is available, not even for loading."""
+    status = orjson.loads(storage_status or b"{}")
+    return bool(status.get("away")) and not status.get("loading")
 
 
 def persisted_deletions_watermark(storage_status: bytes, table_id: int) -> int:

@@ -63,7 +63,7 @@ def wait_for_storage_ready(process_context: ChildProcessContext, seconds: float 
     """Delay a worker's startup until the storage process is ready to answer queries.
 
     The first authentication could otherwise fail to find its user. If the node has no registrations
-    in memory, also wait until they are loaded, because calls would get 404. The wait lasts at most
+    in memory, also wait until they are loaded or can be loaded on demand. The wait lasts at most
     `seconds`, and ends early if all databases are down.
 
     A worker that replaces a crashed one does not wait, because it must continue that worker's
@@ -90,7 +90,7 @@ def _is_storage_ready(process_context: ChildProcessContext) -> bool:
         return bool(text)
     status = orjson.loads(text)
     is_all_down = all(database["state"] == "down" for database in status["databases"])
-    return is_all_down or status["loaded"] or LOCATION_TABLE_ID in status["tables"]
+    return is_all_down or status["loaded"] or status.get("loading") or LOCATION_TABLE_ID in status["tables"]
 
 
 def mailbox_for_storage_queries(process_context: ChildProcessContext) -> IpcMailbox:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, Final, TypeVar
 
-from sqlalchemy import Connection, Engine, ExceptionContext, create_engine, event
+from sqlalchemy import Connection, Engine, ExceptionContext, Select, create_engine, event
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.pool import NullPool
@@ -27,6 +27,7 @@ from workers.storage.database_errors import (
     database_error_text,
     is_read_only_error,
 )
+from workers.storage.driver_statements import DriverQuery, DriverRows
 from workers.storage.row_writer import dialect_family
 
 CONNECT_TIMEOUT_S: Final = 2
@@ -109,6 +110,8 @@ class Database(MonitoredDatabase):
         self.uses_autocommit = False  # True: `run_in_transaction` saves the BEGIN and the COMMIT
         self._session_limits_sql = ""  # the last SET statement on the current MySQL connection
         self._next_read_only_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
+        self.counters: Counters | None = None  # for the statements that SQLAlchemy's event hooks do not see
+        self._heartbeat = heartbeat
         if heartbeat is not None:
             for event_name in ("before_cursor_execute", "commit"):
                 event.listen(self.engine, event_name, lambda *_: heartbeat())
@@ -234,6 +237,19 @@ class Database(MonitoredDatabase):
         """Run one query in a transaction and return its rows."""
         return self.run_in_transaction(lambda connection: connection.execute(statement, values).all(), read_only=True)
 
+    def fetch_driver_rows(self, statement: Select[Any], **values: Any) -> DriverRows:
+        """Run a frequent or large query, without SQLAlchemy's conversion of parameters and results.
+
+        Pass the same statement object each time, so that it is compiled only once.
+        """
+        return self.run_in_transaction(DriverQuery(statement, values, self._on_driver_statement), read_only=True)
+
+    def _on_driver_statement(self, started_at: float) -> None:
+        if self.counters is not None:
+            add_statement_to_statistics(self.counters, started_at)
+        if self._heartbeat is not None:
+            self._heartbeat()
+
     def set_query_limits(self, connection: Connection, seconds: float, rows: int) -> None:
         """Make the database abort queries on `connection` that run longer than `seconds`. On MySQL,
         `rows` also limits how many rows a query returns.
@@ -304,7 +320,8 @@ class Database(MonitoredDatabase):
 
     def _run_and_commit(self, connection: Connection, operation: Callable[[Connection], ResultT]) -> ResultT:
         self._is_committing = False
-        if self.uses_autocommit:
+        # A single query needs no transaction, except on PostgreSQL, whose time limits are set for each one.
+        if self.uses_autocommit or (isinstance(operation, DriverQuery) and connection.dialect.name != "postgresql"):
             result = operation(connection)
             self._connection_last_used_at = time.monotonic()
             return result

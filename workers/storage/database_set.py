@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Select
 from sqlalchemy.sql.expression import Executable
 
 from proxy.shm.change_reader import TableChange
@@ -21,6 +21,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.dialog_mirror import DialogSqlMirror
+from workers.storage.driver_statements import DriverRows
 from workers.storage.kamailio_schema import has_kamailio_location_table
 from workers.storage.key_value_mirror import KeyValueServerGroup, LocationKeyValueMirror
 from workers.storage.location_mirror import LocationSqlMirror
@@ -47,14 +48,16 @@ class DatabaseSet:
         self.mirrored_databases: list[MirroredDatabase] = []
         key_value_stores: list[MirroredDatabase] = []
         is_shared = any(map(backend_for_url, settings.urls))
+        counters = process_context.tables.process_table.counters(process_context.process_table_row)
         for url in settings.urls:
             if kind := store_class_for_url(url):
                 store = kind(url, process_context.log)
-                store.counters = process_context.tables.process_table.counters(process_context.process_table_row)
+                store.counters = counters
                 key_value_stores.append(MirroredDatabase(store, [LocationKeyValueMirror(process_context, store)]))
                 self.mirrored_databases.append(key_value_stores[-1])
             else:
                 database = Database(url, process_context.log, heartbeat=process_context.heartbeat_without_reload)
+                database.counters = counters
                 self.databases.append(database)
                 self.mirrored_databases.append(
                     MirroredDatabase(database, _create_sql_mirrors(process_context, database, not is_shared))
@@ -81,6 +84,12 @@ class DatabaseSet:
         if not self.databases:
             return []
         return self._run_with_failover(lambda database: database.fetch_rows(statement, **values))
+
+    def fetch_driver_rows(self, statement: Select[Any], **values: Any) -> DriverRows:
+        """Call `Database.fetch_driver_rows`, with the failover of `fetch_rows`."""
+        if not self.databases:
+            return DriverRows([], [])
+        return self._run_with_failover(lambda database: database.fetch_driver_rows(statement, **values))
 
     def run_in_transaction(self, operation: Callable[[Connection], ResultT], writes: bool = True) -> ResultT:
         """Run a transaction on the first available database, or raise `DatabaseUnavailable`.
@@ -139,6 +148,24 @@ class DatabaseSet:
         if len(self.failover_groups) == 1:
             return not missing
         return not any(group.mirrors_any_table(missing) and not group.is_down for group in self.failover_groups)
+
+    @property
+    def loading_mirrors(self) -> list[MirroredTable[Any]]:
+        """The mirrors of the location table that are loading it in the background."""
+        return [mirror for mirror in self.mirrored_tables if mirror.is_loading]
+
+    def continue_loads(self) -> bool:
+        """Run one step of the background loads; return True if there was any."""
+        return any(group.continue_loads() for group in self.failover_groups)
+
+    def load_users(self, aors: Sequence[bytes]) -> bool:
+        """Load the bindings of these AoRs' user names at once; return False if memory may still lack some."""
+        is_loaded = LOCATION_TABLE_ID in self.loaded_tables
+        for mirror in self.loading_mirrors:
+            with suppress(DatabaseUnavailable):
+                mirror.load_users(aors)
+                is_loaded = True
+        return is_loaded
 
     def select_active_databases(self) -> None:
         """Choose the databases that receive writes and sync them with the in-memory tables."""
@@ -279,7 +306,9 @@ class DatabaseSet:
     @property
     def is_memory_synced_with_databases(self) -> bool:
         """True if the in-memory tables have been synchronized with every database that currently receives writes."""
-        return all(mirror.is_in_sync for store in self.active_databases for mirror in store.mirrors)
+        return all(
+            mirror.is_in_sync and not mirror.is_loading for store in self.active_databases for mirror in store.mirrors
+        )
 
     @property
     def pending_write_count(self) -> int:

@@ -1,4 +1,4 @@
-"""Runs the queries of policies directly on the MySQL and SQLite drivers.
+"""Runs the queries of policies, and our own frequent or large ones, directly on the database drivers.
 
 SQLAlchemy's statement and result objects would cost several times as much as the query itself.
 """
@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Dialect, Select
 from sqlalchemy.exc import DBAPIError
 
 from proxy.features.lookups.sql_query import PLACEHOLDER_PATTERN, SqlParameterValue
@@ -23,6 +23,63 @@ ResultSet = tuple[Sequence[str], Iterable[Sequence[Any]]]  # column names, and r
 ResultSets = Generator[ResultSet, None, None]
 # called after each statement, with its start time
 StatementCounterCallback = Callable[[float], None]
+
+
+class DriverRows(NamedTuple):
+    """The result of a query, as the driver has returned it."""
+
+    column_names: list[str]
+    rows: Sequence[tuple[Any, ...]]
+
+
+class DriverQuery(NamedTuple):
+    """A database operation that runs one of our own queries."""
+
+    statement: Select[Any]
+    values: dict[str, Any]
+    on_statement_done: StatementCounterCallback
+
+    def __call__(self, connection: Connection) -> DriverRows:
+        """Run the query and return all its rows."""
+        driver: Any = connection.connection.dbapi_connection
+        sql, defaults = _compile_query(self.statement, connection.dialect)
+        parameters = [self.values.get(name, default) for name, default in defaults]
+        fetch = _fetch_all_from_sqlite if connection.dialect.name == "sqlite" else _fetch_all
+        started_at = time.monotonic()
+        with convert_driver_errors_to_sqlalchemy(connection):
+            try:
+                return fetch(driver, sql, parameters)
+            finally:
+                self.on_statement_done(started_at)
+                with suppress(driver.Error):  # a lost connection fails the next statement
+                    driver.rollback()  # or the next query would read the same snapshot
+
+
+@lru_cache(maxsize=1_000)
+def _compile_query(statement: Select[Any], dialect: Dialect) -> tuple[str, list[tuple[str, Any]]]:
+    """Return a query's SQL text, and the names and default values of its parameters in order."""
+    compiled = statement.compile(dialect=dialect)
+    defaults = compiled.params
+    return str(compiled), [(name, defaults[name]) for name in compiled.positiontup or ()]
+
+
+def _fetch_all(driver: Any, sql: str, parameters: list[Any]) -> DriverRows:
+    with closing(driver.cursor()) as cursor:
+        cursor.execute(sql, parameters)
+        return DriverRows([column[0] for column in cursor.description], cursor.fetchall())
+
+
+def _fetch_all_from_sqlite(driver: Any, sql: str, parameters: list[Any]) -> DriverRows:
+    """Fetch rows with the driver's own text decoder, and with our slower, lenient one if that fails."""
+    lenient_decoder, driver.text_factory = driver.text_factory, str
+    try:
+        return _fetch_all(driver, sql, parameters)
+    except driver.OperationalError as error:
+        if hasattr(error, "sqlite_errorcode"):  # from SQLite itself, not from the decoder
+            raise
+    finally:
+        driver.text_factory = lenient_decoder
+    return _fetch_all(driver, sql, parameters)
 
 
 def query_sqlite(

@@ -16,6 +16,7 @@ from proxy.limits import counters as counter_ids
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.record import binding_count
+from proxy.registrar.rows import split_aor
 from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from workers.runtime.child import ChildProcessContext
@@ -58,6 +59,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.change_feed_position = ""  # position in the store's change feed
         self.rows_not_fitting_in_memory = 0
         self.is_standby = False
+        self._added_record_count = 0  # in the current step of a load
 
     @property
     def max_contact_lifetime_s(self) -> int:
@@ -246,6 +248,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             ):
                 return local_record
             if commit_location_record(self.table, key, cas_token, remaining):
+                self._added_record_count += local_record is None
                 return remaining
 
     def _binding_expiry_cutoffs(self, now: int) -> BindingExpiryCutoffs:
@@ -296,10 +299,29 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.discard_cached_database_state()
         contacts_before = self.table.total_item_count % COUNT_INCREMENT_PER_UNREGISTERED_AOR
         self.start_rescan()
-        while not was_standby and self.continue_rescan():
-            self.process_context.heartbeat()
+        if not was_standby:
+            self.start_load(self._load_in_steps())
         self.is_in_sync = True
         return abs(self.table.total_item_count % COUNT_INCREMENT_PER_UNREGISTERED_AOR - contacts_before)
+
+    def _load_in_steps(self) -> Iterator[int]:
+        while True:
+            known_count, self._added_record_count = len(self.db_state_by_key) + len(self.keys_to_write), 0
+            if not self.continue_rescan():
+                return
+            self.count_loaded_records(self._added_record_count)
+            self.process_context.heartbeat()
+            yield len(self.db_state_by_key) + len(self.keys_to_write) - known_count
+
+    @property
+    def can_load_on_demand(self) -> bool:
+        """True, because each AoR has its own document."""
+        return True
+
+    def load_users(self, aors: Sequence[bytes]) -> None:
+        """Load the documents of these AoRs, and of the same user names in the other `[node] domains`."""
+        domains = [b"@" + domain.encode() for domain in self.process_context.config.node.domains]
+        self._load_documents(sorted({*aors, *(split_aor(aor)[0] + domain for aor in aors for domain in domains)}))
 
     def stop_writing_to_database(self) -> None:
         """Put this key-value store on standby because another one now receives the writes.
@@ -344,9 +366,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         if self.rows_not_fitting_in_memory:
             fields = {"rows": self.rows_not_fitting_in_memory, "capacity": self.table.capacity}
             self.process_context.log.error("row not loaded", reason="location table full", **fields)
-        self.counters.add(counter_ids.TABLE_COMPARISONS_WITH_DATABASE)
-        for keys in self._iter_key_batches():
-            self.queue_changed_keys(keys)
+        for _ in self.queue_all_records_in_steps():
             yield True
 
     def mark_changes_persisted_until(self, unix_time: int) -> None:

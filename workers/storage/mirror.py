@@ -5,7 +5,6 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator
-from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
@@ -26,12 +25,13 @@ from proxy.storage.statements import VersionColumn, delete_row_unless_newer, sel
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
-from workers.storage.mirrored_table import RECORDS_PER_TABLE_SCAN_BATCH, MirroredTable
+from workers.storage.mirrored_table import MirroredTable
 from workers.storage.row_writer import DELETE_CHUNK_ROWS, BulkRowUpserter, dialect_family, split_into_write_chunks
 from workers.storage.shutdown_marker import consume_shutdown_marker
 from workers.system.clocks import wall_ms
 
 _RECORD_VERSION_COUNTER_BITS: Final = 16
+RECORDS_PER_TRANSACTION: Final = 5_000
 ROWS_PER_RESCAN_STEP: Final = 500  # rows read per rescan step
 MEMORY_RECORDS_PER_RESCAN_STEP: Final = 2_000  # records checked per rescan step
 
@@ -200,12 +200,18 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         Raise `DatabaseUnavailable` if the database is down.
         """
         while self.keys_to_write:
-            keys = list(islice(self.keys_to_write, RECORDS_PER_TABLE_SCAN_BATCH))
-            self._write_records(keys)
-            for key in keys:
-                self.keys_to_write.pop(key, None)
-            self.process_context.heartbeat()
-        self.record_version_at_last_shutdown = 0
+            for keys in split_into_write_chunks(self.keys_in_write_order(), RECORDS_PER_TRANSACTION):
+                self._write_records([*keys])
+                for key in keys:
+                    self.keys_to_write.pop(key, None)
+                self.process_context.heartbeat()
+        self.keys_to_write.clear()  # frees its memory
+        if not self.is_loading:
+            self.record_version_at_last_shutdown = 0
+
+    def keys_in_write_order(self) -> list[bytes]:
+        """Return the keys of the records that wait to be written."""
+        return list(self.keys_to_write)
 
     def _write_records(self, keys: list[bytes]) -> None:
         """Write these records to the database in one transaction. If the database rejects it, split
@@ -307,24 +313,26 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
     # -- Reading from the database ---------------------------------------------------------------
 
     def reconcile_with_database(self) -> int:
-        """Synchronize the in-memory table with the database: load the records that only the
-        database has, and queue all other differences for writing.
-
-        Return the number of in-memory records that changed.
-        """
+        """Synchronize the in-memory table with the database; see `MirroredTable.reconcile_with_database`."""
         self.discard_cached_database_state()
-        changed = 0
-        for rows in self.read_row_pages(self.rows_per_page):
-            changed += self.load_rows(rows)
-            self.process_context.heartbeat()
-        self.on_all_rows_read()
-        self.poll_remote_changes()
+        self.record_version_at_last_shutdown = 0
+        changed = self.start_load(self._load_in_steps())
+        if self.is_loading:
+            self.poll_remote_changes()  # before any write, because another node may have removed that contact
         self.record_version_at_last_shutdown = consume_shutdown_marker(
             self.database, self.process_context.config.node.id, self.table
         )
-        self.queue_all_records_for_writing()
         self.is_in_sync = True
         return changed
+
+    def _load_in_steps(self) -> Iterator[int]:
+        for rows in self.read_row_pages(self.rows_per_page):
+            self.count_loaded_records(self.load_rows(rows))
+            self.process_context.heartbeat()
+            yield len(rows)
+        self.on_all_rows_read()
+        self.poll_remote_changes()
+        yield from self.queue_all_records_in_steps()
 
     def on_all_rows_read(self) -> None:
         """Hook that is called after all rows of the table have been read."""
@@ -333,7 +341,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         """Yield all rows in primary key order, in pages of `limit` rows."""
         statement = select_page(self.version_column.table, limit)
         last_id = -1
-        names = [column.name for column in statement.selected_columns]
+        names = [str(column.name) for column in statement.selected_columns]
         while True:
             page = self._fetch_rows_after(statement, last_id)
             rows = [dict(zip(names, row, strict=True)) for row in page]
@@ -344,7 +352,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
 
     def _fetch_rows_after(self, statement: Any, after_id: int) -> Any:
         try:
-            return self.database.fetch_rows(statement, after=after_id)
+            return self.database.fetch_driver_rows(statement, after=after_id).rows
         except SqlStatementRejected as error:  # this query can only fail on a wrong schema
             raise self.on_bad_schema(SqlSchemaMismatch(str(error))) from None
 

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import ClassVar, Final, Generic, TypeVar
 
 from proxy.limits import counters as counter_ids
+from proxy.registrar.record import binding_count, highest_replication_version
+from proxy.registrar.rows import BINDING_VERSION_TICKS_PER_SECOND
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.table import SharedHashTable
+from proxy.shm.table_integrity import set_lacks_stored_records
+from proxy.storage.modes import SYNCHRONOUS_WRITE_MODES
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import MonitoredDatabase
+from workers.system.clocks import wall_ms
 
 RECORDS_PER_TABLE_SCAN_BATCH: Final = 2_000  # records scanned at a time
+MAX_RECORDS_LOADED_AT_ONCE: Final = 1_000  # a larger table is loaded in the background, if possible
+_MAX_AWAITED_CHANGE_AGE_S: Final = 40  # a REGISTER waits, or is retransmitted, for at most 32 s
 # surplus pending keys that are tolerated before pruning
 MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE: Final = 20_000
 
@@ -42,6 +49,8 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         self.db_state_by_key: dict[bytes, DatabaseRecordStateT] = {}
         self.keys_to_write: dict[bytes, None] = {}
         self.is_in_sync = False  # whether `db_state_by_key` matches the database
+        self._load_steps: Iterator[int] | None = None  # each yields the number of records that it has handled
+        self.loaded_record_count = 0  # in-memory records that the last load has changed
         # remaining steps of the rescan after an outage
         self.database_rescan_iterator: Iterator[bool] = iter(())
         # hashes of the changes that the database rejected
@@ -60,8 +69,18 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         """Synchronize the in-memory table with the database: load the records that only the
         database has, and queue all other differences for writing.
 
-        Return the number of in-memory records that changed.
+        Return the number of in-memory records that have changed so far. If `is_loading` is True afterwards,
+        `continue_load` does the rest, and changes can be written meanwhile.
         """
+        raise NotImplementedError
+
+    @property
+    def can_load_on_demand(self) -> bool:
+        """True if `load_users` is supported, so that the node can serve before the whole table is loaded."""
+        return False
+
+    def load_users(self, aors: Sequence[bytes]) -> None:
+        """Load the bindings of these AoRs' user names, in any domain, ahead of the rest of the table."""
         raise NotImplementedError
 
     def poll_remote_changes(self) -> None:
@@ -78,6 +97,37 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         """Hook that is called after a configuration reload, so that a subclass can apply new
         settings. The base class does nothing.
         """
+
+    # -- Loading ---------------------------------------------------------------------------------
+
+    @property
+    def is_loading(self) -> bool:
+        """True while the table is loaded and compared in the background."""
+        return self._load_steps is not None
+
+    def start_load(self, steps: Iterator[int]) -> int:
+        """Run the steps of a load, or leave all but the first to `continue_load`. Return `loaded_record_count`."""
+        self.loaded_record_count = handled = 0
+        if not self.table.count:
+            set_lacks_stored_records(self.table, True)
+        for count in steps:
+            handled += count
+            if handled >= MAX_RECORDS_LOADED_AT_ONCE and self.can_load_on_demand:
+                self._load_steps = steps
+                self._queue_awaited_changes()
+                break
+        return self.loaded_record_count
+
+    def continue_load(self) -> None:
+        """Run the next step of the background load."""
+        if self._load_steps is not None and next(self._load_steps, None) is None:
+            self._load_steps = None
+
+    def count_loaded_records(self, count: int) -> None:
+        """Record that a load has changed `count` in-memory records, which suggests that more are missing."""
+        if count:
+            self.loaded_record_count += count
+            set_lacks_stored_records(self.table, True)
 
     # -- Pending changes -------------------------------------------------------------------------
 
@@ -111,14 +161,35 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
 
     def queue_all_records_for_writing(self) -> None:
         """Queue every in-memory record to be written to the database if its stored copy is outdated."""
-        self.counters.add(counter_ids.TABLE_COMPARISONS_WITH_DATABASE)
-        for keys in self._iter_key_batches():
-            self.queue_changed_keys(keys)
-        self.queue_changed_keys(list(self.db_state_by_key))
+        for _ in self.queue_all_records_in_steps():
+            self.process_context.heartbeat_without_reload()
 
-    def _iter_key_batches(self) -> Iterator[list[bytes]]:
+    def queue_all_records_in_steps(self) -> Iterator[int]:
+        """Queue the records in memory, then those that only the database has; yield the size of each batch."""
+        self.counters.add(counter_ids.TABLE_COMPARISONS_WITH_DATABASE)
         for records in iter_batches(self.table.scan, RECORDS_PER_TABLE_SCAN_BATCH):
-            yield [key for key, _ in records]
+            self.queue_changed_keys([key for key, _ in records])
+            yield len(records)
+        stored_keys = list(self.db_state_by_key)
+        for start in range(0, len(stored_keys), RECORDS_PER_TABLE_SCAN_BATCH):
+            keys = stored_keys[start : start + RECORDS_PER_TABLE_SCAN_BATCH]
+            self.queue_changed_keys([key for key in keys if self.table.read(key) is None])
+            yield len(keys)
+
+    def _queue_awaited_changes(self) -> None:
+        """In write-through mode, queue the recent bindings, because the next flush releases their responses."""
+        if self.process_context.config.storage.mode not in SYNCHRONOUS_WRITE_MODES:
+            return
+        since_version = (wall_ms() // 1_000 - _MAX_AWAITED_CHANGE_AGE_S) * BINDING_VERSION_TICKS_PER_SECOND
+        for records in iter_batches(self.table.scan, RECORDS_PER_TABLE_SCAN_BATCH):
+            self.queue_changed_keys(
+                [
+                    key
+                    for key, record in records
+                    if highest_replication_version(record, binding_count(record)) >= since_version
+                ]
+            )
+            self.process_context.heartbeat_without_reload()
 
     def report_bad_record(self, event: str, key: bytes, reason: Exception) -> None:
         """Count and log a record that cannot be written to the database or loaded from it. `event`
@@ -134,7 +205,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
 
         The next use of this database then starts with a full comparison with the in-memory table.
         """
-        self.is_in_sync = False
+        self.is_in_sync, self._load_steps = False, None
         self.db_state_by_key, self.keys_to_write, self.database_rescan_iterator = {}, {}, iter(())
 
     def stop_writing_to_database(self) -> None:
@@ -145,7 +216,8 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
 
     def mark_changes_persisted_until(self, unix_time: int) -> None:
         """Record that the database has received all changes made to the in-memory table up to `unix_time`."""
-        self.last_fully_written_at = unix_time
+        if not self.is_loading:
+            self.last_fully_written_at = unix_time
 
     def continue_rescan(self) -> bool:
         """Run the next step of rereading the database after an outage; False when finished."""

@@ -9,6 +9,7 @@ while a database is down, so changes are delayed but not lost.
 
 from __future__ import annotations
 
+import gc
 import ipaddress
 import os
 import select
@@ -32,7 +33,7 @@ from proxy.storage.modes import (
     SQL_ONLY,
     SYNCHRONOUS_WRITE_MODES,
 )
-from proxy.storage.queries import QueryKind, StorageQuery, decode_storage_query
+from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery, decode_storage_query
 from proxy.storage.rejected_writes import RejectedWriteLog
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
@@ -52,7 +53,6 @@ from workers.storage.query_handlers import BUILTIN_QUERIES, FIELD_COUNT_OF_USER_
 from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
-from workers.storage.standby_users import StandbyUserLoader
 from workers.storage.subscriber_preload import SubscriberPreloader
 from workers.storage.table_check import RequiredSqlTableChecker
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
@@ -63,13 +63,14 @@ MAX_QUERIES_PER_TICK: Final = 50  # queries served between two transactions
 MAX_IDLE_SLEEP_S: Final = 0.2  # the ring holds only a few seconds of changes
 DATABASE_RETRY_INTERVAL_S: Final = 0.25
 QUERY_RESULT_RESEND_INTERVAL_S: Final = 0.005
-MIN_BACKGROUND_TASK_INTERVAL_S: Final = 0.02  # while only the SQL of policies wakes the process
+MIN_BACKGROUND_TASK_INTERVAL_S: Final = 0.02  # while only user lookups and the SQL of policies wake the process
 _STATUS_PUBLISH_INTERVAL_S: Final = 1.0
 SHUTDOWN_GRACE_S: Final = 2.0  # how long to keep writing the changes of stopping workers
 _POLICY_SQL_QUERY_KINDS: Final = frozenset(
     {QueryKind.POLICY_SQL_QUERY, QueryKind.POLICY_SQL_QUERY_WITH_TYPES, QueryKind.POLICY_SQL_WRITE}
 )
 _VIRTUAL_IP_POLL_INTERVAL_S: Final = 0.1
+_ALLOCATIONS_BETWEEN_GC_RUNS: Final = 50_000  # more than a batch of rows needs, which is freed without the collector
 
 
 class VirtualIpTakeoverWatcher:
@@ -158,7 +159,6 @@ class StorageProcess:
         self.query_handler = StorageQueryHandler(process_context, self.database_set)
         self.required_table_checker = RequiredSqlTableChecker(process_context, self.database_set)
         self.subscriber_preloader = SubscriberPreloader(process_context, self.database_set)
-        self.standby_user_loader = StandbyUserLoader(process_context, self.database_set)
         self.policy_sql_pool = PolicySqlPool(process_context, self.database_set.databases, self.query_handler)
         self.policy_sql_pool.wake_fd = self.wake_fd
         self.cdr_writer = CdrTableWriter(process_context, self.database_set.databases)
@@ -176,7 +176,7 @@ class StorageProcess:
         self.next_active_db_selection_at = 0.0
         self.next_status_publish_at = 0.0
         self.skip_background_tasks_until = 0.0
-        self.flush_count = 0
+        self.flush_count = self._requested_flush_count = 0
         self.last_flush_succeeded = True
         self.publish_status()
 
@@ -191,6 +191,7 @@ class StorageProcess:
             QueryKind.RELOAD_GATEWAYS: self.gateway_loader.on_reload_requested,
             QueryKind.PROVISIONING_SYNC_FROM_PEER: self.provisioning_replicator.on_peer_message,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
+            QueryKind.READ_STORED_HA1_ALGORITHMS: self._handle_digest_algorithm_query,
         }
         if self.sql_only_registrar is not None:
             handlers[QueryKind.REGISTER] = self.sql_only_registrar.handle_register
@@ -210,6 +211,7 @@ class StorageProcess:
 
         def commit_all() -> None:
             commit()
+            self.subscriber_preloader = SubscriberPreloader(self.process_context, self.database_set)
             for mirrored_table in self.database_set.mirrored_tables:
                 mirrored_table.on_reload()
             if self.sql_only_registrar is not None:
@@ -266,9 +268,9 @@ class StorageProcess:
         self.query_handler.result_sender.retry_pending(now)
         self.provisioning_replicator.process_sync_thread_output()
         messages = self.query_inbox.pop_batch(MAX_QUERIES_PER_TICK)
-        is_only_policy_sql = self.dispatch_queries([data for _, _, _, data in messages])
+        has_only_lookups = self.dispatch_queries([data for _, _, _, data in messages])
         has_work = False
-        if not is_only_policy_sql or self.wakes_on_table_change or now >= self.skip_background_tasks_until:
+        if not has_only_lookups or self.wakes_on_table_change or now >= self.skip_background_tasks_until:
             has_work = self._run_background_tasks(now)
             self.skip_background_tasks_until = 0.0 if has_work else now + MIN_BACKGROUND_TASK_INTERVAL_S
         return has_work or len(messages) == MAX_QUERIES_PER_TICK
@@ -296,7 +298,6 @@ class StorageProcess:
         self.database_set.poll_remote_changes(now)
         self.virtual_ip_takeover_watcher.tick(now)
         self.gateway_loader.start_load_if_due(now)
-        self.standby_user_loader.tick(now, int(time.time()))
         if (
             self.required_table_checker.tick(now, self.query_handler.schema_errors)
             or now >= self.next_status_publish_at
@@ -308,11 +309,21 @@ class StorageProcess:
                     store.database.is_available()
             self.publish_status()
         has_more = (
-            self.subscriber_preloader.preload_next_batch(int(time.time()))
+            self.subscriber_preloader.tick(now, int(time.time()))
             or self.database_set.continue_rescan_of_recovered_databases()
         )
+        has_more = self._continue_loads() or has_more
         has_more = self.cdr_writer.tick(now) or has_more
         return has_more or change_count == MAX_TABLE_CHANGES_PER_TICK
+
+    def _continue_loads(self) -> bool:
+        """Run one step of loading the registrations in the background; return True if there was one."""
+        has_run = self.database_set.continue_loads()
+        if has_run and not self.database_set.loading_mirrors:
+            self.publish_status()
+        if self.flush_count != self._requested_flush_count and not self.database_set.loading_mirrors:
+            self._complete_requested_flushes()
+        return has_run
 
     def queue_table_changes_for_db(self, now: float) -> int:
         """Queue the latest changes of the in-memory tables to be written to the databases.
@@ -381,13 +392,13 @@ class StorageProcess:
     def dispatch_queries(self, messages: list[bytes]) -> bool:
         """Decode the queries that other processes have sent and pass each to its handler.
 
-        Subscriber lookups are collected and served together at the end. All other queries are
+        Subscriber lookups and binding loads are collected and served together at the end. All other queries are
         handled in order.
 
-        Return True if all messages, and at least one, were SQL statements of the routing policy.
-        These are only passed on to a thread pool.
+        Return True if all messages, and at least one, were subscriber lookups or SQL statements of the routing policy.
         """
         users: list[StorageQuery] = []
+        binding_loads: list[StorageQuery] = []
         policy_sql_count = 0
         self.counters.add(counter_ids.QUERIES_TO_STORAGE_PROCESS, len(messages))
         for data in messages:
@@ -400,20 +411,39 @@ class StorageProcess:
                 self.policy_sql_pool.submit(query)
             elif query.kind == QueryKind.SUBSCRIBER and len(query.fields) == FIELD_COUNT_OF_USER_QUERY:
                 users.append(query)
+            elif query.kind == QueryKind.LOAD_BINDINGS:
+                binding_loads.append(query)
             elif query.kind in self.handler_by_query_kind:
                 self.handler_by_query_kind[query.kind](query)
+        if binding_loads:
+            self._handle_binding_loads(binding_loads)
         if users:
             self.query_handler.handle_subscriber_batch(users)
-            self.subscriber_preloader.count_lookups_and_preload_on_burst(len(users), time.monotonic())
-        return 0 < policy_sql_count == len(messages)
+            # A lookup without a name only waits for earlier queries.
+            self.subscriber_preloader.on_lookups(sum(1 for query in users if query.fields[0]))
+        return 0 < policy_sql_count + len(users) == len(messages)
+
+    def _handle_binding_loads(self, queries: list[StorageQuery]) -> None:
+        is_loaded = self.database_set.load_users([aor for query in queries for aor in query.fields if aor])
+        for query in queries:
+            self.query_handler.send_result(query, QueryStatus.ANSWERED if is_loaded else QueryStatus.UNAVAILABLE, [])
+
+    def _handle_digest_algorithm_query(self, query: StorageQuery) -> None:
+        self.query_handler.handle_query(query)
+        self.subscriber_preloader.on_digest_algorithm_query()
 
     def _handle_ul_flush_command(self, _query: StorageQuery) -> None:
         """Handle the `ul_flush` command: write all pending changes to the databases now.
 
-        The outcome is reported in the storage status.
+        The outcome is reported in the storage status. During a background load, that happens after its end.
         """
+        self._requested_flush_count += 1
+        if not self.database_set.loading_mirrors:
+            self._complete_requested_flushes()
+
+    def _complete_requested_flushes(self) -> None:
         self._flush_all_tables()
-        self.flush_count += 1  # the waiting command sees this counter change only after the write
+        self.flush_count = self._requested_flush_count  # the waiting command sees this change only after the write
         self.publish_status()
 
     def _flush_all_tables(self) -> None:
@@ -461,12 +491,15 @@ class StorageProcess:
 
     def publish_status(self) -> None:
         """Write the storage process's status to shared memory for the `db_status` command."""
+        other_tables = self.write_interval_s_by_table.keys() - {LOCATION_TABLE_ID}
+        is_loading = bool(self.database_set.loading_mirrors) and self.database_set.are_tables_loaded(other_tables)
         self.shared_status_buffer.write(
             orjson.dumps(
                 {
                     "mode": self.process_context.config.storage.mode,
                     "policy": self.database_set.failover_policy,
                     "loaded": self.database_set.are_tables_loaded(set(self.write_interval_s_by_table)),
+                    "loading": is_loading,
                     "lists": True,  # this version supports all list queries of workers
                     "away": any(group.is_down for group in self.database_set.failover_groups),
                     "tables": sorted(self.database_set.loaded_tables),
@@ -515,4 +548,5 @@ def serve(process_context: ChildProcessContext) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
     install_statement_counters(process_context.tables.process_table.counters(process_context.process_table_row))
     use_batch_scheduling()
+    gc.set_threshold(_ALLOCATIONS_BETWEEN_GC_RUNS)
     return StorageProcess(process_context).serve()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, Final
 
 from sqlalchemy import Boolean, ColumnElement, Select, String, bindparam, exists, func, literal_column, or_, select
@@ -83,8 +83,14 @@ def domain_sql_condition(column: ColumnElement[str], name: str) -> ColumnElement
 
     It uses LIKE, because applying a function to the column would keep MySQL from using its index.
     """
+    return or_(*(_CaseInsensitiveLike(column, pattern) for pattern in _domain_patterns(name).values()))
+
+
+@lru_cache(1_024)
+def _domain_patterns(name: str) -> dict[str, str]:
+    """Return the LIKE patterns for a domain, by the name of their SQL parameter."""
     escaped = re.sub(r"([%_/])", r"/\1", name)
-    return or_(_CaseInsensitiveLike(column, escaped), _CaseInsensitiveLike(column, escaped + "."))
+    return {"domain": escaped, "dotted_domain": escaped + "."}
 
 
 def _decode_field(field: bytes | None) -> str:
@@ -104,20 +110,17 @@ def _select_subscriber(fields: FieldValues) -> Executable:
     )
 
 
-@lru_cache(1_024)
-def _select_subscribers_by_name(domain: bytes | None, is_single: bool) -> Executable:
-    """Return the query for the subscribers of `domain` whose usernames are in the parameter `names`.
+@cache
+def _select_subscribers_by_name(name_count: int, has_domain: bool) -> Select[Any]:
+    """Return the query for the usernames in the parameters `name0`, `name1` and so on.
 
-    With `is_single`, that parameter is one name. If `domain` is None, any domain matches. Statements are reused,
-    because building one costs more than running it.
+    With `has_domain`, it also needs the parameters from `_domain_patterns`.
     """
-    username, names = _subscriber_table_columns.username, bindparam("names", type_=String(), expanding=not is_single)
-    query = ALL_SUBSCRIBERS_QUERY.where(username == names if is_single else username.in_(names))
-    return (
-        query
-        if domain is None
-        else query.where(domain_sql_condition(_subscriber_table_columns.domain, _decode_field(domain)))
-    )
+    columns = _subscriber_table_columns
+    names = [bindparam(f"name{number}", type_=String()) for number in range(name_count)]
+    query = ALL_SUBSCRIBERS_QUERY.where(columns.username.in_(names))
+    domains = [_CaseInsensitiveLike(columns.domain, bindparam(name, type_=String())) for name in _domain_patterns("")]
+    return query.where(or_(*domains)) if has_domain else query
 
 
 def _select_from_uri_table(fields: FieldValues) -> Executable:
@@ -267,14 +270,16 @@ class StorageQueryHandler:
         query fails.
         """
         names = sorted({_decode_field(query.fields[0]) for query in queries})
+        values = {f"name{number}": name for number, name in enumerate(names)} | _domain_patterns(_decode_field(domain))
+        statement = _select_subscribers_by_name(len(names), domain is not None)
         try:
-            statement = _select_subscribers_by_name(domain, len(names) == 1)
-            rows = self.database_set.fetch_rows(statement, names=names if names[1:] else names[0])
+            column_names, rows = self.database_set.fetch_driver_rows(statement, **values)
         except (SqlStatementRejected, DatabaseUnavailable):
             return False
         self.logged_errors.pop(QueryKind.SUBSCRIBER, None)
         rows_by_username: dict[bytes | None, list[FieldValues]] = defaultdict(list)
-        for fields in subscriber_rows_to_fields(rows):
+        for row in rows:
+            fields = subscriber_row_to_fields(column_names, row)
             rows_by_username[fields[0]].append(fields)
         for query in queries:  # usernames are case-sensitive, see StorageQuery.encode
             self.send_result(query, QueryStatus.ANSWERED, rows_by_username.get(query.fields[0], []))
@@ -302,16 +307,14 @@ def is_suspended_row(row: Mapping[Any, Any]) -> bool:
     return row.get("suspended") in (1, "1")
 
 
-def subscriber_rows_to_fields(rows: Sequence[Any]) -> Iterator[FieldValues]:
-    """Convert the rows of one `SELECT * FROM subscriber` to the fields that workers expect."""
-    names = rows[0]._fields if rows else ()
-    for row in rows:
-        columns = convert_subscriber(dict(zip(names, row, strict=True)))
-        fields = [
-            value.encode("utf-8", "replace") if type(value) is str else encode_column_value(value)
-            for value in map(columns.get, SUBSCRIBER_COLUMNS)
-        ]
-        yield [*fields, *SUSPENSION_FIELDS] if is_suspended_row(columns) else fields
+def subscriber_row_to_fields(column_names: Sequence[str], row: Sequence[Any]) -> FieldValues:
+    """Convert a row of `SELECT * FROM subscriber` to the fields that workers expect."""
+    columns = convert_subscriber(dict(zip(column_names, row, strict=True)))
+    fields = [
+        value.encode("utf-8", "replace") if type(value) is str else encode_column_value(value)
+        for value in map(columns.get, SUBSCRIBER_COLUMNS)
+    ]
+    return [*fields, *SUSPENSION_FIELDS] if is_suspended_row(columns) else fields
 
 
 def row_to_fields(row: Any) -> FieldValues:
@@ -322,7 +325,7 @@ def row_to_fields(row: Any) -> FieldValues:
     """
     columns = row._mapping
     if "ha1" in columns:
-        return next(subscriber_rows_to_fields([row]))
+        return subscriber_row_to_fields(row._fields, row)
     for marker_column, result_kind, convert in (
         ("dpid", DIALPLAN_TABLE_COLUMNS, convert_dialplan),
         ("grp", ADDRESS_COLUMNS, convert_address_row_to_opensips),

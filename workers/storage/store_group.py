@@ -14,9 +14,10 @@ import time
 from contextlib import suppress
 from typing import Any
 
+from proxy.shm.table_integrity import set_lacks_stored_records
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase
-from workers.storage.mirrored_table import MirroredTable
+from workers.storage.mirrored_table import RECORDS_PER_TABLE_SCAN_BATCH, MirroredTable
 
 
 class MirroredDatabase:
@@ -34,7 +35,7 @@ class MirroredDatabase:
     @property
     def is_up_to_date(self) -> bool:
         """True if this database is in sync with all in-memory tables and no writes are pending."""
-        return all(mirror.is_in_sync and not mirror.keys_to_write for mirror in self.mirrors)
+        return all(mirror.is_in_sync and not mirror.is_loading and not mirror.keys_to_write for mirror in self.mirrors)
 
     @property
     def is_unusable(self) -> bool:
@@ -106,13 +107,40 @@ class DatabaseFailoverGroup:
             if not store.database.is_read_only or not store.database.is_available():
                 continue
             for mirror in store.mirrors:
-                if mirror.table_id not in self.loaded_tables and mirror.next_sync_attempt_at <= time.monotonic():
+                is_needed = mirror.table_id not in self.loaded_tables and not mirror.is_loading
+                if is_needed and mirror.next_sync_attempt_at <= time.monotonic():
                     with suppress(DatabaseUnavailable):
                         self._load_table_from_database(mirror)
 
     def _load_table_from_database(self, mirror: MirroredTable[Any]) -> None:
-        changed = mirror.reconcile_with_database()
+        try:
+            changed = mirror.reconcile_with_database()
+        except DatabaseUnavailable:
+            mirror.discard_cached_database_state()
+            raise
+        if not mirror.is_loading:
+            self._on_table_loaded(mirror, changed)
+
+    def continue_loads(self) -> bool:
+        """Run one step of each background load; return True if there was any."""
+        loads = [(store, mirror) for store in self.mirrored_databases for mirror in store.mirrors if mirror.is_loading]
+        for store, mirror in loads:
+            try:
+                mirror.continue_load()
+                has_batch = len(mirror.keys_to_write) >= RECORDS_PER_TABLE_SCAN_BATCH or not mirror.is_loading
+                if has_batch and store in self.active_databases:
+                    mirror.flush()
+            except DatabaseUnavailable:
+                mirror.discard_cached_database_state()
+                self.active_databases = [other for other in self.active_databases if other is not store]
+            else:
+                if not mirror.is_loading:
+                    self._on_table_loaded(mirror, mirror.loaded_record_count)
+        return bool(loads)
+
+    def _on_table_loaded(self, mirror: MirroredTable[Any], changed: int) -> None:
         self.loaded_tables.add(mirror.table_id)
+        set_lacks_stored_records(mirror.table, False)
         names = {"table": mirror.table_name, "database": mirror.database_name}
         self.log.info("rows loaded", **names, records=changed)
 
@@ -130,7 +158,7 @@ class DatabaseFailoverGroup:
         return True
 
     def _sync_table_with_database(self, mirror: MirroredTable[Any]) -> None:
-        if not mirror.is_in_sync:
+        if not mirror.is_in_sync or mirror.is_loading:  # the rows that were read before an outage may be gone
             self._load_table_from_database(mirror)
         else:
             # first, because another node may have removed a pending contact
@@ -145,7 +173,7 @@ class DatabaseFailoverGroup:
         for store in self.active_databases:
             for mirror in store.mirrors:
                 with suppress(DatabaseUnavailable):
-                    has_more = mirror.continue_rescan() or has_more
+                    has_more = (not mirror.is_loading and mirror.continue_rescan()) or has_more
         return has_more
 
     def poll_remote_changes(self, now: float) -> None:

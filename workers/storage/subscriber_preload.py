@@ -1,176 +1,162 @@
-"""Keeps all subscribers in the credential cache while the server is busy.
+"""Decides when users are read into the cache in bulk.
 
-Phones register less often than cached credentials expire, so nearly every REGISTER would need a query of its own,
-which costs as much as dozens of rows of a bulk read. The whole `subscriber` table is therefore read page by page: when
-lookups come in a burst, and again before the entries expire, for as long as enough users authenticate. A deleted
-user's entry is not renewed, and expires as usual.
+**Renewal.** Phones register less often than cached credentials expire, so nearly every REGISTER would need a query of
+its own. While enough users authenticate, the whole `subscriber` table is therefore read before the entries expire. An
+entry is valid for `cache_ttl` after the database has last confirmed it, just like the result of a lookup.
+
+**Standby.** A cluster node that looks up no users must still be able to take over while a shared database is down. It
+reads users and aliases in a slow, endless cycle, and stores them as expired, so that they serve only during an outage.
 """
 
 from __future__ import annotations
 
-import marshal
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from math import inf
 from typing import Any, Final
 
-from sqlalchemy import bindparam, func, select
+from sqlalchemy import exists, func, or_, select
 
-from proxy.features.auth.result_cache import RESULT_FOUND, UserCache
-from proxy.features.auth.user_queries import SubscriberQuery
+from proxy.features.auth.user_queries import AliasQuery, SubscriberQuery
 from proxy.limits.counters import AUTH_ACCEPTED
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
+from proxy.storage.queries import encode_column_value
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
-from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, subscriber_rows_to_fields
+from workers.storage.mirror import default_sip_domain
+from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, subscriber_row_to_fields
+from workers.storage.user_pages import (
+    AFTER_LAST_ROW,
+    BEFORE_FIRST_ROW,
+    ROWS_PER_PAGE,
+    UserTableCopier,
+    max_preloaded_entries,
+)
 from workers.tables.users import build_query_cache
 
-# individual lookups within LOOKUP_COUNT_WINDOW_S that trigger a preload
-LOOKUP_COUNT_TRIGGERING_PRELOAD: Final = 500
-LOOKUP_COUNT_WINDOW_S: Final = 10.0
-ROWS_PER_PAGE: Final = 1_000
-# share of the cache for users; the rest is for aliases and negative entries
-MAX_PRELOADED_SHARE_OF_CACHE: Final = 19 / 20
-# These shares of the cache TTL add up to less than the 3/4 after which workers refresh an entry themselves.
-_PRELOAD_INTERVAL_SHARE: Final = 0.6
-_MIN_RENEWAL_AGE_SHARE: Final = 0.1
-_ROWS_PER_LOOKUP: Final = 40  # rows of a bulk read that cost as much as one individual lookup
+MIN_LOOKUPS_FOR_PRELOAD: Final = 500
+_ROWS_PER_LOOKUP: Final = 100  # rows of a bulk read that cost as much as one individual lookup
+_RENEWAL_INTERVAL_SHARE: Final = 0.7  # of the TTL; after 3/4, workers refresh an entry themselves
+_STANDBY_PAGE_INTERVAL_S: Final = 2.0
+_FIRST_STANDBY_PAGE_INTERVAL_S: Final = 0.05  # in the first cycle
+_STANDBY_REWRITE_INTERVAL_S: Final = 3_600  # for unchanged entries, whose memory pages need not be dirtied
 
-_subscriber_id_column: Final = schema.subscriber_table.c.id
-_SELECT_SUBSCRIBER_BATCH: Final = (
-    ALL_SUBSCRIBERS_QUERY.where(_subscriber_id_column > bindparam("after"))
-    .order_by(_subscriber_id_column)
-    .limit(ROWS_PER_PAGE)
-)
+_users, _namesakes, _aliases = schema.subscriber_table.c, schema.subscriber_table.alias().c, schema.dbaliases_table.c
 _COUNT_SUBSCRIBERS: Final = select(func.count()).select_from(schema.subscriber_table)
+# Without `use_domain`, a row without a domain applies only if no other row with that name is preferred.
+_UNAMBIGUOUS_SUBSCRIBERS: Final = ALL_SUBSCRIBERS_QUERY.where(
+    or_(_users.domain != "", ~exists().where(_namesakes.username == _users.username, _namesakes.id != _users.id))
+)
+_ALL_ALIASES: Final = select(
+    _aliases.alias_username, _aliases.alias_domain, _aliases.username, _aliases.domain, _aliases.id
+)
 
 
 class SubscriberPreloader:
-    """Loads and renews the cache entries of all subscribers, when that is cheaper than looking them up."""
+    """Keeps the user cache filled. A reload replaces this object.
+
+    A policy with `find_password` must not get the table's passwords, so nothing is read until the workers' queries show
+    that the table is in use.
+    """
 
     def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
-        self.process_context = process_context
-        self.databases = databases
-        self.lookups_in_current_window = 0
-        self.counting_window_started_at = 0.0
-        self.next_preload_at = 0.0
-        self.last_row_id = -1  # id of the last row read; -1 if no preload is running
-        # Only lookups show that the table is in use. A policy with `find_password` must not get its passwords.
-        self._config, self._lookups_since_reload = process_context.config, 0
-        self._may_add_users = False  # False if they would take the room of those that are active
-        # Encoded records by the hash of their page, from this preload and the one before. Few pages change.
-        self._pages: dict[int, bytes] = {}
-        self._previous_pages: dict[int, bytes] = {}
-        self._demand_checked_at = self._authentication_count = 0
+        config, tables = process_context.config, process_context.tables
+        assert tables.access_control_tables is not None
+        self._process_context, self._databases, self._settings = process_context, databases, config.auth
+        self._default_domain = b"" if config.auth.use_domain else normalize_domain(default_sip_domain(process_context))
+        self._cache = cache = build_query_cache(config.auth, tables.access_control_tables)
+        query = ALL_SUBSCRIBERS_QUERY if config.auth.use_domain else _UNAMBIGUOUS_SUBSCRIBERS
+        self._subscribers = UserTableCopier(databases, cache, query, _users.id, self._encode_subscriber)
+        self._aliases = UserTableCopier(databases, cache, _ALL_ALIASES, _aliases.id, _encode_alias)
+        self._wall_s = self._lookup_count = self._subscriber_count = 0
+        self._renewal: Iterator[bool] = iter(())
+        self._next_renewal_at = self._demand_period_ends_at = 0.0
+        self._earlier_demand = self._count_demand()
+        self._standby_cycle = self._copy_for_standby()
+        self._next_standby_page_at = inf
 
-    def count_lookups_and_preload_on_burst(self, user_count: int, now: float) -> None:
-        """Record that `user_count` subscribers were looked up individually in the database. After
-        many such lookups in a short time, start loading all subscribers into the cache.
-        """
-        self._lookups_since_reload += user_count
-        if now >= self.counting_window_started_at + LOOKUP_COUNT_WINDOW_S:
-            self.counting_window_started_at, self.lookups_in_current_window = now, 0
-        self.lookups_in_current_window += user_count
-        is_burst = self.lookups_in_current_window >= LOOKUP_COUNT_TRIGGERING_PRELOAD
-        if is_burst and now >= self.next_preload_at and self.last_row_id < 0:
-            self.next_preload_at = now + self.process_context.config.auth.cache_ttl * _PRELOAD_INTERVAL_SHARE
-            self._start_preload(self.process_context.config.auth.cache)
+    def on_lookups(self, count: int) -> None:
+        """Record that workers have looked up `count` subscribers individually."""
+        self._lookup_count += count
 
-    def _preload_on_steady_demand(self, wall_time: int) -> None:
-        context = self.process_context
-        if 0 <= wall_time - self._demand_checked_at < context.config.auth.cache_ttl * _PRELOAD_INTERVAL_SHARE:
-            return
-        total = context.tables.process_table.counter_total(AUTH_ACCEPTED)
-        recent = total - self._authentication_count
-        self._demand_checked_at, self._authentication_count = wall_time, total
-        if recent >= LOOKUP_COUNT_TRIGGERING_PRELOAD:
-            self._start_preload(min(recent, context.config.auth.cache) * _ROWS_PER_LOOKUP)
+    def on_digest_algorithm_query(self) -> None:
+        """Start the standby's cycle if it is needed. Workers send that query only if they use the table's passwords."""
+        cluster = self._process_context.config.cluster
+        if cluster.is_clustering_enabled and not cluster.provisioned:
+            self._next_standby_page_at = 0.0
 
-    def _start_preload(self, max_rows: int) -> None:
-        """Start reading the table, unless it has more than `max_rows` rows or a row does not show its user's realm."""
-        auth, tables = (self.process_context.config.auth, self.process_context.tables.access_control_tables)
-        if tables is None or not auth.enabled or not auth.use_domain:
-            return
-        self._previous_pages, self._pages = self._pages, {}
-        self.cache: UserCache = build_query_cache(auth, tables)
-        with suppress(DatabaseUnavailable, SqlStatementRejected):
-            for (count,) in self.databases.fetch_rows(_COUNT_SUBSCRIBERS):
-                self._may_add_users = count <= auth.cache
-                self.last_row_id = 0 if count <= max_rows else -1
-
-    def preload_next_batch(self, wall_time: int) -> bool:
-        """Load the next batch of subscribers into the credential cache if a preload is running or due.
-
-        Return True if more rows may follow.
-        """
-        if self._config is not self.process_context.config:
-            self._config, self._lookups_since_reload = self.process_context.config, 0
-            self._pages = {}
-        if self._lookups_since_reload < LOOKUP_COUNT_TRIGGERING_PRELOAD:
-            self.last_row_id = -1
+    def tick(self, now: float, wall_s: int) -> bool:
+        """Read the next page if one is due; return True if another one should follow at once."""
+        if not self._settings.enabled:
             return False
-        if self.last_row_id < 0:
-            self._preload_on_steady_demand(wall_time)
-            return self.last_row_id >= 0
-        rows = self._read_page()
-        records = self._records_of_page(rows)
-        if stored_keys := self._store_records(records, wall_time):
-            # A user may have been changed and invalidated between the read and the store.
-            current_rows = self._read_page()
-            current = records if current_rows == rows else self._encode_records(current_rows)
-            for key in stored_keys:
-                if current.get(key) != records[key]:
-                    self.cache.invalidate(key)
-        self.last_row_id = rows[-1].id if len(rows) == ROWS_PER_PAGE else -1
-        return self.last_row_id >= 0
+        self._wall_s = wall_s
+        if next(self._renewal, False):
+            return True
+        if now >= self._next_standby_page_at:
+            self._next_standby_page_at = now + next(self._standby_cycle)
+        return now >= self._next_renewal_at and self._start_renewal_on_demand(now)
 
-    def _read_page(self) -> Sequence[Any]:
-        try:
-            return self.databases.fetch_rows(_SELECT_SUBSCRIBER_BATCH, after=self.last_row_id)
-        except (DatabaseUnavailable, SqlStatementRejected):
-            return []
+    def _count_demand(self) -> int:
+        return self._lookup_count + self._process_context.tables.process_table.counter_total(AUTH_ACCEPTED)
 
-    def _records_of_page(self, rows: Sequence[Any]) -> dict[bytes, bytes]:
-        """Return `_encode_records(rows)`, from the previous preload if the page is unchanged."""
-        try:
-            page_hash = hash(tuple(rows))
-        except TypeError:  # an operator's column with arrays or JSON
-            return self._encode_records(rows)
-        packed = self._previous_pages.pop(page_hash, b"") or marshal.dumps(self._encode_records(rows))
-        if self._may_add_users:  # so the cache's capacity limits this memory too
-            self._pages[page_hash] = packed
-        records: dict[bytes, bytes] = marshal.loads(packed)
-        return records
+    def _start_renewal_on_demand(self, now: float) -> bool:
+        """Start a renewal, and return True, if it is cheaper than a lookup for each recent authentication."""
+        if self._lookup_count < MIN_LOOKUPS_FOR_PRELOAD:
+            return False
+        demand = self._count_demand() - self._earlier_demand
+        is_worthwhile = demand >= max(MIN_LOOKUPS_FOR_PRELOAD, self._subscriber_count / _ROWS_PER_LOOKUP)
+        if is_worthwhile or now >= self._demand_period_ends_at:
+            self._earlier_demand += demand
+            self._demand_period_ends_at = now + self._cache.ttl * _RENEWAL_INTERVAL_SHARE
+        if is_worthwhile:
+            self._next_renewal_at, self._renewal = self._demand_period_ends_at, self._renew_subscribers()
+        return is_worthwhile
 
-    def _encode_records(self, rows: Sequence[Any]) -> dict[bytes, bytes]:
-        """Return the cache record of each row, by cache key."""
-        auth, records = self.process_context.config.auth, {}
-        realm, calculate_ha1 = auth.realm.encode(), auth.calculate_ha1
-        for fields in subscriber_rows_to_fields(rows):
-            if domain := normalize_domain(fields[1] or b""):
-                query = SubscriberQuery(
-                    fields[0] or b"", realm or domain, domain, use_domain=True, calculate_ha1=calculate_ha1
-                )
-                records[query.cache_key] = query.encode_result_rows([fields]) or b""
-        return records
+    def _renew_subscribers(self) -> Iterator[bool]:
+        limit = max_preloaded_entries(self._cache)
+        had_room = self._subscriber_count <= limit
+        with suppress(DatabaseUnavailable, SqlStatementRejected):
+            self._subscriber_count = sum(count for (count,) in self._databases.fetch_rows(_COUNT_SUBSCRIBERS))
+        if self._subscriber_count <= limit:  # otherwise idle users would take the room of active ones
+            yield from self._copy_table(self._subscribers, age_s=0, max_age_s=0)
+        elif had_room:
+            self._process_context.log.warning(
+                "users are not preloaded", users=self._subscriber_count, remedy="raise [auth] cache"
+            )
 
-    def _store_records(self, records: dict[bytes, bytes], now: int) -> list[bytes]:
-        """Renew the unchanged entries and store the others; return the keys of the latter."""
-        cache, stored_keys = self.cache, []
-        max_count = cache.table.capacity * MAX_PRELOADED_SHARE_OF_CACHE if self._may_add_users else 0
-        renew_until = now - cache.ttl * _MIN_RENEWAL_AGE_SHARE
-        for key, record in records.items():
-            cached = cache.get_result(key)
-            if cached.lookup_status != RESULT_FOUND:
-                # A fresh "not found" may stand for a deletion that has not been replicated yet.
-                if cache.is_fresh(cached, now) or cache.table.count >= max_count:
-                    continue
-            elif cached.encoded_rows == record:
-                if cached.result_received_at <= renew_until:
-                    cache.renew(key, cached, now)
-                continue
-            cache.store_result(key, RESULT_FOUND, record, now)
-            stored_keys.append(key)
-        return stored_keys
+    def _copy_for_standby(self) -> Iterator[float]:
+        """Copy users and aliases endlessly; yield the seconds to wait after each page."""
+        ttl, interval_s = self._cache.ttl, _FIRST_STANDBY_PAGE_INTERVAL_S
+        max_age_s = ttl + min(_STANDBY_REWRITE_INTERVAL_S, (self._settings.stale_seconds - ttl) // 2)
+        while True:
+            for copier in (self._subscribers, self._aliases):
+                for _ in self._copy_table(copier, ttl, max_age_s):
+                    yield interval_s
+            yield (interval_s := _STANDBY_PAGE_INTERVAL_S)
+
+    def _copy_table(self, copier: UserTableCopier, age_s: int, max_age_s: int) -> Iterator[bool]:
+        """Copy a table, a page per step. Entries that are older than `max_age_s` get the age `age_s`."""
+        last_id = BEFORE_FIRST_ROW
+        with suppress(DatabaseUnavailable, SqlStatementRejected):  # the table need not exist
+            # The copier remembers its pages, which may be half empty. The cache's size limits that memory too.
+            for _ in range(2 * max_preloaded_entries(self._cache) // ROWS_PER_PAGE + 1):
+                last_id = copier.copy_page(last_id, self._wall_s, self._wall_s - age_s, self._wall_s - max_age_s)
+                yield True
+                if last_id == AFTER_LAST_ROW:
+                    return
+
+    def _encode_subscriber(self, column_names: Sequence[str], row: Sequence[Any]) -> tuple[bytes, bytes | None]:
+        fields, settings = subscriber_row_to_fields(column_names, row), self._settings
+        domain = normalize_domain(fields[1] or self._default_domain)
+        realm = settings.realm.encode() or domain
+        query = SubscriberQuery(fields[0] or b"", realm, domain, use_domain=True, calculate_ha1=settings.calculate_ha1)
+        return query.cache_key, query.encode_result_rows([fields]) if domain else None
+
+
+def _encode_alias(_column_names: Sequence[str], row: Sequence[Any]) -> tuple[bytes, bytes | None]:
+    fields = [encode_column_value(value) for value in row]
+    query = AliasQuery(fields[0] or b"", normalize_domain(fields[1] or b""))
+    return query.cache_key, query.encode_result_rows([fields])

@@ -2,7 +2,7 @@
 
 Users and aliases are queried one at a time. The domain, address and dialplan lists are loaded by
 the first worker and published to all; each checks for changes once a second. A worker starts
-serving once it has the lists and the stored bindings are loaded. After that, it processes long
+serving once it has the lists and the stored bindings are loaded, or can be on demand. After that, it processes long
 lists in small steps and handles messages in between.
 """
 
@@ -141,7 +141,7 @@ class AuthDataLoader:
             *(QUERY_KIND_BY_CACHED_TABLE_ID if "lists" in status else ()),
         }
         versions = [self.applied_version_by_table[list_id] for list_id in supported_lists]
-        return has_checked_hashes and all(versions) and status["loaded"]
+        return has_checked_hashes and all(versions) and bool(status["loaded"] or status.get("loading"))
 
     def query_digest_algorithms(self) -> None:
         """Query the database for the digest algorithms for which subscribers have stored password hashes.

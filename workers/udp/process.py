@@ -30,6 +30,7 @@ from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
+from proxy.features.sql_location.on_demand import OnDemandBindingLoader
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
@@ -41,7 +42,7 @@ from proxy.shm.policy_events import publish_subscribed_event_names
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from proxy.shm.worker_table import WorkerCommand
-from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_WRITE_MODES
+from proxy.storage.modes import MIRRORED_TO_DB_MODES, SQL_ONLY, SYNCHRONOUS_WRITE_MODES
 from proxy.storage.rejected_writes import RejectedWritesCache
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
@@ -254,6 +255,10 @@ class UdpWorker:
         storage = process_context.config.storage
         if storage.required_tables and storage.urls:  # before sql-only, which starts the policy
             worker.features[DatabaseReadinessGate] = DatabaseReadinessGate(storage.required_tables)
+        if storage.mode in MIRRORED_TO_DB_MODES:
+            worker.features[OnDemandBindingLoader] = OnDemandBindingLoader(
+                worker, self.storage_client.query, process_context.tables.storage_status.read
+            )
         sql_only_client = _setup_sql_only_location_client(process_context, worker, self.storage_client)
         if sql_only_client is not None:
             loop.timeout_check_callbacks.append(sql_only_client.expire_fetched_records)

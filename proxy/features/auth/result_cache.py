@@ -153,14 +153,6 @@ class UserCache:
             pass
         return False
 
-    def renew(self, key: bytes, cached_result: CachedUserQueryResult, now: int) -> bool:
-        """Restart the TTL of a result that the database has confirmed. Return False if its entry has changed since."""
-        version, rows = cached_result.record_version, cached_result.encoded_rows
-        try:
-            return self._write_entry_if_unchanged(key, version, _RESULT_FOUND, now, now, rows)
-        except (TableFull, LockTimeout):
-            return False
-
     def invalidate(self, key: bytes) -> bool:
         """Remove a cached result, forcing a new query; return True if one was removed."""
         try:

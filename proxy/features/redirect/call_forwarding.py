@@ -10,7 +10,7 @@ from proxy.core.relay_future import RelayFuture
 from proxy.dialog.decoded import DialogRecord
 from proxy.errors import BadMessage
 from proxy.features.media.anchored_fork import SdpRewritingFork
-from proxy.features.sql_location.sql_only import fetch_bindings_if_sql_only
+from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target
@@ -76,7 +76,7 @@ async def _route_redirected(
     request.fallback_response_status, was_tracked = 0, request.dialog is not None
     try:
         assert request.policy is not None
-        await fetch_bindings_if_sql_only(request)
+        await fetch_bindings_of_new_uri(request)
         await request.policy(request)
         if not was_tracked:  # the policy may have begun to track the call only now
             _record_forwarding_user(request, owner)

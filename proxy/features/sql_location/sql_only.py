@@ -122,7 +122,7 @@ class SqlOnlyLocationClient(Feature):
         """
         if request.method == "REGISTER" or request.in_dialog:
             return False
-        if not (key := self._find_local_aor(request.message.request_uri)):
+        if not (key := find_local_aor(self.worker, request.message.request_uri)):
             return False
         if not request.ensure_transaction():
             return True  # already rejected
@@ -131,18 +131,9 @@ class SqlOnlyLocationClient(Feature):
         self.storage_request_sender(int(QueryKind.LOOK_UP_BINDINGS), [key], pending)
         return True
 
-    def _find_local_aor(self, text: bytes) -> bytes:
-        """Return the AoR of a local user's URI; empty for any other URI."""
-        try:
-            uri = parse_uri(text)
-            is_local = uri.user and self.worker.server_identity.is_ours(uri)
-            return self.worker.registrar.rules.domains.aor_key_for_uri(uri) if is_local else b""
-        except BadMessage:
-            return b""
-
     async def fetch_bindings(self, request: ServerRequest, uri: bytes) -> None:
         """Fetch the bindings of a request's new Request-URI."""
-        if key := self._find_local_aor(uri):
+        if key := find_local_aor(self.worker, uri):
             pending = AsyncOperation()
             self.storage_request_sender(int(QueryKind.LOOK_UP_BINDINGS), [key], pending)
             self.on_bindings_fetched(request, key, await pending)
@@ -189,7 +180,11 @@ class SqlOnlyLocationClient(Feature):
         request.send_response(503, reason_phrase(503), self.retry_after_header, b"")
 
 
-async def fetch_bindings_if_sql_only(request: ServerRequest) -> None:
-    """Make `lookup` work for a request whose Request-URI has changed."""
-    if (client := request.worker.features.get(SqlOnlyLocationClient)) is not None:
-        await client.fetch_bindings(request, request.forwarding.request_uri)
+def find_local_aor(worker: WorkerContext, text: bytes) -> bytes:
+    """Return the AoR of a local user's URI; empty for any other URI."""
+    try:
+        uri = parse_uri(text)
+        is_local = uri.user and worker.server_identity.is_ours(uri)
+        return worker.registrar.rules.domains.aor_key_for_uri(uri) if is_local else b""
+    except BadMessage:
+        return b""

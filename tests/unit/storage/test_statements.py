@@ -148,20 +148,6 @@ def test_permanent_rows_are_not_expired(database):
     assert column(database, "contact_id") == [0, 2, 3]
 
 
-@pytest.mark.parametrize(
-    ("kv_store", "modified", "is_foreign"),
-    [
-        (None, "2026-01-01 00:00:00", True),
-        (marked(1).replace("_", "x"), "2026-01-01 00:00:00", True),
-        (marked(1), "2026-01-01 00:00:00", False),
-        (None, schema.NEVER_MODIFIED_TIMESTAMP, False),  # inserted manually
-    ],
-)
-def test_rows_of_other_programs_are_detected(database, kv_store, modified, is_foreign):
-    put(database, kv_store=kv_store, last_modified=modified)
-    assert (database.scalar(statements.select_one_contact_written_by_opensips()) is not None) == is_foreign
-
-
 def test_latest_removal_is_recorded(database):
     for version, noted_at in ((5, 100), (4, 200), (6, 300)):
         row = {"id": 1, "aor": b"alice", "record": b"%d" % version, "version": version}

@@ -17,6 +17,7 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import DBAPIError
 
 from proxy.limits import counters as counter_ids
+from proxy.registrar import row_loading
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.edit import LocationEditor
@@ -24,6 +25,7 @@ from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.row_differences import NO_KNOWN_ROWS
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstones import make_binding_tombstone, make_bindings_for_wildcard_contact
+from proxy.storage import schema
 from proxy.storage.rejected_writes import hash_aor_and_version
 from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import NOW, empty_database, execute, phone, rescan
@@ -33,9 +35,10 @@ from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import location_mirror
 from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.contact_tombstones import TOMBSTONE_TABLE_RETRY_S
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
-from workers.storage.location_mirror import TOMBSTONE_TABLE_RETRY_S, LocationSqlMirror
+from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import WriteBatch, default_sip_domain, unix_time_to_record_version
 from workers.storage.mirrored_table import MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE
 from workers.storage.row_writer import DELETE_CHUNK_ROWS
@@ -354,7 +357,7 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
     """Otherwise a process that reads or writes 100,000 records would be considered hung."""
     mirror, seen = make_mirror(), []
     table, keys = mirror.table, [b"u%d@example.com" % number for number in range(5)]
-    for name in ("RECORDS_PER_TABLE_SCAN_BATCH", "MEMORY_RECORDS_PER_RESCAN_STEP", "ROWS_PER_RESCAN_STEP"):
+    for name in ("RECORDS_PER_TRANSACTION", "MEMORY_RECORDS_PER_RESCAN_STEP", "ROWS_PER_RESCAN_STEP"):
         monkeypatch.setattr(f"workers.storage.mirror.{name}", 2)
     monkeypatch.setattr(LocationSqlMirror, "rows_per_page", 2)
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: seen.append((table.count, len(contacts(mirror)))))
@@ -391,18 +394,19 @@ def test_row_written_during_rescan_is_not_considered_missing(mirror, editor):
 )
 def test_concurrent_register_and_database_change_are_both_kept(mirror, context, editor, monkeypatch, event_, expected):
     """A worker changes the record between the mirror's read and its commit."""
-    table, name = (mirror.table, "commit_location_record" if event_ == "removal received" else "commit_bindings")
-    commit = getattr(location_mirror, name)
+    table, module = mirror.table, row_loading if event_ == "loaded" else location_mirror
+    name = "commit_bindings" if event_ == "removed while we were stopped" else "commit_location_record"
+    commit = getattr(module, name)
 
     def come_between(*change: object) -> bool:
-        monkeypatch.setattr(location_mirror, name, commit)
+        monkeypatch.setattr(module, name, commit)
         editor.add_binding(AOR, phone(b"sip:c@h"), NOW, (NOW + 9) * 1_000)
         return commit(*change)
 
     for contact in (b"sip:a@h", b"sip:b@h"):
         editor.add_binding(AOR, phone(contact), NOW, NOW * 1_000)
     write(mirror)
-    monkeypatch.setattr(location_mirror, name, come_between)
+    monkeypatch.setattr(module, name, come_between)
     if event_ == "loaded":
         table.commit(AOR, table.read_with_cas_token(AOR)[1], None, 0, 0)
     elif event_ == "removal received":
@@ -418,6 +422,22 @@ def test_concurrent_register_and_database_change_are_both_kept(mirror, context, 
     written = write(mirror)
     remaining = sorted(binding.contact.decode() for binding in stored(context) if not binding.flags & TOMBSTONE_FLAG)
     assert remaining == written == [f"sip:{user}@h" for user in expected]
+
+
+@pytest.mark.parametrize(
+    ("kv_store", "modified", "is_foreign"),
+    [
+        ("NULL", "2026-01-01 00:00:00", True),
+        ("replace(kv_store, '_', 'x')", "2026-01-01 00:00:00", True),
+        ("kv_store", "2026-01-01 00:00:00", False),
+        ("NULL", schema.NEVER_MODIFIED_TIMESTAMP, False),  # inserted manually
+    ],
+)
+def test_rows_of_other_programs_are_detected(mirror, kv_store, modified, is_foreign):
+    put(mirror, changed_at(0, phone(b"sip:a@h1")))
+    execute(mirror, f"UPDATE location SET kv_store = {kv_store}, last_modified = '{modified}'")
+    mirror.reconcile_with_database()
+    assert mirror.clock.uses_local_time == is_foreign
 
 
 def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):

@@ -19,9 +19,7 @@ from sqlalchemy.sql.expression import Executable
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation
-from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_PENDING
-from proxy.features.auth.user_queries import SubscriberQuery
-from proxy.limits.counters import AUTH_ACCEPTED, IPC_MESSAGES_LOST_TO_FULL_INBOX
+from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage.queries import (
     FieldValues,
@@ -48,13 +46,8 @@ from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected, UnsupportedCharacters
-from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import StorageQueryHandler, encode_result_messages
 from workers.storage.setup import create_tables
-from workers.storage.subscriber_preload import LOOKUP_COUNT_TRIGGERING_PRELOAD, ROWS_PER_PAGE, SubscriberPreloader
-from workers.storage.subscribers import add_user, remove_user
-from workers.tables.shared_files import open_shared_tables
-from workers.tables.users import build_query_cache
 
 
 @pytest.mark.parametrize(("rows", "more"), [(0, [False]), (200, [False]), (201, [True, False])])
@@ -74,11 +67,18 @@ class OneDatabase:
         self.bad = ""
         self.error: type[Exception] = SqlStatementRejected
 
-    def fetch_rows(self, statement: Executable, **values: Any) -> Sequence[Any]:
+    def _count_query(self, statement: Executable, values: dict[str, Any]) -> None:
         self.query_count += 1
         if self.bad and self.bad in f"{values} {statement.compile().params.values()}":
             raise self.error("no")
+
+    def fetch_rows(self, statement: Executable, **values: Any) -> Sequence[Any]:
+        self._count_query(statement, values)
         return self.database.fetch_rows(statement, **values)
+
+    def fetch_driver_rows(self, statement: Any, **values: Any) -> Sequence[Any]:
+        self._count_query(statement, values)
+        return self.database.fetch_driver_rows(statement, **values)
 
 
 class RecordingHandler(StorageQueryHandler):
@@ -415,112 +415,3 @@ def test_result_for_crashed_worker_is_ignored_by_replacement(context, world):
             encode_query_result_chunk(QueryResultPart(number, QueryStatus.ANSWERED, False, [[row]]))
         )
     assert pending.result.rows == [[b"bob"]]
-
-
-# -- Preloading all subscribers under load ---------------------------------------------------------
-
-
-USERS = ROWS_PER_PAGE + 1
-
-
-@pytest.mark.parametrize(
-    ("auth", "state"),
-    [
-        ({}, RESULT_FOUND),
-        ({"calculate_ha1": True}, RESULT_FOUND),
-        ({"enabled": False}, RESULT_PENDING),
-        ({"use_domain": False}, RESULT_PENDING),
-        ({"cache": USERS - 1}, RESULT_PENDING),
-        ({"realm": "office"}, RESULT_FOUND),
-    ],
-)
-def test_query_burst_preloads_all_subscribers_if_realms_are_known(context, log, tmp_path, auth, state):
-    url, last = f"sqlite:///{tmp_path}/crowd.db", ("alice", "Example.com", "secret", "0" * 32)
-    create_tables(url)
-    with closing(sqlite3.connect(tmp_path / "crowd.db")) as plain, plain:
-        columns = "username, domain, password, ha1"
-        rows = [(f"u{number}", *last[1:]) for number in range(ROWS_PER_PAGE)]
-        plain.executemany(f"INSERT INTO subscriber ({columns}) VALUES (?, ?, ?, ?)", [*rows, last])
-    (directory := tmp_path / "own").mkdir()
-    node = context.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
-    settings = {"enabled": True, "cache": 2 * USERS, "cache_ttl": 100, **auth}
-    context.config = Config.model_validate({"node": node, "storage": {"urls": [url]}, "auth": settings})
-    context.tables = open_shared_tables(context.config, log)
-    databases, now = DatabaseSet(context), int(time.time())
-    groups, preloads = SubscriberPreloader(context, databases), []
-    for at in (80.0, 90.0):
-        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
-    assert groups.last_row_id < 0, "lookups spread over a long time are no burst"
-    for at in (91.0, 150.0, 152.0):
-        groups.count_lookups_and_preload_on_burst(1, at)
-        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
-        preloads.append(groups.last_row_id == 0)
-        while groups.preload_next_batch(now):
-            pass
-    is_read = state == RESULT_FOUND
-    assert preloads == [is_read, False, is_read], "no second preload soon after a successful one"
-    realm = {"use_domain": True, "calculate_ha1": context.config.auth.calculate_ha1}
-    query = SubscriberQuery(b"alice", auth.get("realm", "example.com").encode(), b"example.com", **realm)
-    entry = build_query_cache(context.config.auth, context.tables.access_control_tables).get_result(query.cache_key)
-    record = query.encode_result_rows([[*(value.encode() for value in last), b"", b""]])
-    assert (entry.lookup_status, entry.encoded_rows) == (state, record if is_read else b"")
-    if is_read:
-        cache = build_query_cache(context.config.auth, context.tables.access_control_tables)
-        # an entry that has just been fetched is not written again
-        for later, fetched in ((9, now), (10, now + 10)):
-            groups.last_row_id = ROWS_PER_PAGE
-            assert (groups.preload_next_batch(now + later), cache.get_result(query.cache_key).result_received_at) == (
-                False,
-                fetched,
-            )
-        groups.last_row_id = 7
-        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD, 500.0)
-        assert groups.last_row_id == 7, "a running preload continues"
-        databases.run_in_transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
-        assert not groups.preload_next_batch(now)
-        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD, 700.0)
-        groups.last_row_id, databases.databases[0].breaker.is_enabled = 0, False
-        assert not groups.preload_next_batch(now), "the database has become unavailable"
-        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD, 999.0)
-        assert groups.last_row_id < 0
-    databases.close()
-    context.tables.close(is_clean_shutdown=True)
-
-
-def test_busy_server_renews_users_but_no_deleted_or_changed_one(context):
-    url, now = context.config.storage.urls[0], int(time.time())
-    create_tables(url)
-    context.config = context.config.model_copy(
-        update={"auth": context.config.auth.model_copy(update={"enabled": True})}
-    )
-    for name in ("kept", "changed", "deleted", "raced"):
-        add_user(url, name, "a", "a", "old")
-    databases, cache = (
-        DatabaseSet(context),
-        build_query_cache(context.config.auth, context.tables.access_control_tables),
-    )
-    preloader, read_rows = SubscriberPreloader(context, databases), databases.fetch_rows
-
-    def cached_after(seconds: int, authentications: int = LOOKUP_COUNT_TRIGGERING_PRELOAD) -> dict[str, bytes]:
-        context.tables.process_table.counters(0).add(AUTH_ACCEPTED, authentications)
-        while preloader.preload_next_batch(now + seconds):
-            pass
-        results = {name: cache.get_result(f"sa\0{name}".encode()) for name in ("kept", "changed", "deleted", "raced")}
-        return {name: item.encoded_rows for name, item in results.items() if cache.is_fresh(item, now + seconds)}
-
-    def read_and_remove(statement: Executable, **values: Any) -> Sequence[Any]:
-        rows = read_rows(statement, **values)
-        remove_user(url, "raced", "a")
-        return rows
-
-    assert cached_after(0) == {}, "without lookups, the passwords come from the policy"
-    preloader.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD, 100.0)
-    databases.fetch_rows = read_and_remove
-    first = cached_after(0)
-    assert (list(first), cached_after(360)) == (["kept", "changed", "deleted"], first)
-    add_user(url, "changed", "a", "a", "new")
-    remove_user(url, "deleted", "a")
-    assert cached_after(720)["changed"] != first["changed"]
-    assert list(cached_after(360 + 600, 0)) == ["kept", "changed"]
-    assert cached_after(720 + 600, 0) == {}, "an idle server reads nothing"
-    databases.close()

@@ -602,10 +602,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     for module, name, value in (
         (process, "MAX_TABLE_CHANGES_PER_TICK", 2),
         (process, "MAX_QUERIES_PER_TICK", 4),
-        (subscriber_preload, "LOOKUP_COUNT_TRIGGERING_PRELOAD", 6),
-        (subscriber_preload, "LOOKUP_COUNT_WINDOW_S", inf),
-        (subscriber_preload, "ROWS_PER_PAGE", 1),
-        (subscriber_preload, "_SELECT_SUBSCRIBER_BATCH", subscriber_preload._SELECT_SUBSCRIBER_BATCH.limit(1)),
+        (subscriber_preload, "MIN_LOOKUPS_FOR_PRELOAD", 6),
     ):
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr("workers.storage.mirror.ROWS_PER_RESCAN_STEP", 1)
