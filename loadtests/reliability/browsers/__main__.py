@@ -1,8 +1,8 @@
 """Call features with real JsSIP and SIP.js in Chromium, PJSIP and rtpengine.
 
 Each party sends its own tone, and must hear the other party's in its decoded audio. The server runs
-conf/examples/webrtc in a private network namespace. This needs root, chromium, npm, nft and the rtpengine
-on PATH. The clients are downloaded into build/browsers.
+conf/examples/webrtc, or the provider tutorial, in a private network namespace. This needs root, chromium,
+npm, nft and the rtpengine on PATH. The clients are downloaded into build/browsers.
 """
 
 from __future__ import annotations
@@ -16,10 +16,12 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from loadtests.nodes.servers import wait_until
 from loadtests.reliability.browsers import features
-from loadtests.reliability.browsers.office import TIMEOUT_S, Office, install_clients
+from loadtests.reliability.browsers.office import Office, install_clients
+from loadtests.reliability.browsers.provider import Provider
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
+
+_SETUPS = {"office": (Office, features.CELLS), "provider": (Provider, features.PROVIDER_CELLS)}
 
 
 def run_cell(office: Office, feature: Callable[..., features.Parties], kinds: list[str]) -> list[str]:
@@ -42,33 +44,30 @@ def run_cell(office: Office, feature: Callable[..., features.Parties], kinds: li
 
 
 def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
-    """Run the selected cells, and check that the relay has no session left."""
+    """Run the selected cells, and check what they leave behind."""
     install_clients()
-    cells = {f"{feature.__name__} {kinds}": feature for feature, rows in features.CELLS.items() for kinds in rows}
+    setup, table = _SETUPS[args.setup]
+    cells = {f"{feature.__name__} {kinds}": feature for feature, rows in table.items() for kinds in rows}
     names = [name for name in cells if re.search(args.only, name)] * args.rounds
     failed = []
     with ExitStack() as stack:
         if args.logs:
             stack.callback(lambda: [shutil.copy(log, args.logs) for log in directory.glob("*.log")])
-        office = Office(directory, stack)
+        office = setup(directory, stack)
         for name in names:
             problems = run_cell(office, cells[name], name.split()[1:])
             print(f"{name}: {'; '.join(problems) or 'ok'}", file=sys.stderr, flush=True)
             failed += [name] * bool(problems)
-        wait_until(lambda: not office.relay.active_call_ids(), TIMEOUT_S, 0.5)
-        faults = {
-            "failed": failed,
-            "sessions_left": len(office.relay.active_call_ids()),
-            "tracebacks": office.server.count_tracebacks(),
-        }
+        failed += office.find_faults()
         browser = office.chromium.command("Browser.getVersion")["product"]
-    return {"cells": len(names), "browser": browser, **faults}, bool(names) and not any(faults.values())
+    return {"cells": len(names), "browser": browser, "failed": failed}, bool(names) and not failed
 
 
 if __name__ == "__main__":
     parser = build_option_parser(
         __doc__,
         rounds=1,
+        setup=("office", "or provider, which adds a carrier, call limits and CDRs"),
         only=("", "a regular expression that selects cells, such as 'parking jssip'"),
         logs=("", "an existing directory in which to keep the logs"),
     )

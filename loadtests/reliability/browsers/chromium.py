@@ -16,9 +16,10 @@ from loadtests.nodes.servers import wait_until
 _OPTIONS = (
     *("--headless=new", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe", "--no-proxy-server"),
     *("--ignore-certificate-errors", "--disable-background-networking", "--disable-component-update"),
-    *("--use-fake-device-for-media-stream=fps=4", "--use-fake-ui-for-media-stream", "--disable-audio-output"),
+    *("--use-fake-device-for-media-stream", "--use-fake-ui-for-media-stream", "--disable-audio-output"),
     *("--autoplay-policy=no-user-gesture-required", "--disable-background-timer-throttling"),
-    *("--disable-renderer-backgrounding", "--disable-features=WebRtcHideLocalIpsWithMdns"),
+    *("--disable-renderer-backgrounding", "--disable-software-rasterizer", "--disable-extensions", "--no-first-run"),
+    "--disable-features=WebRtcHideLocalIpsWithMdns,OptimizationGuideOnDeviceModel",
 )
 _TIMEOUT_S = 30
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from operator import ne
 from time import sleep
 
 from loadtests.nodes.servers import wait_until
 from loadtests.reliability.browsers.office import MUSIC_HZ, TIMEOUT_S, Client, Office
 
-_ICE_FAILURE_S = 18  # Chromium keeps sending for up to 15 s after its checks have begun to fail
 Parties = tuple[Client, Client]
 
 
@@ -56,6 +57,18 @@ def _expect_video(party: Client) -> None:
     assert wait_until(lambda: party.decoded_frames() > before + 1, TIMEOUT_S, 0.3), f"{party.user} gets no video"
 
 
+def _expect_ice_responses(*parties: Client) -> None:
+    """Wait for a successful ICE check on each transport. Chromium's media outlasts failing checks by seconds."""
+    for party, before in [(party, party.ice_responses()) for party in parties if party.is_browser]:
+        is_alive = partial(_has_new_ice_responses, party, before)
+        assert wait_until(is_alive, TIMEOUT_S, 0.5), f"{party.user}'s ICE checks fail"
+
+
+def _has_new_ice_responses(party: Client, before: list[int]) -> bool:
+    counts = party.ice_responses()
+    return len(counts) == len(before) > 0 and all(map(ne, counts, before))
+
+
 def ice_restart(office: Office, caller: Client, callee: Client) -> Parties:
     """Each browser loses its media path, as on a change of network, and restarts ICE."""
     _connect(caller, callee)
@@ -65,7 +78,7 @@ def ice_restart(office: Office, caller: Client, callee: Client) -> Parties:
         party.expect("up")
         expect_audio(caller, callee)
     _hold_and_resume(caller, callee)
-    sleep(_ICE_FAILURE_S)
+    _expect_ice_responses(caller, callee)
     return caller, callee
 
 
@@ -124,11 +137,29 @@ def blind_transfer(_: Office, transferee: Client, transferor: Client, target: Cl
     return transferee, target
 
 
+def repeated_transfer(office: Office, transferee: Client, transferor: Client, target: Client) -> Parties:
+    """The target is busy at first. After the second attempt it transfers the call back."""
+    _connect(transferee, transferor)
+    transferor.transfer(target.uri)
+    target.expect("ringing")
+    target.hang_up()
+    mailbox = office.client("pjsip", "voicemail")
+    mailbox.expect("ringing")
+    mailbox.hang_up()
+    expect_audio(transferee, transferor)
+    for leaving, joining in ((transferor, target), (target, transferor)):
+        leaving.transfer(joining.uri)
+        _answer(joining)
+        leaving.expect("ended")
+        expect_audio(transferee, joining)
+    return transferee, transferor
+
+
 def attended_transfer(_: Office, transferee: Client, transferor: Client, target: Client) -> Parties:
     _connect(transferee, transferor)
     _hold(transferor, transferee)
     _connect(transferor, target)
-    if target.kind != "pjsip":  # a held browser offers recvonly; PJSIP, if not held, sends an UPDATE afterwards
+    if target.is_browser:  # a held browser offers recvonly; PJSIP, if not held, sends an UPDATE afterwards
         _hold(transferor, target)
     transferor.join_calls()
     transferor.expect("ended")
@@ -141,11 +172,11 @@ def with_video(feature: Callable[..., Parties]) -> Callable[..., Parties]:
     """Return a feature in which all browsers use video. If two of them remain, they must see each other."""
 
     def run(office: Office, *clients: Client) -> Parties:
-        browsers = [client for client in clients if client.kind != "pjsip"]
+        browsers = [client for client in clients if client.is_browser]
         for browser in browsers:
             browser.use_video()
         parties = feature(office, *clients)
-        expect_audio(*parties)
+        _expect_ice_responses(*parties)
         if len(browsers) == len(clients) and feature is not parking:  # a parking slot rejects video
             for party in parties:
                 _expect_video(party)
@@ -176,6 +207,19 @@ def pickup(_: Office, caller: Client, callee: Client, picker: Client) -> Parties
     return caller, picker
 
 
+def call_limit(_: Office, user: Client, carrier: Client) -> Parties:
+    """A user's third call to the carrier is rejected, until the first two have ended."""
+    _connect(user, carrier)
+    _connect(user, carrier)
+    user.dial(carrier.uri)
+    user.expect("ended")
+    assert len(carrier.states()) == 2, "the carrier got a call beyond the limit"
+    assert not user.reset()
+    carrier.expect("ended")
+    _connect(user, carrier)
+    return user, carrier
+
+
 # Each client takes each role.
 _PAIRS = ["jssip sipjs", "sipjs pjsip", "pjsip jssip"]
 _TRIPLES = [
@@ -196,9 +240,24 @@ CELLS: dict[Callable[..., Parties], list[str]] = {
     fork: _PAIRS,
     voicemail: _PAIRS,
     click_to_dial: _PAIRS,
-    blind_transfer: [*_TRIPLES, "pjsip example jssip"],
+    blind_transfer: [*_TRIPLES, "pjsip example jssip", "pjsip_srtp jssip pjsip", "pjsip_srtp sipjs pjsip_srtp"],
+    repeated_transfer: ["jssip sipjs jssip"],
     attended_transfer: [*_TRIPLES, "sipjs jssip pjsip", "pjsip example jssip"],
     **{with_video(feature): _VIDEO_TRIPLES for feature in (blind_transfer, attended_transfer, parking)},
     parking: _TRIPLES,
     pickup: _TRIPLES,
+}
+_WITH_CARRIER = ["carrier jssip sipjs", "jssip sipjs carrier"]
+PROVIDER_CELLS: dict[Callable[..., Parties], list[str]] = {
+    hold: ["jssip carrier", "carrier sipjs"],
+    call_limit: ["jssip carrier"],
+    fork: ["carrier jssip", "jssip sipjs"],
+    voicemail: ["carrier sipjs", "jssip sipjs"],
+    click_to_dial: ["jssip carrier"],
+    blind_transfer: [*_WITH_CARRIER, "pjsip_srtp jssip carrier"],
+    repeated_transfer: ["carrier sipjs jssip"],
+    attended_transfer: _WITH_CARRIER,
+    with_video(attended_transfer): ["carrier sipjs jssip"],
+    parking: ["carrier jssip sipjs", "sipjs pjsip jssip"],
+    pickup: ["carrier sipjs jssip", "jssip sipjs pjsip"],
 }

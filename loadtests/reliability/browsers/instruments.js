@@ -1,11 +1,21 @@
-// Replaces the microphone with a tone, and measures what a connection receives.
-window.audioContext = new AudioContext({ sampleRate: 16000, latencyHint: "playback" });
+// Replaces the microphone with a tone and the camera with a tiny canvas, and measures what a connection receives.
+window.audioContext = new AudioContext({ sampleRate: 8000, latencyHint: 0.04 });
 window.connections = [];
 window.problems = [];
 
-const openCamera = navigator.mediaDevices.getUserMedia.bind(navigator.mediaDevices);
+function openCamera() {
+  const canvas = Object.assign(document.createElement("canvas"), { width: 32, height: 32 }).getContext("2d");
+  const track = new MediaStreamTrackGenerator({ kind: "video" });
+  const frames = track.writable.getWriter();
+  const timer = setInterval(() => {
+    canvas.fillRect(32 * Math.random(), 32 * Math.random(), 2, 2);
+    frames.write(new VideoFrame(canvas.canvas, { timestamp: 1000 * performance.now() })).catch(() => clearInterval(timer));
+  }, 330);
+  return new MediaStream([track]);
+}
+
 navigator.mediaDevices.getUserMedia = async ({ audio, video }) => {
-  const stream = video ? await openCamera({ video: { width: 96, height: 64, frameRate: 4 } }) : new MediaStream();
+  const stream = video ? openCamera() : new MediaStream();
   if (!window.microphone) {
     const oscillator = new OscillatorNode(audioContext, { frequency: window.toneHz });
     window.microphone = oscillator.connect(new GainNode(audioContext, { gain: 0.25 })).connect(
@@ -18,10 +28,10 @@ navigator.mediaDevices.getUserMedia = async ({ audio, video }) => {
   return stream;
 };
 
-// On a real network, ICE checks overtake the signalling.
+// On a real network, ICE checks overtake the signalling, and NAT makes the address in the SDP unreachable.
 const send = WebSocket.prototype.send;
 WebSocket.prototype.send = function (message) {
-  setTimeout(() => send.call(this, message), 40);
+  setTimeout(() => send.call(this, message.replaceAll(" 198.51.100.2", " 198.51.100.3")), 40);
 };
 
 window.RTCPeerConnection = class extends RTCPeerConnection {
@@ -48,14 +58,21 @@ window.record = async (connection, seconds) => {
   player.srcObject = new MediaStream([track]);
   player.play().catch(() => {});
   const source = audioContext.createMediaStreamSource(player.srcObject);
-  const analyser = source.connect(new AnalyserNode(audioContext, { fftSize: 2048 }));
+  const analyser = source.connect(new AnalyserNode(audioContext, { fftSize: 1024 }));
   await new Promise((resolve) => setTimeout(resolve, seconds * 1000));
   const samples = new Float32Array(analyser.fftSize);
   analyser.getFloatTimeDomainData(samples);
   source.disconnect();
   player.srcObject = null;
-  return [...samples].filter((_, index) => index % 2).map((sample) => Math.round(sample * 32767));
+  return [...samples].map((sample) => Math.round(sample * 32767));
 };
 
 window.decodedFrames = async (connection) =>
   [...(await connection.getStats()).values()].reduce((sum, report) => sum + (report.framesDecoded ?? 0), 0);
+
+// Return for each media transport how many of its ICE checks have succeeded.
+window.iceResponses = async (connection) => {
+  const stats = await connection.getStats();
+  const pairs = [...stats.values()].map((report) => stats.get(report.selectedCandidatePairId)).filter(Boolean);
+  return pairs.map((pair) => pair.responsesReceived);
+};

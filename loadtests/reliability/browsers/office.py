@@ -11,10 +11,10 @@ import subprocess
 import sys
 import wave
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from itertools import count
+from itertools import cycle
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -28,8 +28,9 @@ from loadtests.reliability.browsers.chromium import Chromium
 
 EXAMPLE, CLIENTS_DIR = PROJECT_ROOT / "conf/examples/webrtc", PROJECT_ROOT / "build/browsers"
 SIP_JS, PJSIP = "sip.js@0.21.2", "pjsua2-python==2.15.1.post1"
-SERVER, RELAY, VOICEMAIL, PASSWORD = "192.0.2.10", "192.0.2.11", "192.0.2.20", "a password for this run"
-BROWSER = "198.51.100.2"
+SERVER, RELAY, BROWSER, PASSWORD = "192.0.2.10", "192.0.2.11", "198.51.100.2", "a password for this run"
+_GATEWAY_HOSTS = {"voicemail": "192.0.2.20", "carrier0": "203.0.113.2"}
+_BROWSER_KINDS = ("jssip", "sipjs", "example")
 MUSIC_HZ, SAMPLE_RATE, TIMEOUT_S = 300, 8000, 12
 # Chromium gathers ICE candidates only on an interface with a default route.
 _NETWORK = f"""link add office type veth peer name unused
@@ -39,6 +40,7 @@ address add {BROWSER}/24 dev office
 route add default dev office
 address add {RELAY}/32 dev lo
 route add local 192.0.2.0/24 dev lo src {BROWSER}
+route add local 203.0.113.0/24 dev lo
 """
 
 
@@ -57,9 +59,9 @@ def install_clients() -> None:
 class Client:
     """A phone in a browser tab or in a PJSIP process. Unknown attributes are the methods of that phone."""
 
-    def __init__(self, kind: str, user: str, tone_hz: int, invoke: Callable[..., Any]) -> None:
-        self.kind, self.user, self.tone_hz, self._invoke = kind, user, tone_hz, invoke
-        self.uri = f"sip:{user}@{DOMAIN}"
+    def __init__(self, kind: str, user: str, uri: str, tone_hz: int, invoke: Callable[..., Any]) -> None:
+        self.kind, self.user, self.uri, self.tone_hz, self._invoke = kind, user, uri, tone_hz, invoke
+        self.is_browser = kind in _BROWSER_KINDS
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         return partial(self._invoke, name)
@@ -100,14 +102,33 @@ class Office:
         subprocess.run(["ip", "-batch", "-"], input=_NETWORK, text=True, check=True)
         self.directory, self.stack = directory, stack
         self.clients: dict[tuple[str, str], Client] = {}
-        self._slots = count()
+        self._uris: dict[str, str] = {}  # by user
+        self._slots = cycle((701, 702, 703))
         self.relay = stack.enter_context(Rtpengine(directory, networks={"default": RELAY}))
         self.server = Sipherd(directory, 5060)
         self._configure_server()
         stack.enter_context(self.server)
-        self.client("pjsip", "voicemail")  # before the health check marks it as down
+        self.start_gateways()  # before the health check marks them as down
         self.chromium = Chromium(directory)
         stack.callback(self.chromium.close)
+
+    def read_setup(self) -> tuple[str, str]:
+        """Return the configuration and the policy."""
+        return (EXAMPLE / "office.toml").read_text(), (EXAMPLE / "office.py").read_text()
+
+    def start_gateways(self) -> None:
+        self.client("pjsip", "voicemail")
+
+    def new_number(self, user: str) -> str:
+        """Return the user part of a new user's SIP address."""
+        return user
+
+    def find_faults(self) -> Iterator[str]:
+        """Yield what is wrong after all calls have ended."""
+        if not wait_until(lambda: not self.relay.active_call_ids(), TIMEOUT_S, 0.5):
+            yield f"the relay still has {self.relay.active_call_ids()}"
+        if self.server.count_tracebacks():
+            yield "the server has logged a traceback"
 
     def _configure_server(self) -> None:
         music = self.directory / "waiting.wav"
@@ -116,12 +137,10 @@ class Office:
             second = [round(8000 * math.sin(math.tau * MUSIC_HZ * index / SAMPLE_RATE)) for index in range(SAMPLE_RATE)]
             file.writeframes(array("h", second * 20).tobytes())
         generate_certificate(self.directory)
-        shutil.copy(EXAMPLE / "office.py", self.directory)
-        config = (EXAMPLE / "office.toml").read_text().replace('"tls.', '"server.')
-        config = config.replace("/var/lib/sipherd", str(self.server.runtime_dir)).replace(
-            "/var/lib/rtpengine", str(self.directory)
-        )
-        config = config.replace("127.0.0.1:2223", self.relay.address)
+        config, policy = self.read_setup()
+        (self.directory / "office.py").write_text(policy)
+        config = config.replace('"tls.', '"server.').replace("/var/lib/sipherd", str(self.server.runtime_dir))
+        config = config.replace("/var/lib/rtpengine", str(self.directory)).replace("127.0.0.1:2223", self.relay.address)
         self.server.host = SERVER
         self.server.config_path.write_text(config + "[workers]\nudp = 2\ndrain_seconds = 0\n" + NO_LOAD_SHEDDING_TOML)
         self._run_db_command("create")
@@ -137,16 +156,20 @@ class Office:
         subprocess.run(["nft", "-f", "-"], input=table, text=True, check=True)
 
     def next_parking_slot(self) -> str:
-        return f"sip:{700 + next(self._slots) % 100}@{DOMAIN}"
+        return f"sip:{next(self._slots)}@{DOMAIN}"
 
     def client(self, kind: str, user: str) -> Client:
         """Return a user's registered client of one kind, which is started on first use."""
+        if user not in self._uris:
+            self._uris[user] = f"sip:{self.new_number(user)}@{DOMAIN}"
+            if user not in _GATEWAY_HOSTS:
+                self._run_db_command("add-user", self._uris[user].removeprefix("sip:"))
         if (kind, user) not in self.clients:
-            if user != "voicemail" and all(user != other for _, other in self.clients):
-                self._run_db_command("add-user", f"{user}@{DOMAIN}")
             tone_hz = MUSIC_HZ + 100 * (len(self.clients) + 1)
-            start = self._start_softphone if kind.startswith("pjsip") else self._open_web_client
-            client = self.clients[kind, user] = Client(kind, user, tone_hz, start(kind, user, tone_hz))
+            start = self._open_web_client if kind in _BROWSER_KINDS else self._start_softphone
+            client = self.clients[kind, user] = Client(
+                kind, user, self._uris[user], tone_hz, start(kind, user, tone_hz)
+            )
             assert wait_until(client.is_registered, TIMEOUT_S, 0.1), f"{user} cannot register"
         return self.clients[kind, user]
 
@@ -154,22 +177,15 @@ class Office:
         evaluate = partial(self.chromium.evaluate, self.chromium.open_tab(CLIENTS_DIR / "index.html"))
         for script in (Path(__file__).with_name("instruments.js"), CLIENTS_DIR / "clients.js"):
             evaluate(script.read_text())
-        account = json.dumps([f"wss://{SERVER}/", f"sip:{user}@{DOMAIN}", PASSWORD])
+        account = json.dumps([f"wss://{SERVER}/", self._uris[user], PASSWORD])
         evaluate(f"var toneHz = {tone_hz}, client = new clientClasses.{kind}(...{account})")
         return lambda name, *arguments: evaluate(f"client.{name}(...{json.dumps(arguments)})")
 
     def _start_softphone(self, kind: str, user: str, tone_hz: int) -> Callable[..., Any]:
-        host, password = (VOICEMAIL, "") if user == "voicemail" else (f"192.0.2.{100 + len(self.clients)}", PASSWORD)
+        host = _GATEWAY_HOSTS.get(user, f"192.0.2.{100 + len(self.clients)}")
+        password, log = "" if user in _GATEWAY_HOSTS else PASSWORD, self.directory / f"{user}.log"
         pipe, child_end = multiprocessing.Pipe()
-        arguments = (
-            SERVER,
-            f"sip:{user}@{DOMAIN}",
-            password,
-            host,
-            tone_hz,
-            kind == "pjsip_srtp",
-            self.directory / f"{user}.log",
-        )
+        arguments = (SERVER, self._uris[user], password, host, tone_hz, kind == "pjsip_srtp", log)
         process = multiprocessing.get_context("fork").Process(target=_run_softphone, args=(child_end, *arguments))
         process.start()
         child_end.close()

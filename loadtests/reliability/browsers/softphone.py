@@ -33,7 +33,10 @@ class _Call(pjsua2.Call):
         return any(stream.status == pjsua2.PJSUA_CALL_MEDIA_ACTIVE for stream in call.media)
 
     def onCallState(self, _: Any) -> None:
-        self.state = _STATES.get(self.getInfo().state, "ringing")
+        call = self.getInfo()
+        if self.state == "up":
+            self.phone.ledger[call.callIdString] = call.connectDuration.sec + call.connectDuration.msec / 1000
+        self.state = _STATES.get(call.state, "ringing")
 
     def onCallTsxState(self, event: Any) -> None:
         change = event.e.body.tsxState
@@ -59,6 +62,7 @@ class Softphone(pjsua2.Account):
         super().__init__()
         self.calls: list[_Call] = []
         self.old_calls: list[_Call] = []  # PJSIP may still call their methods
+        self.ledger: dict[str, float] = {}
         self.microphone, tone = pjsua2.ToneGenerator(), pjsua2.ToneDesc()
         tone.freq1, tone.on_msec = tone_hz, 32_000
         self.microphone.createToneGenerator(8000)
@@ -91,6 +95,10 @@ class Softphone(pjsua2.Account):
     def is_registered(self) -> bool:
         account = self.getInfo()
         return account.regStatus == 200 or not account.regIsConfigured
+
+    def connected_seconds(self) -> dict[str, float]:
+        """Return the duration of each answered call that has ended, by Call-ID."""
+        return self.ledger
 
     def states(self) -> list[str]:
         while self.endpoint.libHandleEvents(20) > 0:  # after an answer with two codecs, PJSIP renegotiates
@@ -146,6 +154,7 @@ def _start_endpoint(host: str, log: Path) -> Any:
     config.uaConfig.threadCnt = config.logConfig.consoleLevel = config.medConfig.ecTailLen = 0
     config.uaConfig.mainThreadOnly = config.medConfig.noVad = True
     config.logConfig.filename, config.logConfig.level, config.medConfig.clockRate = str(log), 4, 8000
+    config.medConfig.audioFramePtime = 40  # half as many wake-ups
     transport.boundAddress, transport.port = host, 5060
     endpoint.libCreate()
     endpoint.libInit(config)

@@ -14,12 +14,14 @@ class WebClient {
   states() { return this.calls.map((call) => this.stateOf(call)); }
   record(seconds) { return record(this.connection, seconds); }
   decoded_frames() { return decodedFrames(this.connection); }
+  ice_responses() { return iceResponses(this.connection); }
   media_port() { return this.connection.getSenders()[0].transport.iceTransport.getSelectedCandidatePair().local.port; }
   hang_up() { this.end(this.call); }
 
   reset() {
     this.calls.splice(0).filter((call) => this.stateOf(call) !== "ended").forEach((call) => this.end(call));
     this.usesVideo = false;
+    connections.length = 0;
     audioContext.suspend();
     return problems.splice(0);
   }
