@@ -182,10 +182,10 @@ class SdpRewritingFork(Fork):
     def _send_next_offer(self, branch: Branch, rejection: Message, now: float) -> None:
         """Replace a branch by one with the next media profile, and a higher CSeq (RFC 3261 §8.1.3.5)."""
         increase_cseq(self.forwarding, self._count_rejected_offers(branch) + 1)
-        self.open_branch_count += 1
-        self.close_branch(branch, rejection.status, rejection, now)
-        branch.status, branch.response = 503, None  # so that the new branch's response is preferred
+        branch.failure_status = rejection.status
         self.start_branch(branch.target, branch.max_breadth, now)
+        self.close_branch(branch, rejection.status, rejection, now)
+        branch.status = 503  # so that the new branch's response is preferred
 
 
 def _phone_address(branch: Branch) -> Address:

@@ -104,7 +104,8 @@ class Session:
     def _build(self, sections: list[str]) -> str:
         self.version += 1
         at = f"IN IP4 {self.endpoint.host}"
-        self.local = f"v=0\r\no={self.sip.name} 1 {self.version} {at}\r\ns=-\r\nc={at}\r\nt=0 0\r\n" + "".join(sections)
+        self.local = f"v=0\r\no={self.sip.name} 1 {self.version} {at}\r\ns=-\r\nc={at}\r\nt=0 0\r\n"
+        self.local += self.endpoint.session_lines + "".join(sections)
         return self.local
 
 
@@ -125,6 +126,8 @@ class Endpoint:
         )
         self.calls: list[Session] = []
         self.checker = OfferAnswerChecker()
+        self.session_lines = ""  # further session attributes of its SDP
+        self.expects_guesses = False  # a new call with another profile is no violation
         self.call_status = self.reinvite_status = self.update_status = 200  # its responses
         self.send(ScriptedPhone(self.name, self.at, user).register())
 
@@ -171,6 +174,8 @@ class Endpoint:
         problems = [item.protocol for item in streams_of(sdp) if item.port and item.protocol != PROTOCOLS[self.profile]]
         if self.profile == "webrtc":
             problems += browser_violations(sdp)
+        if problems and self.expects_guesses and not invite.to_tag:
+            return 488
         self.checker.violations += [f"{self.name} rejects {text}:\n{sdp}" for text in problems]
         if self.profile == "webrtc" and invite.named(b"Replaces"):
             return 403  # JsSIP replaces no early dialog

@@ -30,6 +30,7 @@ class Office:
         self.phones: list[Endpoint] = []
         self.transfer_options: dict[str, object] = {}
         self.unanchored_users: set[str] = set()  # calls to them get no relay
+        self.names_profiles = True  # False: the policy calls `anchor_media()` without arguments
         dialogs = DialogSettings(enabled=True, capacity=1000)
         self.world = World(
             directory, self.policy, dialogs=dialogs, listeners=("127.0.82.1:5060",), streams=("ws:127.0.82.1:8080",)
@@ -40,6 +41,13 @@ class Office:
         self.muted_count = 0  # parties whose RTP the relay drops
         for call_id in relay.active_call_ids():  # left by a failed test
             relay.ng_command("delete", **{"call-id": call_id})
+        self._connect_relay()
+
+    def restart_worker(self) -> None:
+        self.world.start_worker()
+        self._connect_relay()
+
+    def _connect_relay(self) -> None:
         worker, table = self.world.worker, GatewayTable.create(None, 16)
         self._client = MediaRelayClient(worker, table, lambda _, data: self._to_relay.append(data), f"o{next(_serial)}")
         self._client.set_relays({0: [Gateway(GatewayEntry("relay", ""), table.find_or_allocate_row(b"relay", 1))]})
@@ -62,7 +70,9 @@ class Office:
         # Only the policy can know that a phone which has sent no SDP yet insists on one profile.
         profiles = [phone.profile for phone in self.phones if phone.user in (user, "voicemail")]
         caller = next((phone.profile for phone in self.phones if phone.at == request.source), "")
-        if user not in self.unanchored_users:
+        if user not in self.unanchored_users and not self.names_profiles:
+            request.anchor_media()
+        elif user not in self.unanchored_users:
             request.anchor_media(
                 caller=caller if not request.message.body and request.dialog is None and caller != "webrtc" else "",
                 callee=profiles[0] if len(profiles) == 1 and profiles != ["webrtc"] else "",

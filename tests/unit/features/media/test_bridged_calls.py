@@ -109,15 +109,6 @@ def test_bridged_previous_offerer_may_send_offerless_reinvite(tmp_path, crashes)
     assert [commands[0], commands[3]] == [[kind, "alice2", "bob", port] for kind, port in expected]
 
 
-@pytest.mark.usefixtures("unchecked_sdp")  # the fake relay converts no profiles
-def test_browser_gets_webrtc_answer_from_replacement_worker(tmp_path):
-    call = Call(proxy := MediaProxy(tmp_path, streams=("ws:192.0.2.100:8080",)))
-    call.alice = proxy.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
-    call.offer = sdp(4000, "a=ice-ufrag:x\r\na=fingerprint:sha-256 00\r\n").replace("RTP/AVP", "UDP/TLS/RTP/SAVPF")
-    call.send_invite(), proxy.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
-    assert proxy.relay.commands[-1][b"ICE"] == b"force"
-
-
 def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
     async def policy(request) -> None:
         if request.method == "REGISTER":

@@ -52,7 +52,8 @@ def click_to_dial(office, alice, bob):
         office.world.worker.dialog_tracker, *parties, {}, (alice.name.encode(), bob.name.encode())
     )
     office.wait(1)
-    assert_browser_got_offer(alice, bob)
+    assert bob.call.sip.received[0].body
+    assert alice.call.sip.received[0].body or alice.profile != "webrtc"
     return alice.call, bob.call
 
 
@@ -60,7 +61,7 @@ def blind_transfer(office, alice, bob, carol):
     alice.dial("bob")
     bob.call.hold()
     bob.call.transfer("carol")
-    assert_browser_got_offer(carol)
+    assert carol.call.sip.received[0].body
     return alice.call, carol.call
 
 
@@ -140,10 +141,6 @@ FEATURES = [
     *(blind_transfer, renegotiated_transfer_by_caller, attended_transfer, transfer_to_held_target),
     *(transfer_rejected_by_transferee, transfers_with_music, pickup),
 ]
-
-
-def assert_browser_got_offer(*phones):
-    assert all(phone.call.sip.received[0].body for phone in phones if phone.profile == "webrtc")
 
 
 def cells():
@@ -242,7 +239,6 @@ def test_srtp_trunk_transfers_a_carrier_to_a_carrier(tmp_path, relay, unanchored
     office = Office(tmp_path, relay)
     office.unanchored_users, office.transfer_options = unanchored, options
     transferee, target = blind_transfer(office, *map(office.phone, USERS, ["rtp", "srtp", "rtp"]))
-    assert target.sip.received[0].body
     assert_call_works(office, transferee, target)
 
 
@@ -285,3 +281,45 @@ def test_transfer_with_one_relay_or_none(tmp_path, relay, feature, unanchored, k
     office = Office(tmp_path, relay)
     office.unanchored_users = {*unanchored.split()}
     assert_call_works(office, *feature(office, *map(office.phone, USERS, kinds)))
+
+
+@pytest.mark.parametrize("target", PROFILES)
+@pytest.mark.parametrize(
+    ("caller", "callee", "is_b2bua"), [("srtp", "srtp", False), ("dtls", "webrtc", True), ("webrtc", "srtp", False)]
+)
+def test_transfer_finds_the_target_profile_that_no_policy_names(tmp_path, relay, caller, callee, is_b2bua, target):
+    office = Office(tmp_path, relay, is_b2bua)
+    alice, bob, carol = map(office.phone, USERS, (caller, callee, target))
+    office.names_profiles, carol.expects_guesses = False, target not in (caller, "webrtc")
+    bob.dial("alice") if caller == "webrtc" else alice.dial("bob")
+    carol.call_status = 486
+    bob.call.transfer("carol")
+    assert b"486" in bob.call.sip.last("NOTIFY").body
+    carol.call_status = 200
+    bob.call.transfer("carol")
+    invites = [item for item in carol.call.sip.received if item.method == "INVITE"]
+    assert len({invite.cseq for invite in invites if invite.body}) == len(invites)
+    assert_call_works(office, alice.call, carol.call)
+
+
+@pytest.mark.parametrize("kinds", [("webrtc", "rtp"), ("srtp", "webrtc")])
+def test_replacement_worker_converts_the_answer(tmp_path, relay, kinds):
+    office = Office(tmp_path, relay)
+    alice, bob = map(office.phone, USERS, kinds)
+    bob.call_status = 180
+    alice.dial("bob"), office.restart_worker(), bob.call.respond(200)
+    assert_call_works(office, alice.call, bob.call)
+
+
+def test_relay_is_a_lite_ice_agent_throughout_a_transfer(tmp_path, relay):
+    office = Office(tmp_path, relay)
+    for party in transfer_to_held_target(office, *map(office.phone, USERS, ["webrtc+video"] * 3)):
+        assert {b"a=ice-lite" in item.body for item in party.sip.received if b"m=audio" in item.body} == {True}
+
+
+def test_relay_stays_a_full_ice_agent_for_a_lite_party(tmp_path, relay):
+    office = Office(tmp_path, relay)
+    alice, bob = map(office.phone, USERS, ["webrtc"] * 2)
+    alice.session_lines = "a=ice-lite\r\n"
+    alice.dial("bob"), bob.call.hold()
+    assert "ice-lite" not in alice.call.remote + bob.call.remote
