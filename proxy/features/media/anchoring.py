@@ -115,7 +115,7 @@ class MediaAnchor:
             if party_sdp is not None and session.offerer_tag == receiver_tag and session.answerer_tag != sender_tag:
                 receiver = RelayLeg(receiver_tag, sender_tag, None, None)
                 answer = receiver.build_command(dialog, session, party_sdp.received_sdp, True)
-                if message.branch in session.branches.split():
+                if session.has_branch(message.branch):
                     answer["via-branch"] = message.branch
                 self.relay_client.send_command(session.relay_name, answer, ignore_response)
                 session.answerer_tag = sender_tag
@@ -325,7 +325,7 @@ class PendingSdpRewrite:
         command = self.receiver.build_command(self.dialog, session, self.sdp_for_relay, is_answer)
         if self.receiver.via_branch:
             command["via-branch"] = self.receiver.via_branch
-        elif is_answer and self.message.branch in session.branches.split():
+        elif is_answer and session.has_branch(self.message.branch):
             command["via-branch"] = self.message.branch
         self.media_anchor.relay_client.send_command(self.relay_name, command, self._on_relay_response)
 

@@ -9,6 +9,13 @@ from proxy.sip.bytes_builder import BytesBuilder
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
 _MAX_NESTING_DEPTH = 32  # rtpengine's statistics nest eight levels deep
+# The value under this key is the result of `encode_pairs_once`, and stands for those pairs.
+ENCODED_PAIRS = "encoded pairs"
+
+
+def encode_pairs_once(pairs: dict[str, BencodeValue]) -> bytes:
+    """Encode pairs that many dicts share, for the key `ENCODED_PAIRS`."""
+    return bencode_dumps(pairs)[1:-1]
 
 
 def bencode_dumps(value: BencodeValue) -> bytes:
@@ -35,8 +42,11 @@ def add_bencoded(builder: BytesBuilder, value: Any) -> None:
         builder.add(b"d")
         pairs = value
         for name, item in pairs.items():
-            add_bencoded(builder, name)
-            add_bencoded(builder, item)
+            if name is ENCODED_PAIRS:
+                builder.add(item)
+            else:
+                add_bencoded(builder, name)
+                add_bencoded(builder, item)
     else:
         builder.add(b"l")
         for item in value:

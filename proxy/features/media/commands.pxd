@@ -6,9 +6,12 @@ from proxy.sip.address cimport Address
 
 cdef int UDP
 
-@cython.locals(session_id=bytes)
+@cython.locals(session_id=bytes, key=bytes)
 cpdef bytes call_id_at_media_relay(Dialog dialog, str session_number)
+@cython.locals(key=bytes, start=Py_ssize_t)
 cpdef bytes dialog_caller_tag(Dialog dialog)
+@cython.locals(p="const unsigned char *")
+cdef Py_ssize_t _find_separator(bytes key, Py_ssize_t offset) except -1
 
 @cython.final
 cdef class RelayLeg:

@@ -6,7 +6,7 @@ from typing import Final
 
 from proxy.constants import UDP
 from proxy.dialog.dialog import Dialog
-from proxy.features.media.bencode import BencodeValue
+from proxy.features.media.bencode import ENCODED_PAIRS, BencodeValue
 from proxy.features.media.profiles import (
     MEDIA_PROFILES,
     MediaProfile,
@@ -25,7 +25,7 @@ from proxy.sip.sdp_streams import assign_mids, without_sources
 # A browser's video offer is larger, and PJSIP rejects a message of more than 4,000 bytes.
 _MAX_OFFER_BYTES_FOR_PHONE: Final = 2_500
 _ICE_LITE: Final = b"a=ice-lite"
-_REPLACED_SDP_FIELDS: Final = ["origin", "SDP-version"]
+_REPLACED_SDP_FIELDS: Final = [b"origin", b"SDP-version"]
 
 
 def call_id_at_media_relay(dialog: Dialog, session_number: str) -> bytes:
@@ -34,13 +34,24 @@ def call_id_at_media_relay(dialog: Dialog, session_number: str) -> bytes:
     It is unique even if the SIP Call-ID is reused, or if the call moves back to a relay that it
     used before.
     """
-    session_id = dialog.call_id + b"/" + dialog.did
+    key = dialog.key
+    session_id = b"/".join((key[: _find_separator(key, 0)], dialog.did))
     return session_id + b"/" + session_number.encode() if session_number else session_id
 
 
 def dialog_caller_tag(dialog: Dialog) -> bytes:
     """Return the caller's tag from a dialog's key."""
-    return dialog.key.split(b"\0", 2)[1]
+    key = dialog.key
+    start = _find_separator(key, 0) + 1
+    return key[start : _find_separator(key, start)]
+
+
+def _find_separator(key: bytes, offset: int) -> int:
+    """Return the end of the part of a dialog's key that starts at `offset`."""
+    p = key
+    while offset < len(key) and p[offset]:
+        offset += 1
+    return offset
 
 
 class RelayLeg:
@@ -82,18 +93,16 @@ class RelayLeg:
         Every offer repeats all options, because the relay may have restarted.
         """
         profile = self.media_profile(dialog, session, sdp)
-        command = dict(relay_options(profile))
-        command["command"] = "answer" if is_answer else "offer"
+        command: dict[str, BencodeValue] = {ENCODED_PAIRS: relay_options(profile, self.link is not None)}
+        command["command"] = b"answer" if is_answer else b"offer"
         command["call-id"] = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         command["from-tag"] = session.tag_at_relay(self.tag if is_answer else self.sender_tag)
         if is_answer or self.tag:
             command["to-tag"] = session.tag_at_relay(self.sender_tag if is_answer else self.tag)
         command["sdp"], command["replace"] = sdp, _REPLACED_SDP_FIELDS
-        if self.link is not None:
-            command["flags"] = ["port-latching"]  # the party keeps its port when its peer changes
-            if self.link.leads_to_relay and self.link.tag == self.sender_tag:
-                # A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts only a list.
-                command["endpoint-learning"] = ["off"]
+        if self.link is not None and self.link.leads_to_relay and self.link.tag == self.sender_tag:
+            # A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts only a list.
+            command["endpoint-learning"] = ["off"]
         if not is_answer:
             self._add_offer_options(command, session, self.tag == dialog_caller_tag(dialog))
             if (profile.uses_ice or b"a=fingerprint:" in sdp) and self._allows_ice_lite(session, profile, sdp):

@@ -7,7 +7,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from proxy.constants import WS, WSS
-from proxy.features.media.bencode import BencodeValue
+from proxy.features.media.bencode import BencodeValue, encode_pairs_once
 from proxy.sip.sdp import parse_sdp
 
 _DTMF_CODEC: Final = "telephone-event"
@@ -47,7 +47,9 @@ def is_websocket(transport: int) -> bool:
 
 def profile_of_sdp(sdp: bytes) -> MediaProfile | None:
     """Return the media profile that a party's own SDP shows; None if it has no RTP stream."""
-    protocols = _RTP_PROTOCOL_PATTERN.findall(sdp)
+    if _is_plain_rtp(sdp):
+        return MEDIA_PROFILES["rtp"]
+    protocols = _RTP_PROTOCOL_PATTERN.findall(sdp) if sdp else []
     if not protocols:
         return None
     protocol, has_keys, has_fingerprint = protocols[0], b"a=crypto:" in sdp, b"a=fingerprint:" in sdp
@@ -55,11 +57,16 @@ def profile_of_sdp(sdp: bytes) -> MediaProfile | None:
     # optional SRTP: keys with RTP/AVP (RFC 8643), or one m= line of each kind
     if protocols.count(protocol) < len(protocols) or ((has_keys or has_fingerprint) and b"SAVP" not in protocol):
         return MediaProfile("", has_keys, has_fingerprint, False, uses_rtcp_mux)
-    if protocol == b"RTP/AVP" and not uses_rtcp_mux:
-        return MEDIA_PROFILES["rtp"]
     uses_dtls = has_fingerprint and (not has_keys or b"TLS" in protocol)
     uses_ice = uses_dtls and b"a=ice-ufrag:" in sdp
     return MediaProfile(protocol.decode(), has_keys and not uses_dtls, uses_dtls, uses_ice, uses_rtcp_mux)
+
+
+def _is_plain_rtp(sdp: bytes) -> bool:
+    """Return True for the SDP of most calls, which is recognised without the cost of a regular expression."""
+    if b" RTP/AVP " not in sdp or b" 0 RTP/" in sdp or b"SAVP" in sdp or b"AVPF" in sdp:
+        return False
+    return not (b"a=crypto:" in sdp or b"a=fingerprint:" in sdp or b"a=rtcp-mux" in sdp)
 
 
 def default_profile(sip_transport: int, offer: bytes) -> MediaProfile:
@@ -76,8 +83,8 @@ def default_profile(sip_transport: int, offer: bytes) -> MediaProfile:
 
 
 @cache
-def relay_options(profile: MediaProfile) -> dict[str, BencodeValue]:
-    """Return the rtpengine options for an SDP whose receiver has `profile`. The result must not be modified."""
+def relay_options(profile: MediaProfile, has_link: bool) -> bytes:
+    """Return the encoded rtpengine options for an SDP whose receiver has `profile`."""
     # Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
     options: dict[str, BencodeValue] = {"ICE": "force" if profile.uses_ice else "remove", "SDES": ["pad"]}
     # With "accept", the offerer keeps rtcp-mux whatever the answerer does.
@@ -87,11 +94,14 @@ def relay_options(profile: MediaProfile) -> dict[str, BencodeValue]:
         options["rtcp-mux"] = ["demux"]
     if profile.protocol:
         options["transport-protocol"] = profile.protocol
-        if profile.uses_dtls:  # another port would need another handshake
-            options["SDES"], options["flags"] = ["off"], ["port-latching"]
+        if profile.uses_dtls:
+            options["SDES"] = ["off"]
         elif profile.uses_sdes:
             options["DTLS"] = "off"
-    return options
+    # A party keeps its port when its peer changes, and another DTLS port would need another handshake.
+    if has_link or (profile.protocol and profile.uses_dtls):
+        options["flags"] = ["port-latching"]
+    return encode_pairs_once(options)
 
 
 def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:

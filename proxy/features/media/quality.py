@@ -70,6 +70,8 @@ def add_packet_counts_of_previous_relays(
     """Return a media relay's call statistics `new_stats`, increased by the packet counts of the
     relays that the call used before.
     """
+    if not previous_stats_json:
+        return new_stats
     earlier = decode_quality_stats(previous_stats_json)
     return {
         party: {**stats, "packets": stats["packets"] + earlier.get(party, {}).get("packets", 0)}

@@ -7,7 +7,7 @@ from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.transaction.timers cimport TimerOwner
 
-cdef int DOWN
+cdef int IS_DOWN_FIELD
 
 cdef class NgCommand(TimerOwner):
     cdef MediaRelayClient client
@@ -15,12 +15,12 @@ cdef class NgCommand(TimerOwner):
     cdef bytes cookie, datagram
     cdef object callback
     cdef int send_count
+    cdef double first_retransmission_at
     cdef bint is_error_expected, is_delete_command
     cdef send(self, double now)
     cpdef on_timer(self, int timer, double now)
 
-@cython.final
-cdef class MediaRelayClient:
+cdef class MediaRelayClient(TimerOwner):
     cdef readonly WorkerContext worker
     cdef readonly GatewayTable relay_health_table
     cdef public object datagram_sender
@@ -31,6 +31,10 @@ cdef class MediaRelayClient:
     cdef public object deletes_for_down_relays
     cdef object unsent_delete_commands
     cdef int deletes_in_flight
+    cdef bint is_timer_running
+    cdef start_timer(self, double now, double seconds)
+    @cython.locals(command=NgCommand)
+    cpdef on_timer(self, int timer, double now)
     cpdef GatewaySelector select_relays(self, bytes key, object set_number=*)
     @cython.locals(builder=BytesBuilder, cookie=bytes, command=NgCommand)
     cdef NgCommand _create_command(self, str relay_name, dict fields, object on_response)

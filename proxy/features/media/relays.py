@@ -24,6 +24,7 @@ from proxy.transaction.timers import TimerOwner
 
 # seconds before each retransmission; the last one is the final timeout
 RETRANSMIT_INTERVALS_S: Final = (0.1, 0.2, 0.4)
+_RECHECK_INTERVAL_S: Final = 0.01  # how late the first retransmission may be
 MAX_SESSION_DELETES_PER_TICK: Final = 200
 # The dialog sweep ends all calls of one second at once. The responses, each with a few kB of
 # statistics, would overflow the socket, and responses to offers would be lost with them.
@@ -47,12 +48,18 @@ class NgCommand(TimerOwner):
         self.datagram = datagram
         self.callback = callback
         self.send_count = 0
+        self.first_retransmission_at = 0.0
         self.is_error_expected = False
         self.is_delete_command = False
 
     def send(self, now: float) -> None:
         """Send or retransmit the command and start its timer."""
-        self.client.worker.transaction_layer.timers.start(now, RETRANSMIT_INTERVALS_S[self.send_count], self, 0)
+        interval_s = RETRANSMIT_INTERVALS_S[self.send_count]
+        if self.send_count:
+            self.client.worker.transaction_layer.timers.start(now, interval_s, self, 0)
+        else:
+            self.first_retransmission_at = now + interval_s
+            self.client.start_timer(now, interval_s)
         self.send_count += 1
         self.client.datagram_sender(self.relay_name, self.datagram)
 
@@ -66,7 +73,7 @@ class NgCommand(TimerOwner):
             self.client.on_timeout(self)
 
 
-class MediaRelayClient:
+class MediaRelayClient(TimerOwner):
     """One worker's client for sending rtpengine ng commands to all media relays.
 
     The constructor's `name` starts each ng cookie, so it must be unique among the relays' clients.
@@ -84,6 +91,7 @@ class MediaRelayClient:
         self.pending_commands: dict[bytes, NgCommand] = {}
         self.unsent_delete_commands: deque[NgCommand] = deque()  # pending, but not sent yet
         self.deletes_in_flight = 0
+        self.is_timer_running = False
         # for relays that are down, as pairs of relay name and call ID
         self.deletes_for_down_relays: deque[tuple[str, bytes]] = deque(maxlen=MAX_PENDING_MEDIA_REQUESTS)
         self.relays_by_name: dict[str, Gateway] = {}
@@ -147,6 +155,24 @@ class MediaRelayClient:
         command = NgCommand(self, relay_name, cookie, builder.to_bytes(), on_response)
         self.pending_commands[cookie] = command
         return command
+
+    def start_timer(self, now: float, seconds: float) -> None:
+        """Start the timer for all first retransmissions, unless it is running.
+
+        A timer cannot be cancelled, so one per command would wake the worker once more for each.
+        """
+        if not self.is_timer_running:
+            self.is_timer_running = True
+            self.worker.transaction_layer.timers.start(now, seconds, self, 0)
+
+    def on_timer(self, timer: int, now: float) -> None:
+        """Retransmit the overdue commands that have been sent once."""
+        self.is_timer_running = False
+        for command in list(self.pending_commands.values()):
+            if command.send_count == 1 and command.first_retransmission_at <= now:
+                command.send(now)
+            elif command.send_count == 1:
+                self.start_timer(now, _RECHECK_INTERVAL_S)
 
     def on_datagram(self, datagram: bytes) -> None:
         """Handle a relay's response; duplicate and late responses are ignored."""

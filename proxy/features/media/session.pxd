@@ -26,6 +26,7 @@ cdef class MediaSession:
     cpdef bytes tag_at_relay(self, bytes tag)
     cpdef bint select_link(self, object link) except -1
     cpdef add_branch(self, bytes branch)
+    cpdef bint has_branch(self, bytes branch) except -1
     cpdef bint has_unused_legs(self) except -1
     cpdef bint has_sdp_of_both_parties(self, bytes tag, bytes other_tag) except -1
     cpdef str media_address_family(self, bytes party_tag, Address signalling_address)

@@ -117,6 +117,8 @@ class MediaSession:
             _append_bytes_pair_if_set(pairs, b"received", party_sdp.received_sdp)
             _append_bytes_pair_if_set(pairs, b"sent", party_sdp.rewritten_sdp)
             _append_bytes_pair_if_set(pairs, b"setup", party_sdp.dtls_role)
+        if not pairs:
+            return b""
         text = encode_pairs(pairs)
         packed = compress(text)
         if len(text) > MAX_SDP_BYTES_PER_CALL or len(packed) > MAX_MEDIA_RECORD_BYTES:
@@ -181,8 +183,12 @@ class MediaSession:
 
     def add_branch(self, branch: bytes) -> None:
         """Record that the relay has separate ports for a Via branch or a link."""
-        if branch not in self.branches:
+        if not self.has_branch(branch):
             self.branches += b" " + branch
+
+    def has_branch(self, branch: bytes) -> bool:
+        """Return True if `add_branch` was called for a Via branch."""
+        return len(branch) > 0 and branch in self.branches
 
     def has_unused_legs(self) -> bool:
         """Return True if the relay may hold ports for legs that are not connected to the caller's."""
@@ -198,7 +204,7 @@ class MediaSession:
         """Return "IP4" or "IP6" for the media of the party with this From or To tag, from its SDP.
         If no SDP tells, the party's signalling address decides; without that, the result is "".
         """
-        match = _ADDRESS_FAMILY_PATTERN.search(self.sdp_from(party_tag))
+        match = _ADDRESS_FAMILY_PATTERN.search(self.sdp_from(party_tag)) if party_tag in self.sdp_by_tag else None
         if match:
             return match[1].decode()
         return "" if signalling_address is None else "IP6" if signalling_address.is_v6 else "IP4"
@@ -298,6 +304,8 @@ class MediaSession:
 def decode_media_session(data: bytes) -> MediaSession:
     """Decode a stored session; unreadable data gives an empty session."""
     session, party_sdp = MediaSession(), PartySdp()
+    if not data:
+        return session
     try:
         pairs = decode_pairs(decompress(data, MAX_SDP_BYTES_PER_CALL))
     except (zlib.error, CorruptRecord):

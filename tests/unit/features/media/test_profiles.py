@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.constants import TLS, UDP, WS, WSS
+from proxy.features.media.bencode import bencode_loads
 from proxy.features.media.profiles import caller_codec_options, default_profile, profile_of_sdp, relay_options
 
 KEY, FINGERPRINT, ICE = "a=crypto:1 x\r\n", "a=fingerprint:sha-256 00\r\n", "a=ice-ufrag:x\r\n"
@@ -12,6 +13,11 @@ KEY, FINGERPRINT, ICE = "a=crypto:1 x\r\n", "a=fingerprint:sha-256 00\r\n", "a=i
 
 def audio(protocol: str, attributes: str = "", port: int = 4000) -> bytes:
     return f"\r\nm=audio {port} {protocol} 0\r\n{attributes}".encode()
+
+
+def text_options(profile):
+    options = bencode_loads(b"d%be" % relay_options(profile, False))
+    return {name.decode(): value.decode() for name, value in options.items() if isinstance(value, bytes)}
 
 
 @pytest.mark.parametrize(
@@ -29,9 +35,9 @@ def audio(protocol: str, attributes: str = "", port: int = 4000) -> bytes:
     ],
 )
 def test_profile_of_a_party_and_of_its_new_peer(sdp, own_protocol, ice, protocol_for_phone):
-    options = relay_options(profile_of_sdp(sdp))
+    options = text_options(profile_of_sdp(sdp))
     assert (options.get("transport-protocol"), options["ICE"]) == (own_protocol, ice)
-    protocols = [relay_options(default_profile(item, sdp)).get("transport-protocol") for item in (UDP, TLS, WS, WSS)]
+    protocols = [text_options(default_profile(item, sdp)).get("transport-protocol") for item in (UDP, TLS, WS, WSS)]
     assert protocols == [protocol_for_phone] * 2 + ["UDP/TLS/RTP/SAVPF"] * 2
 
 
