@@ -37,14 +37,12 @@ class ConnectionAdmission:
         self.connection_count_by_source: dict[int, int] = {}
         self.banned_sources: frozenset[int] = frozenset()  # sources banned by the flood guard
 
-    @property
     def is_full(self) -> bool:
-        """True if the limit on open connections has been reached."""
+        """Return True if the limit on open connections has been reached."""
         return self.open_connection_count >= self.limits.max_connections
 
-    @property
     def is_at_handshake_limit(self) -> bool:
-        """True if new connections must wait because too many handshakes are in progress."""
+        """Return True if new connections must wait because too many handshakes are in progress."""
         return self.pending_handshake_count >= self.limits.max_pending_handshakes
 
     def try_admit(self, source: int) -> bool:

@@ -29,6 +29,7 @@ cdef class HeaderScanner:
     cdef readonly int branch_end
     cdef readonly int ack_or_cancel_marker
     cdef readonly unsigned int call_id_hash
+    cdef readonly bint has_invite_cseq
     @cython.locals(
         p=Bytes, length=int, i=int, offset=int, content_length=int, first_letter=int, value=int,
         has_call_id=bint,
@@ -59,4 +60,5 @@ cdef int _next_header_offset(Bytes data, int position, int end) noexcept
 cdef int _parse_content_length(Bytes data, int position, int end) noexcept
 @cython.locals(comma=int, start=int)
 cdef int _find_branch_value(Bytes data, int position, int end) noexcept
+cdef int _find_method(Bytes data, int position, int end) noexcept
 cdef int _classify_method(Bytes data, int position, int end) noexcept

@@ -49,7 +49,7 @@ class HeaderScanner:
 
     `branch_start` is the offset of the topmost Via's branch (0: none). `ack_or_cancel_marker` is
     ord("A") for ACK, ord("C") for a CANCEL or its response, 1 for other methods, and 0 if not
-    determined. `call_id_hash` is the Call-ID hash.
+    determined. `call_id_hash` is the Call-ID hash. `has_invite_cseq` is True if the CSeq was read and names INVITE.
     """
 
     def __init__(self) -> None:
@@ -57,6 +57,7 @@ class HeaderScanner:
         self.branch_start = self.branch_end = 0
         self.ack_or_cancel_marker = 0
         self.call_id_hash = 0
+        self.has_invite_cseq = False
 
     def scan_message(self, data: bytes, start: int, end: int) -> int:
         """Scan the SIP message at `start` and return its size, or 0 if its headers are incomplete.
@@ -141,20 +142,24 @@ class HeaderScanner:
         """Clear the result of the previous header scan, and classify the method if the message is a request."""
         self.branch_start = self.branch_end = 0
         self.call_id_hash = 0
+        self.has_invite_cseq = False
         self.ack_or_cancel_marker = (
             0 if end - start > 3 and data[start + 3] == ord("/") else _classify_method(data, start, end)
         )
         return 0
 
     def _read_cseq_method(self, data: bytes, position: int, end: int) -> bool:
-        """If the line at `position` is the CSeq, set `ack_or_cancel_marker` from its method and return True."""
+        """If the line at `position` is the CSeq, classify its method and return True."""
         if position + 8 <= end and word_at(data, position) & _SIX_BYTE_MASK == _CSEQ_HEADER_PREFIX:
             position += 6
         else:
             position = _skip_header_name(data, position, end, b"cseq")
             if position < 0:
                 return False
-        self.ack_or_cancel_marker = _classify_method(data, position, _next_header_offset(data, position, end))
+        end = _next_header_offset(data, position, end)
+        position = _find_method(data, position, end)
+        self.ack_or_cancel_marker = _classify_method(data, position, end)
+        self.has_invite_cseq = position + 6 <= end and equals_ignore_case(data, position, position + 6, b"invite")
         return True
 
     def _find_branch(self, data: bytes, position: int, end: int) -> int:
@@ -315,12 +320,18 @@ def _find_branch_value(data: bytes, position: int, end: int) -> int:
     return 0
 
 
+def _find_method(data: bytes, position: int, end: int) -> int:
+    """Return the offset of the first capital letter in `data[position:end]`, or `end`."""
+    while position < end and not (65 <= data[position] <= 90):
+        position += 1
+    return position
+
+
 def _classify_method(data: bytes, position: int, end: int) -> int:
     """Classify the SIP method in `data[position:end]`. Return ord("A") for ACK, ord("C") for
     CANCEL, and 1 for any other method.
     """
-    while position < end and not (65 <= data[position] <= 90):
-        position += 1
+    position = _find_method(data, position, end)
     if position + 2 < end and data[position] == ord("A") and data[position + 1] == ord("C"):
         return ord("A")
     return ord("C") if position + 2 < end and data[position] == ord("C") and data[position + 1] == ord("A") else 1

@@ -41,6 +41,11 @@ cdef class StreamConnection(TimerOwner):
     cdef public bint is_half_closed
     @cython.locals(messages=list, payload=bytes)
     cpdef list extract_messages(self, bytes data)
+    cpdef track_ringing_call(self, bytes branch, object deadline)
+    cpdef bint has_ringing_call(self, double now) except *
+    cpdef track_established_call(self, object call_id_hash, object deadline)
+    cpdef bytes pop_final_bytes_before_close(self)
+    cpdef free_buffers(self)
     cpdef object framing_error(self)
     @cython.locals(partial=bytearray)
     cpdef Py_ssize_t partial_message_bytes(self) except -1

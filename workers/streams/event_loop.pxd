@@ -1,6 +1,7 @@
 cimport cython
 
 from proxy.shm.inbox cimport InterProcessQueue
+from proxy.sip.scanner cimport datagram_call_id_hash
 from proxy.streams.header_scan cimport (
     HeaderScanner,
     scan_headers,
@@ -10,12 +11,14 @@ from proxy.streams.header_scan cimport (
 )
 from proxy.streams.retransmission cimport StreamRequestRetryQueue
 from workers.streams.connection cimport StreamConnection
+from workers.streams.handshake cimport ConnectionHandshaker
 from workers.streams.open_connections cimport OpenConnections
 from workers.streams.socket_calls cimport (
     wait_epoll,
     connect_error,
     accept_connection,
     receive,
+    send_quick_ack,
     transmit,
 )
 
@@ -34,14 +37,20 @@ cdef class ConnectionEventLoop(OpenConnections):
     cdef readonly InterProcessQueue inbox
     cdef readonly int wake_fd
     cdef readonly dict listeners
-    cdef public object connection_handshaker
+    cdef public ConnectionHandshaker connection_handshaker
     cdef readonly list pending_writes
     cdef readonly object pending_handshakes
     cdef readonly bint is_accepting
+    cpdef set_accepting(self, bint is_accepting)
+    cpdef bint run_until(self, double deadline) except *
     @cython.locals(connection=StreamConnection, other_fds=list, ready_listeners=list,
                    connections=list, fd=int, mask=int, event="long long", is_busy=bint)
     cpdef list run_iteration(self, list events, double now)
     cpdef list wait_for_events(self, double timeout_s)
+    @cython.locals(fd=int, accepted=tuple, connection=StreamConnection)
+    cpdef accept_connections(self, object listener)
+    @cython.locals(received=bytes, rest=bytes, output=bytes)
+    cdef _continue_handshake(self, StreamConnection connection)
     @cython.locals(data=bytes)
     cpdef bint _on_readable(self, StreamConnection connection) except *
     @cython.locals(data=bytes)
@@ -66,5 +75,10 @@ cdef class ConnectionEventLoop(OpenConnections):
     cpdef write(self, StreamConnection connection, bytes data)
     @cython.locals(sent=Py_ssize_t)
     cpdef bytes _write_to_socket(self, StreamConnection connection, bytes data)
+    cdef _on_end_of_input(self, StreamConnection connection)
+    cdef _close_if_drained(self, StreamConnection connection)
+    @cython.locals(idle_s=double, timeout_s=double, is_used=bint)
+    cdef _close_if_idle(self, StreamConnection connection, double now)
 
+cdef bint _is_success_response(bytes message) except *
 cdef _forget_call_on_bye(StreamConnection connection, bytes request)

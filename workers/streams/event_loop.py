@@ -55,7 +55,6 @@ _ACK_METHOD_FIRST_BYTE: Final = ord("A")
 CANCEL_METHOD_FIRST_BYTE: Final = ord("C")
 _STATUS_CODE_OFFSET: Final = len("SIP/2.0 ")  # offset of the status code in a response
 _PROVISIONAL_STATUS_FIRST_DIGIT: Final = ord("1")  # first digit of a provisional response
-_INVITE_CSEQ_PATTERN: Final = re.compile(rb"\n(?i:CSeq)\s*:\s*\d+\s+INVITE")
 _TLS_VIA_HOST_PATTERN: Final = re.compile(rb"\nVia: SIP/2.0/(?:TLS )?([\w.-]*)")
 _CONTACT_HOST_PATTERN: Final = re.compile(rb"\n(?i:Contact|m): *<sips?:(?:[^@>\r]*@)?([\w.-]*)")
 _MAX_EVENTS_PER_ITERATION: Final = 256  # worker messages, and events, processed per iteration
@@ -106,6 +105,15 @@ class ConnectionEventLoop(OpenConnections):
             else:
                 self.poller.unregister(fd)
 
+    def run_until(self, deadline: float) -> bool:
+        """Run the loop until the monotonic time `deadline`. Return False at once if a descriptor is ready that the
+        loop does not handle itself.
+        """
+        while self.now < deadline:
+            if self.run_iteration(self.wait_for_events(deadline - self.now), time.monotonic()):
+                return False
+        return True
+
     def run_iteration(self, events: list[int], now: float) -> list[int]:
         """Run one iteration of the event loop: handle socket events and the workers' messages.
 
@@ -141,10 +149,10 @@ class ConnectionEventLoop(OpenConnections):
             self.accept_connections(listener)
         for _ in range(min(len(self.pending_handshakes), _ACCEPTS_PER_ITERATION)):
             self._continue_handshake(self.pending_handshakes.popleft())
-        is_busy = len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit
+        is_busy = len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit()
         if is_busy:
             self.release_slots_of_stalled_handshakes()
-            is_busy = self.connection_limiter.is_at_handshake_limit
+            is_busy = self.connection_limiter.is_at_handshake_limit()
         self.set_accepting(not is_busy)
         self.flush()
         self.dispatcher.wake_workers()
@@ -152,7 +160,7 @@ class ConnectionEventLoop(OpenConnections):
 
     def wait_for_events(self, timeout_s: float) -> list[int]:
         """Wait up to `timeout_s` for I/O, a worker message or a timer; return the events."""
-        if len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit:
+        if len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit():
             timeout_s = min(timeout_s, HANDSHAKE_STALLED_AFTER_S)
         if self.pending_handshakes or not self.inbox.request_wakeup():
             timeout_s = 0.0
@@ -168,10 +176,11 @@ class ConnectionEventLoop(OpenConnections):
 
     def accept_connections(self, listener: StreamListener) -> None:
         """Accept new connections within the limits; others stay in the backlog or are rejected."""
+        fd = listener.sock.fileno()
         for _ in range(_ACCEPTS_PER_ITERATION):
-            if self.connection_limiter.is_at_handshake_limit:
+            if self.connection_limiter.is_at_handshake_limit():
                 return
-            accepted = accept_connection(listener.fd)
+            accepted = accept_connection(fd)
             if accepted is None:
                 return
             peer = uncached_address_from_sockaddr(accepted[1])
@@ -376,7 +385,8 @@ class ConnectionEventLoop(OpenConnections):
         This process retransmits each inbound request to a worker until the worker responds.
         An outgoing response ends these retransmissions for the matching request.
         """
-        scan = scan_transaction_key(data, self.pending_received_sip_requests.pending_cancel_count > 0)
+        needs_method = self.pending_received_sip_requests.pending_cancel_count > 0 or _is_success_response(data)
+        scan = scan_transaction_key(data, needs_method)
         if scan.branch_start == 0 or scan.ack_or_cancel_marker == _ACK_METHOD_FIRST_BYTE:
             return
         if is_response(data):
@@ -397,7 +407,7 @@ class ConnectionEventLoop(OpenConnections):
             connection.track_ringing_call(data[scan.branch_start : scan.branch_end], deadline)
         elif connection.ringing_deadline_by_branch and scan.ack_or_cancel_marker != CANCEL_METHOD_FIRST_BYTE:
             connection.ringing_deadline_by_branch.pop(data[scan.branch_start : scan.branch_end], None)
-        if data[_STATUS_CODE_OFFSET] == ord("2") and b" INVITE" in data and _INVITE_CSEQ_PATTERN.search(data):
+        if scan.has_invite_cseq and _is_success_response(data):
             deadline = self.now + self.connection_limiter.limits.max_call_duration_s
             connection.track_established_call(datagram_call_id_hash(data), deadline)
 
@@ -529,6 +539,10 @@ class ConnectionEventLoop(OpenConnections):
             if connection.state != STATE_OPEN:
                 self.close(connection, "handshake timeout")
             return
+        self._close_if_idle(connection, now)
+
+    def _close_if_idle(self, connection: StreamConnection, now: float) -> None:
+        """Close a connection that has been unused for too long, or else schedule its next check."""
         if connection.is_half_closed:
             self._close_if_drained(connection)
             self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
@@ -551,6 +565,10 @@ class ConnectionEventLoop(OpenConnections):
             self.connection_handshaker.send_websocket_ping(connection)
             self.pending_writes.append(connection)
         self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
+
+
+def _is_success_response(message: bytes) -> bool:
+    return is_response(message) and message[_STATUS_CODE_OFFSET] == ord("2")
 
 
 def _forget_call_on_bye(connection: StreamConnection, request: bytes) -> None:

@@ -6,7 +6,6 @@ import os
 import select
 import socket
 import time
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import cython
@@ -118,7 +117,7 @@ class OpenConnections(ConnectionCallbacks):
         None.
         """
         source_key = source_key_from_sockaddr(peer.sockaddr)
-        if self.connection_limiter.is_full or not self.connection_limiter.try_admit(source_key):
+        if self.connection_limiter.is_full() or not self.connection_limiter.try_admit(source_key):
             self.counters.add(counter_ids.CONNECTIONS_REJECTED, 1)
             self.log.warning(
                 "connection limit reached", source=peer.hostport, open=self.connection_limiter.open_connection_count
@@ -142,7 +141,7 @@ class OpenConnections(ConnectionCallbacks):
         self.connections[connection.fd] = connection
         self.connection_by_address.setdefault(sockaddr_with_transport(peer, listener.transport), connection)
         self.poller.register(connection.fd, _EPOLL_READ_WRITE_MASK if is_outbound else _EPOLL_READ_MASK)
-        self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
+        self.idle_check_timers.start(self.now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
         self.counters.add(counter_ids.CONNECTIONS_OPENED, 1)
         self.counters.set(counter_ids.CONNECTIONS_OPEN, self.connection_limiter.open_connection_count)
         return connection
@@ -336,16 +335,19 @@ class OpenConnections(ConnectionCallbacks):
         if connection.handshake_failure_cause and not connection.is_outbound:
             source, cause = connection.peer_address.hostport, connection.handshake_failure_cause
             self.log.add_to_event_history(unreadable_input_event(self.wall_ns // 1_000_000, source, cause, reason))
-        with suppress(OSError):  # the peer may already be gone
+        try:
             output = connection.pop_final_bytes_before_close()
             if output:
                 transmit(connection.fd, output)
+        except OSError:
+            pass  # the peer may already be gone
         self.remove_from_pending_handshakes(connection)
         connection.state = STATE_CLOSED
-        self.flows.mark_connection_closed(connection.flow_table_slot)
+        slot = connection.flow_table_slot
+        self.flows.mark_connection_closed(slot)
         del self.connections[connection.fd]
-        self.connection_by_flow_table_slot[connection.flow_table_slot] = None
-        self.free_flow_table_slots.append(connection.flow_table_slot)
+        self.connection_by_flow_table_slot[slot] = None
+        self.free_flow_table_slots.append(slot)
         self.remove_from_address_index(connection)
         os.close(connection.fd)  # also removes it from epoll
         self.connection_limiter.release_connection(connection.peer_ip_key_for_limits)

@@ -167,15 +167,11 @@ class StreamTransportProcess:
             loop.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         self.flow_table.reset()
         self.update_cert_days_left()
-        heartbeat_at = 0.0
+        loop.set_accepting(True)
         certs_checked_at = bans_checked_at = loop.now
-        events: list[int] = []
         while True:
-            other_fds = loop.run_iteration(events, time.monotonic())
-            if loop.now - heartbeat_at >= HEARTBEAT_INTERVAL_S:
-                heartbeat_at = loop.now
-                process_context.heartbeat()
-                self.dispatcher_to_workers.refresh_draining_workers()
+            process_context.heartbeat()
+            self.dispatcher_to_workers.refresh_draining_workers()
             if loop.now - bans_checked_at >= _BAN_CHECK_INTERVAL_S:
                 bans_checked_at = loop.now
                 self.enforce_bans()
@@ -183,10 +179,9 @@ class StreamTransportProcess:
                 certs_checked_at = loop.now
                 self.reload_certificates()
                 self.rotate_ticket_key(time.time())
-            if other_fds:
+            if not loop.run_until(loop.now + HEARTBEAT_INTERVAL_S):
                 self.flow_table.set_owner_process_state(STREAMS_PROCESS_STATE_STOPPED)
                 return 0
-            events = loop.wait_for_events(HEARTBEAT_INTERVAL_S)
 
 
 def stat_tls_files(config: Config) -> tuple[tuple[int, ...], ...]:

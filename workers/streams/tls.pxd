@@ -7,6 +7,7 @@ cdef object _incoming_bio, _outgoing_bio
 
 @cython.final
 cdef class TlsLayer:
+    cdef object _wrapper
     cdef readonly object ssl_object
     cdef bint is_input_at_record_boundary
     cdef readonly bytes pending_output
@@ -17,3 +18,4 @@ cdef class TlsLayer:
     @cython.locals(p=Bytes, offset=Py_ssize_t, count=int, size=Py_ssize_t)
     cdef bint _is_single_record(self, bytes data) except *
     cpdef bytes encrypt(self, bytes data)
+    cpdef bytes build_close_notify_alert(self)

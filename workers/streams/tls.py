@@ -8,7 +8,6 @@ memory.
 from __future__ import annotations
 
 import ssl
-from contextlib import suppress
 from typing import Any, Final
 
 # The subjectAltName types that identify a peer (RFC 5922 §7.1).
@@ -31,9 +30,9 @@ class TlsLayer:
     """
 
     def __init__(self, context: ssl.SSLContext, is_server: bool, name: str | None = None) -> None:
-        self.ssl_object: Any = context.wrap_bio(
-            _incoming_bio, _outgoing_bio, server_side=is_server, server_hostname=name
-        )
+        # The wrapper is bypassed for speed, but the SNI callback receives it during the handshake.
+        self._wrapper: ssl.SSLObject | None = context.wrap_bio(_incoming_bio, _outgoing_bio, is_server, name)
+        self.ssl_object: Any = getattr(self._wrapper, "_sslobj", self._wrapper)
         self.is_input_at_record_boundary = True  # the input so far ends at a record boundary
         self.pending_output = b""
         self.is_peer_closed = False  # the peer has sent close_notify
@@ -52,8 +51,7 @@ class TlsLayer:
         finally:
             self.pending_output += _outgoing_bio.read()
             data = _incoming_bio.read()
-        # Bypass the Python wrapper for speed. It was needed only to select a certificate.
-        self.ssl_object = getattr(self.ssl_object, "_sslobj", self.ssl_object)
+        self._wrapper = None
         return data
 
     def decrypt(self, data: bytes) -> bytes:
@@ -110,14 +108,17 @@ class TlsLayer:
 
     def build_close_notify_alert(self) -> bytes:
         """Return the close_notify alert, which shows the peer that nothing was truncated."""
-        with suppress(ssl.SSLError):  # shutdown would wait for the peer's close_notify
+        try:  # noqa: SIM105 - a context manager would run as interpreted code
             self.ssl_object.shutdown()
+        except ssl.SSLError:
+            pass  # shutdown would wait for the peer's close_notify
         output, self.pending_output = self.pending_output, b""
         return output + _outgoing_bio.read()
 
     @property
     def peer_subject_alt_names(self) -> tuple[str, ...]:
         """The subjectAltName values in the peer's certificate, if it was verified."""
-        certificate: dict[str, Any] = self.ssl_object.getpeercert() or {}
-        names = certificate.get("subjectAltName", ())
-        return tuple(value for kind, value in names if kind in _SAN_TYPES)
+        certificate: dict[str, Any] | None = self.ssl_object.getpeercert()
+        if not certificate:
+            return ()
+        return tuple(value for kind, value in certificate.get("subjectAltName", ()) if kind in _SAN_TYPES)

@@ -257,6 +257,15 @@ def test_request_is_paired_with_its_responses():
     assert branch_and_kind(request) == branch_and_kind(answer) == (b"z9hG4bKa", 1)
 
 
+@pytest.mark.parametrize("name", [b"CSeq: 1 ", b"cseq :1\t", b"CSEQ:\r\n 1\r\n "])
+@pytest.mark.parametrize("method", [b"INVITE", b"INFO", b"BYE"])
+def test_only_the_cseq_header_marks_a_response_to_an_invite(name, method):
+    data = b"SIP/2.0 200 OK\r\nAllow: INVITE\r\n%s%s\r\nl: 17\r\n\r\n\nCSeq: 1 INVITE\r\n" % (name, method)
+    assert scan_headers(data).has_invite_cseq == (method == b"INVITE")
+    assert scan_transaction_key(data, True).has_invite_cseq == (method == b"INVITE")
+    assert not scan_headers(MESSAGE).has_invite_cseq
+
+
 def test_invite_cancel_and_ack_are_paired_separately():
     invite = MESSAGE.replace(b"OPTIONS", b"INVITE")
     cancel = MESSAGE.replace(b"OPTIONS", b"CANCEL")

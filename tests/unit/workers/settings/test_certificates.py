@@ -186,14 +186,15 @@ def test_streams_process_serves_its_own_socket_of_each_listener(context, tmp_pat
 
 
 def test_bans_are_checked_each_second_and_certificates_every_five(context, monkeypatch):
-    def tick(events: list[int], now: float) -> list[int]:
+    def run_until(deadline: float) -> bool:
+        done.append(f"runs {deadline - loop.now:.1f}")
         loop.now += 0.5
-        return [context.stop_fd] * (loop.now > 1_130)
+        return loop.now <= 1_130
 
     poller, done = SimpleNamespace(register=lambda fd, _: done.append(f"watches {fd}")), []
     context.stop_fd, context.supervisor_liveness_fd = -2, -3
-    loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, run_iteration=tick)
-    loop.wait_for_events = lambda longest: done.append(f"rests {longest}") or []
+    loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, run_until=run_until)
+    loop.set_accepting = lambda is_accepting: done.append(f"accepts {is_accepting}")
     process: Any = StreamTransportProcess.__new__(StreamTransportProcess)
     process.process_context, process.loop, process.flow_table = (context, loop, FlowTable.create(0, 7))
     process.dispatcher_to_workers = WorkerDispatcher(context)
@@ -205,7 +206,8 @@ def test_bans_are_checked_each_second_and_certificates_every_five(context, monke
     watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
     assert Counter(done) == watched | {
         STREAMS_PROCESS_STATE_ACCEPTING: 261,
-        "rests 0.1": 260,
+        "accepts True": 1,
+        "runs 0.1": 261,
         "bans": 130,
         "tickets": 26,
         "certificates": 27,

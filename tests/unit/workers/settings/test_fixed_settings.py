@@ -426,9 +426,12 @@ def test_admission_enforces_per_source_limit_and_bans(config):
     admission.banned_sources = frozenset({trusted})
     assert not admission.try_admit(trusted)
     assert admission.open_connection_count == 7
-    for admission.open_connection_count, admission.pending_handshake_count in ((19, 6), (20, 7)):
-        assert admission.is_full == (admission.open_connection_count == 20)
-        assert admission.is_at_handshake_limit == (admission.pending_handshake_count == 7)
+    for source in range(13):
+        assert not admission.is_full()
+        assert admission.try_admit(source)
+    assert admission.is_full()
+    for admission.pending_handshake_count in (6, 7):
+        assert admission.is_at_handshake_limit() == (admission.pending_handshake_count == 7)
 
 
 def test_child_counts_and_grace_periods_follow_settings():
