@@ -7,7 +7,7 @@ workers check when they enforce a limit.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
@@ -50,6 +50,7 @@ class CallAndRateCountReplicator:
         tables, config = process_context.tables, process_context.config
         contents = {item.id: config.replicated_data_kinds(item) for item in config.cluster.clusters}
         self._clusters = clusters
+        self._sites = {item.id: list(item.homes.values()) for item in config.cluster.clusters}  # lists of node IDs
         self._rate_limit_table = tables.rate_limits
         self._counters = tables.process_table.counters(process_context.process_table_row)
         self._rate_limit_cluster_ids = [
@@ -85,7 +86,9 @@ class CallAndRateCountReplicator:
         Return True if more received counts are waiting to be stored.
         """
         has_more = False
-        for cluster in self._clusters.values():
+        for cluster_id, cluster in self._clusters.items():
+            for site in self._sites.get(cluster_id, ()):
+                _drop_counts_of_replaced_nodes(cluster, site)
             updates = cluster.profile_and_rate_limit_counts.drain_peer_count_updates(COUNTS_FROM_PEERS_PER_BATCH, now)
             has_more |= len(updates) == COUNTS_FROM_PEERS_PER_BATCH
             if updates:
@@ -293,6 +296,14 @@ class ActiveCallCounter:
                 tag = read_dialog_string(payload, SHARING_TAG_INDEX)
                 return self._cluster_state.is_this_node_responsible_for_record(tag, read_owner_node(payload))
         return False
+
+
+def _drop_counts_of_replaced_nodes(cluster: Cluster, site: Iterable[int]) -> None:
+    """Stop counting a failed node's calls if another node of its site is up, because that one reports them too."""
+    is_up = {node: bool(link.next_hop_node_id) for node in site if (link := cluster.link_by_peer.get(node))}
+    for node in is_up if any(is_up.values()) else ():
+        if not is_up[node]:
+            cluster.profile_and_rate_limit_counts.drop_node_counts(node)
 
 
 def _apply_count_changes(counts: dict[bytes, int], updates: dict[bytes, int]) -> None:

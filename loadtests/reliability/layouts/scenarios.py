@@ -15,7 +15,6 @@ from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
 from loadtests.reliability.ledger.traffic import SUBSCRIBER_PREFIX
 
 _RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
-_PEER_COUNT_LIFETIME_S: Final = 10.0  # the other site keeps a failed node's last count this long
 _PROVISIONING_S: Final = 10.0  # for a row to reach the databases of all nodes
 
 
@@ -171,12 +170,11 @@ async def limit(case: Case) -> None:
     desk = await case.phone(0)
     softphone = await case.phone(1, desk.user)
     first, second = await case.connect(desk), await case.connect(softphone)
-    meets_fault = case.is_fault_pending and len(set(case.deployment.layout.sip_ips)) > 1
     await case.checkpoint()
     third = case.dial(desk, case.new_number())
     await expect("486 for the third call", lambda: third.invite_final_status == 486)
     await case.talk(*second)
-    await Sleep(_PEER_COUNT_LIFETIME_S if meets_fault else REPLICATION_S)
+    await Sleep(REPLICATION_S)
     await case.talk(*await case.connect(desk))
     await case.talk(*first)
 
