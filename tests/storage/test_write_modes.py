@@ -141,6 +141,36 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     wait_for(lambda: event_kinds() == {"registered", "registration"})
 
 
+TWO_DOMAINS_POLICY = """
+import sipherd
+
+@sipherd.on_request("REGISTER")
+async def register(request):
+    request.save()
+
+@sipherd.on_request("INVITE")
+async def call(request):
+    await request.alias_lookup()
+    await request.relay(request.lookup() or request.lookup(f"sip:{request.uri.user}@example.net"))
+"""
+
+
+@only_on("sqlite")
+def test_sql_only_finds_aliases_and_users_of_another_domain(url, engine, make_node, make_phone):
+    columns = "alias_username, alias_domain, username, domain"
+    change(engine, f"INSERT INTO dbaliases ({columns}) VALUES ('100', 'example.com', 'bob', 'example.com')")
+    change(engine, "INSERT INTO domain (domain) VALUES ('example.net')")
+    node = make_node(f'urls = ["{url}"]\nmode = "sql-only"', '[routing]\nscript = "policy.py"')
+    (node.directory / "policy.py").write_text(TWO_DOMAINS_POLICY)
+    node.start()
+    for dialled, user in (("100", "bob"), ("carol", "carol")):
+        caller, callee = make_phone(node), make_phone(node)
+        assert callee.try_register(user) == 200
+        change(engine, "UPDATE location SET domain = 'example.net' WHERE username = 'carol'")
+        caller.send(caller.build_invite(dialled))
+        assert callee.receive_matching(lambda message: message.method == "INVITE"), dialled
+
+
 def history_events(node: StorageNode, user: str) -> list[str]:
     return [event["event"] for event in node.ctl("history", user)["events"]]
 

@@ -44,6 +44,7 @@ from workers.settings.sections import Config
 from workers.storage.cdr_tables import CdrTableWriter
 from workers.storage.database import install_statement_counters
 from workers.storage.database_set import DatabaseSet
+from workers.storage.dialog_mirror import DialogSqlMirror
 from workers.storage.gateway_tables import GatewayTableLoader, configured_gateway_tables
 from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import SqlMirror
@@ -162,6 +163,9 @@ class StorageProcess:
         self.policy_sql_pool = PolicySqlPool(process_context, self.database_set.databases, self.query_handler)
         self.policy_sql_pool.wake_fd = self.wake_fd
         self.cdr_writer = CdrTableWriter(process_context, self.database_set.databases)
+        for mirror in self.database_set.mirrored_tables:
+            if isinstance(mirror, DialogSqlMirror):
+                mirror.copy_cdrs = self.cdr_writer.copy_now
         self.gateway_loader = GatewayTableLoader(process_context, self.database_set.databases)
         process_context.reload_prepare_callback = self.prepare_reload
         self.provisioning_replicator = ProvisioningReplicator(

@@ -131,6 +131,19 @@ def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     assert versions(mirror) == [stored.version], "its row exists, so it did not end during the downtime"
 
 
+@pytest.mark.parametrize("state", DialogState)
+def test_cold_standby_has_a_row_of_every_call_until_its_cdr_is_copied(mirror, state):
+    record, rows_at_copy = call(), []
+    record.state, mirror.stores_all_calls = state, True
+    mirror.copy_cdrs = lambda _: rows_at_copy.extend(execute(mirror, "SELECT state FROM dialog"))
+    store(mirror, record)
+    mirror.queue_changed_keys([record.key])
+    assert versions(mirror) == [record.version]
+    mirror.table.commit(record.key, mirror.table.read_with_cas_token(record.key)[1], None, 0, 0)
+    mirror.queue_changed_keys([record.key])
+    assert (versions(mirror), rows_at_copy) == ([], [state])
+
+
 def test_rows_are_rewritten_once_on_request(mirror):
     store(mirror, call()), insert(mirror, call())
     for number in (2, 3):
