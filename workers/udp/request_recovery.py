@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.constants import SIP_PORT
+from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.takeover import CallSetupFailover, resume_stored_request
@@ -52,9 +53,7 @@ class RequestRecoveryAfterCrash:
             self.virtual_ip_watcher = VirtualIpWatcher(proxy_core, self.cluster_state, addresses, self._resume_all)
         self.orphaned_call_takeover: CallSetupFailover | None = None
         if CallTracker in proxy_core.worker.features:
-            proxy_core.worker.features[CallTracker].bridged_calls.resume_transfer_callback = partial(
-                resume_transfer, proxy_core
-            )
+            proxy_core.worker.features[BridgeManager].resume_transfer_callback = partial(resume_transfer, proxy_core)
             self.orphaned_call_takeover = CallSetupFailover(
                 proxy_core, request_store.worker_pid, self._is_call_owned_by_this_worker
             )

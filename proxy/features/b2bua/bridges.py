@@ -54,6 +54,7 @@ from proxy.features.b2bua.parking import retrieve_or_recall_if_due, start_parkin
 from proxy.features.b2bua.recall import may_recall_transferor
 from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, update_dialog_from_reinvite_2xx
 from proxy.features.b2bua.sdp_origin import has_stored_sdp_origins
+from proxy.features.b2bua.suspend import suspend_transfer
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.b2bua.transferor import bye_end_reason
 from proxy.features.b2bua.update_fallback import retry_update_as_reinvite
@@ -108,6 +109,10 @@ class BridgeManager(BridgedCalls):
         """
         transfer: Transfer = self.transfers.get(key) or Transfer(self, key)
         return transfer
+
+    def suspend_transfer(self, key: bytes) -> None:
+        """Stop running a transfer on this worker, because another node continues it."""
+        suspend_transfer(self.transfers[key])
 
     # -- requests from the parties ----------------------------------------------------------------
 
@@ -622,7 +627,7 @@ def _on_unbridged_callee_request(dialog: Dialog, request: Message) -> int:
 
 def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeManager:
     """Enable transfers and parking on a worker that tracks dialogs."""
-    bridged_calls = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
+    bridged_calls = worker.features[BridgeManager] = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
     if CallTracker in worker.features:
         worker.features[CallTracker].bridged_calls = bridged_calls
     install_media_anchoring(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines

@@ -34,7 +34,6 @@ from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.initial_offer import offer_for_first_party
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
 from proxy.features.b2bua.transfer import WATCHDOG_TIMER_ID, Transfer
-from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.address import parse_address
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import VIA
@@ -163,7 +162,7 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     whichever party is a local user.
     """
     worker = core.worker
-    bridged_calls: BridgeManager = worker.features[CallTracker].bridged_calls
+    bridged_calls = worker.features[BridgeManager]
     message = parse(transfer_state.refer_request)
     local_address = worker.server_identity.contact_address(0, b"").partition(b";")[0]
     invite = copy_message_with_header_values(

@@ -13,9 +13,9 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.attended_transfer import cancel_ringing_consultation_call, find_call_of_transferor
+from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.parking import answer_replacing_call, answer_retrieving_call, find_parked_call
 from proxy.features.b2bua.refer_handler import INVITE_DELAY_AFTER_CANCEL_S
-from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.home_nodes import operations
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter, record_route_untracked
 from proxy.features.pickup.call_pickup import pick_up_local_call
@@ -46,7 +46,7 @@ async def join_remote_consultation(invite: ProxyRequest, refer: Message) -> bool
 
 
 async def _on_join(request: ProxyRequest, user: bytes, replaces: bytes, transferor_contact: bytes) -> None:
-    bridged_calls, request.forwarding.authenticated_caller = request.worker.features[CallTracker].bridged_calls, user
+    bridged_calls, request.forwarding.authenticated_caller = request.worker.features[BridgeManager], user
     consultation = find_call_of_transferor(bridged_calls, replaces, transferor_contact)
     if consultation is None:
         request.reply(481)
@@ -59,7 +59,7 @@ async def _on_join(request: ProxyRequest, user: bytes, replaces: bytes, transfer
 
 async def _on_retrieve(request: ProxyRequest, user: bytes, slot: bytes) -> None:
     request.forwarding.authenticated_caller = user
-    if (call := find_parked_call(request.worker.features[CallTracker].bridged_calls, slot)) is None:
+    if (call := find_parked_call(request.worker.features[BridgeManager], slot)) is None:
         request.reply(480)
     else:
         answer_retrieving_call(request, call)

@@ -12,7 +12,7 @@ parked party's media address has changed.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.dialog.bridge import (
@@ -84,7 +84,7 @@ def park(request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: byte
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
-        _require_call_tracker(request).bridged_calls.uas_for_call_parking.answer_call(request, dialog, parking_state)
+        _require_bridge_manager(request).uas_for_call_parking.answer_call(request, dialog, parking_state)
     return True
 
 
@@ -113,7 +113,7 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     user = await authenticate(request) if needs_authentication(request) else None
     if reject_unauthorized_pickup(request, user, allow_anyone):
         return True
-    bridged_calls: BridgeManager = _require_call_tracker(request).bridged_calls
+    bridged_calls = _require_bridge_manager(request)
     slot, message = _parking_slot_aor(request, slot_name), request.message
     parked_call = find_parked_call(bridged_calls, slot)
     if parked_call is None:
@@ -127,7 +127,7 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
 
 def answer_retrieving_call(request: ProxyRequest, parked_call: Dialog) -> None:
     """Answer an INVITE whose call is to be bridged to `parked_call` as soon as its ACK arrives."""
-    bridged_calls: BridgeManager = _require_call_tracker(request).bridged_calls
+    bridged_calls = _require_bridge_manager(request)
     dialog, message = _create_dialog_or_reject(request), request.message
     if dialog is None:
         return
@@ -146,7 +146,11 @@ def answer_replacing_call(request: ProxyRequest, transferor: CallPartyReference)
     if (dialog := _create_dialog_or_reject(request)) is not None:
         state = ParkingState(expires_at=request.worker.wall, retrieved_call_key=transferor.dialog_key)
         state.consultation_callee_tag, state.replaces_caller = transferor.callee_tag, int(transferor.is_caller)
-        _require_call_tracker(request).bridged_calls.uas_for_call_parking.answer_call(request, dialog, state)
+        _require_bridge_manager(request).uas_for_call_parking.answer_call(request, dialog, state)
+
+
+def _require_bridge_manager(request: ProxyRequest) -> BridgeManager:
+    return cast("BridgeManager", _require_call_tracker(request).bridged_calls)
 
 
 def _require_call_tracker(request: ProxyRequest) -> CallTracker:

@@ -220,7 +220,7 @@ async def accept_refer(
     worker = request.worker
     if CallTracker not in worker.features:
         raise RuntimeError("transfer() needs [dialog] enabled = true")
-    bridged_calls: BridgeManager = worker.features[CallTracker].bridged_calls
+    bridged_calls = worker.features[BridgeManager]
     if request.method != "REFER" or not request.came_by_our_route:
         raise ValueError("transfer() needs an in-dialog REFER")
     domains = worker.registrar.rules.domains

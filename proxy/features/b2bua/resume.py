@@ -22,7 +22,6 @@ from proxy.features.b2bua.click_to_dial import start_click_to_call
 from proxy.features.b2bua.refer import decode_billed_user, find_leg_of_party
 from proxy.features.b2bua.refer_handler import prepare_call_to_transfer_target
 from proxy.features.b2bua.stored_transfer import find_transferee
-from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import find_dialog_party, local_aor
 from proxy.features.toll_fraud.payers import user_billed_for_parking_recall, user_for_aor
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
@@ -56,7 +55,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     The call is made as if the party being replaced had sent a REFER.
     """
     worker = core.worker
-    bridged_calls: BridgeManager = worker.features[CallTracker].bridged_calls
+    bridged_calls = worker.features[BridgeManager]
     transferee = find_transferee(dialog, transfer_state)
     call_party = transfer_state.transferor_endpoint(dialog.key)
     transferee_call, record = bridged_calls.load_dialog(transferee.dialog_key), dialog.record()

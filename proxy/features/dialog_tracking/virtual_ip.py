@@ -5,7 +5,6 @@ another node (rule R23 in ARCHITECTURE.md).
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
 
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.request import ServerRequest
@@ -13,7 +12,6 @@ from proxy.dialog.layout import SHARING_TAG_INDEX
 from proxy.dialog.record import read_dialog_string
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.sip.message import parse
 from proxy.transaction.states import TransactionState
 
 
@@ -76,36 +74,12 @@ class VirtualIpWatcher:
 
     def _stop_transfers(self, sharing_tags: set[bytes]) -> None:
         calls = self.worker.features.get(CallTracker)
-        for key, transfer in [*calls.bridged_calls.transfers.items()] if calls and calls.bridged_calls else ():
-            dialog = transfer.bridged_calls.load_dialog(key)
+        if calls is None or not calls.bridged_calls:
+            return
+        for key in list(calls.bridged_calls.transfers):
+            dialog = calls.dialog_tracker.get_dialog(key)
             if dialog is None or read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX) in sharing_tags:
-                self._stop_transfer(transfer)
-
-    def _stop_transfer(self, transfer: Any) -> None:
-        """Stop running a call transfer on this worker and discard its transactions. Its state stays
-        in the dialog record, so the transfer can be restarted from there later.
-
-        The REFER's server transaction is discarded too, because the restart processes that REFER
-        again.
-        """
-        transfer_state, layer = transfer.load_dialog_and_state()[1], self.worker.transaction_layer
-        if (
-            transfer_state
-            and transfer_state.refer_request
-            and (refer := layer.get_server_transaction(parse(transfer_state.refer_request)))
-        ):
-            layer.abandon_transaction(refer)
-        if transfer.target_invite_server_request is not None:
-            discard_invite_silently(transfer.target_invite_server_request)
-        # A re-INVITE that still has a transaction would not be sent again.
-        for seed in transfer.reinvite_branch_seed_by_party.values():
-            branch = self.worker.branch_and_route_signer.via_branch_for_own_request(seed)
-            if client := layer.find_client_transaction(branch, "INVITE"):
-                layer.abandon_transaction(client)
-        if transfer.target_invite is not None:
-            transfer.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(transfer.target_invite.branch, None)
-        transfer.target_invite = None
-        transfer.remove_from_running_transfers()
+                calls.bridged_calls.suspend_transfer(key)
 
 
 def discard_invite_silently(request: ServerRequest) -> None:
