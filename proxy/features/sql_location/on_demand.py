@@ -52,7 +52,7 @@ class OnDemandBindingLoader(Feature):
         self._worker, self._send_query, self._read_storage_status = worker, send_query, read_storage_status
         self._loaded_users: set[bytes] = set()
 
-    def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
+    def on_request(self, request: ServerRequest, policy: PolicyHandler) -> PolicyHandler | None:
         """Delay the policy until the called or registering user is loaded."""
         is_register = request.method == "REGISTER"
         if request.in_dialog:
@@ -63,7 +63,7 @@ class OnDemandBindingLoader(Feature):
             return policy
         return partial(self._load_and_run, aor, policy)
 
-    async def _load_and_run(self, aor: bytes, policy: PolicyHandler, request: Any) -> None:
+    async def _load_and_run(self, aor: bytes, policy: PolicyHandler, request: ServerRequest) -> None:
         await self._start_load(aor)
         await policy(request)
 
@@ -72,7 +72,7 @@ class OnDemandBindingLoader(Feature):
         if aor := self._find_unloaded_aor(uri):
             await self._start_load(aor)
 
-    def select_contacts(self, request: Any, called_uri: bytes, contacts: list[Target]) -> list[Target]:
+    def select_contacts(self, request: ServerRequest, called_uri: bytes, contacts: list[Target]) -> list[Target]:
         """Reject a request whose callee may be registered but is not loaded, and load it for the caller's retry."""
         if contacts or request.method in ("ACK", "CANCEL") or request.is_emergency or not self._is_table_incomplete():
             return contacts

@@ -56,7 +56,7 @@ class _PendingLocationFetch:
     """A request that is waiting for its Request-URI's bindings from the database."""
 
     def __init__(
-        self, location_client: SqlOnlyLocationClient, request: ServerRequest, policy: Any, aor_key: bytes
+        self, location_client: SqlOnlyLocationClient, request: ServerRequest, policy: PolicyHandler, aor_key: bytes
     ) -> None:
         self.location_client = location_client
         self.request = request
@@ -89,11 +89,11 @@ class SqlOnlyLocationClient(Feature):
         self.cache_expiry_by_key: OrderedDict[bytes, float] = OrderedDict()
         self.cached_keys_by_user: dict[bytes, list[bytes]] = {}
 
-    def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
+    def on_request(self, request: ServerRequest, policy: PolicyHandler) -> PolicyHandler | None:
         """Delay the policy until the bindings of the Request-URI have been fetched."""
         return None if self._prefetch_location(request, policy) else policy
 
-    def save_registration(self, request: Any) -> bool:
+    def save_registration(self, request: ServerRequest) -> bool:
         """Pass a REGISTER to the storage process, which saves its bindings in the database. Always
         return True, meaning that it is handled.
         """
@@ -114,7 +114,7 @@ class SqlOnlyLocationClient(Feature):
         fields: FieldValues = [message.data, source.sockaddr, listener]
         self.storage_request_sender(int(QueryKind.REGISTER), fields, pending)
 
-    def _prefetch_location(self, request: ServerRequest, policy: Any) -> bool:
+    def _prefetch_location(self, request: ServerRequest, policy: PolicyHandler) -> bool:
         """Start fetching the bindings of the Request-URI's user from the database.
 
         Return True if the policy must not run now, because it will be started when the bindings
