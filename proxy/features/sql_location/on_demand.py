@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
+from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.rejection_sources import REJECTED_DATABASE_FAILURE
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient, StorageRequestSender, find_local_aor
 from proxy.registrar.lookup import Target
@@ -52,7 +53,7 @@ class OnDemandBindingLoader(Feature):
         self._worker, self._send_query, self._read_storage_status = worker, send_query, read_storage_status
         self._loaded_users: set[bytes] = set()
 
-    def on_request(self, request: ServerRequest, policy: PolicyHandler) -> PolicyHandler | None:
+    def on_request(self, request: ProxyRequest, policy: PolicyHandler) -> PolicyHandler | None:
         """Delay the policy until the called or registering user is loaded."""
         is_register = request.method == "REGISTER"
         if request.in_dialog:
@@ -72,7 +73,7 @@ class OnDemandBindingLoader(Feature):
         if aor := self._find_unloaded_aor(uri):
             await self._start_load(aor)
 
-    def select_contacts(self, request: ServerRequest, called_uri: bytes, contacts: list[Target]) -> list[Target]:
+    def select_contacts(self, request: ProxyRequest, called_uri: bytes, contacts: list[Target]) -> list[Target]:
         """Reject a request whose callee may be registered but is not loaded, and load it for the caller's retry."""
         if contacts or request.method in ("ACK", "CANCEL") or request.is_emergency or not self._is_table_incomplete():
             return contacts
