@@ -93,10 +93,30 @@ static void write_initial(char *b, struct operation *o) {
     end_message(b + n, o->method == INVITE);
 }
 
+/* ---- media: one RTP packet per party, or else the server would report each call as having no audio ---- */
+
+static void on_rtp_timer(const struct timer *t) {
+    static const unsigned char packet[12 + 160] = {0x80, 0, 0, 1, 0, 0, 0, 160, 1, 2, 3, 4};
+    static int fd;
+    struct sockaddr_in relay = {.sin_family = AF_INET, .sin_port = htons((uint16_t)t->subject)};
+    if (!fd) fd = socket(AF_INET, SOCK_DGRAM, 0);
+    if (inet_aton(t->text, &relay.sin_addr)) sendto(fd, packet, sizeof packet, 0, (struct sockaddr *)&relay, sizeof relay);
+}
+
+/* Schedule a packet to the address in a message's SDP. Return 0 unless that is a media relay. */
+static int send_rtp_after(int ms, const char *message) {
+    const char *connection = strstr(message, "\nc=IN IP4 "), *media = strstr(message, "\nm=audio ");
+    char host[16];
+    if (!connection || !media || sscanf(connection + 10, "%15s", host) != 1 || !strcmp(host, "127.0.0.1")) return 0;
+    start_timer(ms, on_rtp_timer, atoi(media + 9), 0, host);
+    return 1;
+}
+
 /* ---- the client side ---- */
 
 static void give_up(struct operation *o, const char *reason) {
-    if (counters.failed++ < 5) fprintf(stderr, "%s of %s failed: %s\n", METHODS[o->method], o->user, reason);
+    if (counters.failed++ < 5)
+        fprintf(stderr, "%s of %s failed: %.*s\n", METHODS[o->method], o->user, (int)strcspn(reason, "\r"), reason);
     o->serial = 0;
 }
 
@@ -167,7 +187,7 @@ static void on_hang_up_timer(const struct timer *t) {
 static void on_answer(struct operation *o, const char *answer) {
     char b[MAX_DATAGRAM];
     if (o->is_answered) return;
-    if (!store_dialog(&o->dialog, answer) || strstr(answer, "c=IN IP4 127.0.0.1\r")) { /* not anchored */
+    if (!store_dialog(&o->dialog, answer) || !send_rtp_after(0, answer)) {
         give_up(o, answer);
         return;
     }
@@ -233,7 +253,8 @@ static void on_invite(int party, const char *invite, double arrived_at) {
     if (arrived_at && from.at && sscanf(from.at, "%*[^>]>;tag=%*x.%x", &slot) == 1 && slot < OPERATIONS &&
         !uses_tls(operations[slot].party))
         record(&invite_delay, arrived_at - operations[slot].sent_at);
-    if (party < CARRIER && counters.failed++ < 5) fprintf(stderr, "a call went to voicemail or the spare carrier\n");
+    if ((party < CARRIER || !send_rtp_after(RING_MS + 1000, invite)) && counters.failed++ < 5)
+        fprintf(stderr, "a call is not anchored, or went to voicemail or the spare carrier\n");
     respond(party, invite, "100 Trying", 0);
     respond(party, invite, "180 Ringing", 100);
     respond(party, invite, "200 OK", RING_MS);

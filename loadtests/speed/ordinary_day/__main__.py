@@ -58,10 +58,10 @@ def _reach_steady_state(providers: Sequence[Provider], cleanup: ExitStack) -> No
     for provider in reversed(providers):  # Kamailio first, because it takes longest to store the bindings
         provider.start(cleanup)
     _wait_for_all_phones(providers, "registered", lambda provider: provider.population.report()["registered"])
+    _wait_for_all_phones(providers, "in the database", Provider.count_location_rows)
     for provider in providers:
         provider.population.start_calls()
     time.sleep(providers[0].traffic.ramp_s + _SETTLING_S)
-    _wait_for_all_phones(providers, "in the database", Provider.count_location_rows)
 
 
 def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:

@@ -24,7 +24,7 @@ from proxy.storage.modes import WRITE_BACK
 
 _DATABASE: Final = "provider"
 _CALLS_PER_RELAY: Final = 3_200  # a call takes four ports and file descriptors
-_RELAY_OPTIONS: Final = ("--timeout=3600", "--log-level=3")  # the parties send no RTP
+_RELAY_OPTIONS: Final = ("--timeout=3600", "--log-level=3")  # the parties send next to no RTP
 _KAMAILIO_SCHEMA_DIR: Final = "usr/share/kamailio/mysql"
 # Arguments: a directory that must be visible in the chroot, the chroot, and the command.
 _CHROOT_SCRIPT: Final = 'mount -t tmpfs none "$1/tmp" && mount --mkdir --bind "$0" "$1$0" && exec chroot "$@"'
