@@ -15,6 +15,7 @@ cdef int FLAG_BEHIND_NAT, BINDING_HEADER_BYTES
 cdef int CONTACT_STRING_INDEX
 cdef int HEADER_BYTES, RECEIVED_ADDRESS_STRING_INDEX, SOCKET_STRING_INDEX, SHARING_TAG_STRING_INDEX
 cdef int _PING_VIA_BRANCH_BYTES, _MIN_PING_RESPONSE_BYTES, _MAX_MISSED_PINGS, _MAX_PING_CATCH_UP_MS
+cdef int _TYPICAL_RECORD_BYTES
 cdef double _EXPIRES_FRACTION_UNTIL_OVERDUE
 cdef BytesBuilder _ping_buffer
 cdef bytes _BRANCH_PARAMETER
@@ -23,6 +24,7 @@ cdef bytes _BRANCH_PARAMETER
     line_end=int, offset=int, digits=int, end=int, status="long long", number="long long"
 )
 cpdef long long parse_ping_response(bytes data) except -2
+cdef Address _parse_udp_address(bytes received)
 
 
 @cython.final
@@ -34,6 +36,7 @@ cdef class NatPingScheduler:
     cdef public bytes via_node_parameter
     cdef readonly SharedClusterState cluster
     cdef readonly long long next_table_bucket, last_run_at_ms, ping_cycle_number
+    cdef public long long ignores_misses_until
     cdef readonly dict missed_ping_counts, missed_pings_in_previous_cycle, unresponsive_contacts
     cdef readonly dict unresponsive_in_previous_cycle
 
@@ -45,13 +48,17 @@ cdef class NatPingScheduler:
         int worker_count,
                    bytes call_id)
     cdef int _begin_ping_cycle(self, long long cycle_number) except -1
-    @cython.locals(aor=bytes, payload=bytes, offset=Py_ssize_t, _=Py_ssize_t)
+    @cython.locals(offset=Py_ssize_t, _=Py_ssize_t)
+    cdef _queue_pings_of_aor(
+        self, bytes aor, bytes payload, long long now, long long interval, bytes call_id, list pings
+    )
+    @cython.locals(aor=bytes, payload=bytes, heads=bytes, head_at=Py_ssize_t)
     cdef int _queue_pings_up_to_bucket(
         self, long long end_bucket, long long now, long long interval, bytes call_id, list pings
     ) except -1
     cdef bint _needs_ping(self, bytes payload, Py_ssize_t offset, long long now,
                           long long interval) except *
-    @cython.locals(socket=bytes, contact=bytes, received=bytes, host=bytes, port=bytes,
+    @cython.locals(socket=bytes, contact=bytes, received=bytes,
                    address=Address, ping_id="unsigned int", missed=int, listener=int, counts_misses=bint)
     cdef _queue_ping(
         self, bytes aor, bytes payload, Py_ssize_t offset, long long now, bytes call_id, list pings

@@ -36,7 +36,7 @@ from proxy.registrar.record import binding_count, is_binding_live, read_binding_
 from proxy.registrar.second_flow import find_second_flow
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table import SharedHashTable
-from proxy.sip.address import Address, parse_address
+from proxy.sip.address import Address, parse_address, parse_ipv4_hostport
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.scanner import hash_call_id
 
@@ -53,6 +53,7 @@ _MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried
 # fraction of the granted expiry; some phones refresh only 30 s before it ends
 _EXPIRES_FRACTION_UNTIL_OVERDUE = 0.99
 _MAX_PING_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
+_TYPICAL_RECORD_BYTES = 384
 _ping_buffer = BytesBuilder()
 
 NatPing = tuple[bytes, Address, int]  # datagram, destination, listener index
@@ -94,6 +95,18 @@ def parse_ping_response(data: bytes) -> int:
     return status << 32 | number
 
 
+def _parse_udp_address(received: bytes) -> Address | None:
+    """Return the address from which a contact has registered; None for a connection."""
+    address = parse_ipv4_hostport(received)
+    if address is not None:
+        return address
+    host, _, port = received.rpartition(b":")
+    try:
+        return parse_address(host, int(port)) if port.isdigit() else None
+    except (ValueError, OverflowError):  # a database row may hold an invalid address
+        return None
+
+
 class NatPingScheduler:
     """The scheduler of one worker's OPTIONS pings, which keep the NAT mappings of phones open.
 
@@ -118,6 +131,7 @@ class NatPingScheduler:
         self.next_table_bucket = 0  # the next table bucket to ping
         self.last_run_at_ms = 0
         self.ping_cycle_number = 0
+        self.ignores_misses_until = 0  # Unix time; set when this server may have dropped the responses
         # Consecutive unanswered pings by ping ID, for this round and the previous one.
         self.missed_ping_counts: dict[int, int] = {}
         self.missed_pings_in_previous_cycle: dict[int, int] = {}
@@ -163,15 +177,23 @@ class NatPingScheduler:
     def _queue_pings_up_to_bucket(
         self, end_bucket: int, now: int, interval: int, call_id: bytes, pings: list[NatPing]
     ) -> None:
-        self.next_table_bucket = self.table.next_used_bucket(self.next_table_bucket, end_bucket)
         while self.next_table_bucket < end_bucket:
-            for aor, payload in self.table.scan_bucket(self.next_table_bucket):
-                offset = HEADER_BYTES
-                for _ in range(binding_count(payload)):
-                    if self._needs_ping(payload, offset, now, interval):
-                        self._queue_ping(aor, payload, offset, now, call_id, pings)
-                    offset += BINDING_HEADER_BYTES
-            self.next_table_bucket = self.table.next_used_bucket(self.next_table_bucket + 1, end_bucket)
+            self.next_table_bucket = self.table.next_used_bucket(self.next_table_bucket, end_bucket - 1)
+            heads = self.table.prefetch_buckets(self.next_table_bucket, end_bucket, _TYPICAL_RECORD_BYTES)
+            for head_at in range(0, len(heads), 4):
+                if get_u32(heads, head_at):
+                    for aor, payload in self.table.scan_bucket(self.next_table_bucket):
+                        self._queue_pings_of_aor(aor, payload, now, interval, call_id, pings)
+                self.next_table_bucket += 1
+
+    def _queue_pings_of_aor(
+        self, aor: bytes, payload: bytes, now: int, interval: int, call_id: bytes, pings: list[NatPing]
+    ) -> None:
+        offset = HEADER_BYTES
+        for _ in range(binding_count(payload)):
+            if self._needs_ping(payload, offset, now, interval):
+                self._queue_ping(aor, payload, offset, now, call_id, pings)
+            offset += BINDING_HEADER_BYTES
 
     def _needs_ping(self, payload: bytes, offset: int, now: int, interval: int) -> bool:
         """Return True if this node must send NAT keepalive pings to the binding at `offset`.
@@ -218,15 +240,13 @@ class NatPingScheduler:
         if socket not in self.listeners and (flow := find_second_flow(payload, contact, now)) is not None:
             socket, received, counts_misses = flow.socket, flow.received, False
         listener = self.listeners.get(socket, -1)
-        host, _, port = received.rpartition(b":")
-        if listener < 0 or not port.isdigit():  # connections have their own keepalive
-            return
-        try:
-            address = parse_address(host, int(port))
-        except (ValueError, OverflowError):  # a database row may hold an invalid address
+        address = None if listener < 0 else _parse_udp_address(received)
+        if address is None:  # connections have their own keepalive
             return
         ping_id = hash_call_id(aor + received + contact)
         missed = self.missed_pings_in_previous_cycle.pop(ping_id, 0)
+        if now < self.ignores_misses_until:
+            missed = min(missed, _MAX_MISSED_PINGS - 1)
         self.missed_ping_counts[ping_id] = missed + 1 if counts_misses else 1
         if counts_misses and (missed >= _MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET)):
             self.unresponsive_contacts[ping_id] = (aor, contact, received)

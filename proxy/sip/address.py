@@ -18,6 +18,7 @@ _AF_INET = 2  # Linux AF_INET, AF_INET6
 _AF_INET6 = 10
 _TRANSPORT_AND_FLOW_ID_STRUCT = struct.Struct("<BQ")
 _SOCKADDR_IN_STRUCT = struct.Struct("=H6B8x")
+_EMPTY_SOCKADDR_IN = struct.pack("=H14x", _AF_INET)
 _IPV6_GROUPS_STRUCT = struct.Struct("!8H")
 # With more peers than the caches hold, most addresses are converted again, and ipaddress is slow.
 _DECIMAL_TEXT_BY_OCTET = tuple(b"%d" % number for number in range(256))
@@ -117,6 +118,37 @@ def parse_address(host: bytes, port: int) -> Address:
     if len(_cache_by_text) >= _MAX_CACHED_ADDRESSES:
         _cache_by_text.clear()
     _cache_by_text[(host, port)] = address
+    return address
+
+
+@cython.locals(
+    hostport=bytes, raw=bytearray, address=Address, index=cython.int, byte=cython.int, number=cython.int,
+    start=cython.int, offset=cython.int,
+)  # fmt: skip
+def parse_ipv4_hostport(hostport: bytes) -> Address | None:
+    """Return the UDP address for a unicast `a.b.c.d:port` without leading zeros; None for any other text.
+
+    It bypasses the caches, which cost more than they save for a caller that visits every registered phone in turn.
+    """
+    raw, offset, start, number = bytearray(_EMPTY_SOCKADDR_IN), 4, 0, 0
+    for index in range(len(hostport)):
+        byte = hostport[index]
+        if ord("0") <= byte <= ord("9") and (number or index == start) and number <= 0xFFFF:
+            number = 10 * number + byte - ord("0")
+        elif offset < 8 and byte == (ord(":") if offset == 7 else ord(".")) and index > start and number <= 0xFF:
+            raw[offset] = number
+            offset, start, number = offset + 1, index + 1, 0
+        else:
+            return None
+    if offset != 8 or not 0 < number <= 0xFFFF or not 0 < raw[4] < 224:
+        return None
+    raw[2], raw[3] = number >> 8, number & 0xFF
+    address = Address.__new__(Address)
+    address.host, address.port, address.sockaddr = hostport[: start - 1], number, bytes(raw)
+    address.is_v6, address.is_unicast, address.transport, address.flow = False, True, UDP, 0
+    address.hostport = address.hostport_with_uri_params = hostport
+    address.via_rport_received_params = b"=" + hostport[start:] + b";received=" + address.host
+    address.tls_server_name = address.via_flow_param = b""
     return address
 
 

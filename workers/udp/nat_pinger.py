@@ -6,9 +6,15 @@ from __future__ import annotations
 
 import secrets
 from array import array
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.limits.counters import NAT_PINGS, RESPONSES_RECEIVED
+from proxy.limits.counters import (
+    DATAGRAMS_DROPPED_AFTER_WORKER_STALL,
+    DATAGRAMS_DROPPED_BY_KERNEL,
+    NAT_PINGS,
+    RESPONSES_RECEIVED,
+)
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.nat_pings import NatPingScheduler
 from proxy.sip.scanner import hash_call_id
@@ -19,7 +25,11 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
     from workers.udp.event_loop import WorkerEventLoop
 
-TICK_INTERVAL_S: Final = 0.2
+TICK_INTERVAL_S: Final = 0.5  # the responses of one tick arrive together, and share their wake-ups
+# Fewer than a loop iteration reads, so that the responses cannot pile up. A message waits for one slice at most.
+_PINGS_PER_SLICE: Final = 32
+_MAX_SLICE_MS: Final = 1_000  # of the schedule; the scheduler takes a longer step for a pause
+_MAX_LAG_MS: Final = 2_000  # pings that are later wait for the next round
 PING_RESPONSES_PER_IPC_MESSAGE: Final = 4_096  # ping numbers per internal message
 # each try succeeds with probability 1 / number of workers
 _MAX_CALL_ID_GENERATION_ATTEMPTS: Final = 1_000
@@ -28,7 +38,7 @@ _MAX_CALL_ID_GENERATION_ATTEMPTS: Final = 1_000
 class NatPinger:
     """Sends one worker's NAT keepalive pings to registered contacts and processes the responses.
 
-    It runs five times a second. The socket layer collects the responses without parsing them,
+    It runs twice a second. The socket layer collects the responses without parsing them,
     because handling each as a SIP message would cost several times as much.
     """
 
@@ -36,6 +46,8 @@ class NatPinger:
         self.process_context = process_context
         self.worker = worker
         self.datagram_dispatcher, self.traffic_stats = loop.call_dispatcher, loop.traffic_stats
+        self._loop = loop
+        self._dropped_datagram_count = self._count_dropped_datagrams()
         self.next_tick_at = 0.0
         self.call_id_of_pings = b""
         registrar = worker.registrar
@@ -63,7 +75,8 @@ class NatPinger:
         )
         if responses:
             self._on_keepalive_responses(responses, workers)
-        if not interval or not self.worker.registrar.location_table.count:
+        aor_count = self.worker.registrar.location_table.count
+        if not interval or not aor_count:
             return
         if self.process_context.index not in workers:
             return  # this worker is draining
@@ -71,10 +84,30 @@ class NatPinger:
         position, call_id = workers.index(self.process_context.index), self._generate_ping_call_id()
         if not call_id:
             return  # other workers already own its calls
-        due = self.ping_scheduler.collect_due_pings(self.worker.wall_ms, interval, position, len(workers), call_id)
-        for datagram, address, listener in due:
-            self.worker.transaction_layer.send_stateless(datagram, address, listener)
+        if (dropped := self._count_dropped_datagrams()) > self._dropped_datagram_count:
+            # Marking the phones whose responses were dropped would add to the overload.
+            self.ping_scheduler.ignores_misses_until = self.worker.wall + interval + 1
+        self._dropped_datagram_count = dropped
+        slice_ms = min(1 + 1_000 * interval * len(workers) * _PINGS_PER_SLICE // aor_count, _MAX_SLICE_MS)
+        send_slice = partial(
+            self._send_slice, self.worker.wall_ms, slice_ms, (interval, position, len(workers), call_id)
+        )
+        self._loop.background_step = send_slice if send_slice() else None
+
+    def _send_slice(self, until_ms: int, slice_ms: int, schedule: tuple[int, int, int, bytes]) -> bool:
+        """Send the pings of the next `slice_ms` of the schedule; return True if more are due before `until_ms`."""
+        sent_until_ms = self.ping_scheduler.last_run_at_ms
+        end_ms = sent_until_ms + slice_ms if slice_ms < until_ms - sent_until_ms <= _MAX_LAG_MS else until_ms
+        due = self.ping_scheduler.collect_due_pings(end_ms, *schedule)
+        send = self.worker.transaction_layer.send_stateless
+        for ping in due:
+            send(*ping)
         self.worker.counters.add(NAT_PINGS, len(due))
+        return end_ms < until_ms
+
+    def _count_dropped_datagrams(self) -> int:
+        counters = self.worker.counters
+        return counters.get(DATAGRAMS_DROPPED_BY_KERNEL) + counters.get(DATAGRAMS_DROPPED_AFTER_WORKER_STALL)
 
     def _on_keepalive_responses(self, responses: list[int], workers: list[int]) -> None:
         """Record a batch of responses to NAT keepalive pings.

@@ -1,6 +1,7 @@
 import copy
 import struct
 from ipaddress import IPv4Address, IPv6Address
+from itertools import product
 
 import pytest
 from hypothesis import given
@@ -11,6 +12,7 @@ from proxy.sip.address import (
     Address,
     address_with_transport,
     parse_hostport_with_uri_params,
+    parse_ipv4_hostport,
     uncached_address_from_sockaddr,
 )
 from proxy.sip.socket_names import convert_from_opensips_socket_name, to_opensips_socket
@@ -167,3 +169,29 @@ def test_listener_names_convert_to_and_from_opensips_socket_names(reach, name):
     assert convert_from_opensips_socket_name(name) == reach
     assert to_opensips_socket(reach) == name or not reach
     assert to_opensips_socket(b"192.0.2.1:5061;transport=tls;flow=1f") == b"tls:192.0.2.1:5061"
+
+
+def test_uncached_ipv4_parser_agrees_with_the_general_one():
+    for host, port in product((b"1.0.0.0", b"192.0.2.10", b"223.255.255.255"), (1, 5060, 65535)):
+        fast, general = (
+            parse_ipv4_hostport(b"%b:%d" % (host, port)),
+            uncached_address_from_sockaddr(Address.parse(host, port).sockaddr),
+        )
+        for name in ("host", "port", "sockaddr", "hostport", "hostport_with_uri_params", "via_rport_received_params"):
+            assert getattr(fast, name) == getattr(general, name)
+        assert (fast.is_v6, fast.is_unicast, fast.transport, fast.flow) == (False, True, general.transport, 0)
+    hosts = (
+        b"",
+        b"1.2.3",
+        b"1.2.3.4.5",
+        b"1.2..4",
+        b"1.2.3.256",
+        b"1.02.3.4",
+        b"0.1.2.3",
+        b"224.0.0.1",
+        b"[::1]",
+        b"\xb1",
+    )
+    ports = (b"", b":", b":0", b":05", b":65536", b":4294967297", b":5:6", b":5;transport=tcp")
+    for text in (*(host + b":5060" for host in hosts), *(b"1.2.3.4" + port for port in ports)):
+        assert parse_ipv4_hostport(text) is None, text

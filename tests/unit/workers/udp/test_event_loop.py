@@ -506,3 +506,12 @@ def test_system_poller_agrees_with_python_and_lets_other_threads_run():
         assert poller.wait(20) == 1
         writer.join()
         os.close(eventfd)
+
+
+def test_background_work_gets_one_step_per_iteration_without_sleep(loop):
+    remaining, states = [False, True], []
+    loop.background_step = remaining.pop
+    for _ in range(3):
+        loop.run_iteration()
+        states.append((len(remaining), loop.poll_timeout_s() > 0))
+    assert states == [(1, False), (0, True), (0, True)]

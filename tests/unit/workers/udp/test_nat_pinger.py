@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.core.local_names import ServerIdentity
+from proxy.limits.counters import DATAGRAMS_DROPPED_AFTER_WORKER_STALL, DATAGRAMS_DROPPED_BY_KERNEL
 from proxy.limits.measures import BASE_COLUMN_OF_RESPONSES_RECEIVED, LOWEST_SIP_STATUS_CODE
 from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.worker_table import WorkerCommand
@@ -17,6 +18,7 @@ from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.registrar_rules import build_registrar_rules
+from workers.udp import nat_pinger
 from workers.udp.nat_pinger import PING_RESPONSES_PER_IPC_MESSAGE, NatPinger
 from workers.udp.revision import build_server_identity
 from workers.udp.trace_tap import TraceTap
@@ -43,17 +45,21 @@ class Harness:
         loop: Any = SimpleNamespace(
             call_dispatcher=SimpleNamespace(received_keepalive_responses=None), traffic_stats=self.traffic
         )
-        self.dispatch = loop.call_dispatcher
+        self.loop, self.dispatch, loop.background_step = loop, loop.call_dispatcher, None
         self.pinger = NatPinger(context, world.worker, loop)
 
     def pinged(self, seconds: int = INTERVAL) -> int:
         """Advance time by `seconds` and return the number of pings sent."""
-        results = []
+        bursts = []
         for _ in range(5 * seconds):
             self.world.now += 0.2
             self.world.sync_clock()
             self.pinger.tick(self.world.now)
-            results += self.world.collect_sent_messages()
+            bursts.append(self.world.collect_sent_messages())
+            while step := self.loop.background_step:
+                self.loop.background_step = step if step() else None
+                bursts.append(self.world.collect_sent_messages())
+        results, self.largest_burst = [ping for burst in bursts for ping in burst], max(map(len, bursts))
         self.responses = [result.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for result in results]
         self.listeners = {result.listener for result in results}
         self.keepalive_responses = [parse_ping_response(response) for response in self.responses]
@@ -175,3 +181,23 @@ def test_tracing_also_sees_ping_responses(harness):
     harness.traffic.sip_trace_tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
     harness.pinged(1)
     assert harness.dispatch.received_keepalive_responses is None
+
+
+def test_pings_of_one_tick_leave_in_slices(harness, monkeypatch):
+    harness.context.config = with_setting(harness.context.config, "nat", "ping", 1)
+    harness.pinged(3)
+    expected, burst = harness.pinged(3), harness.largest_burst
+    monkeypatch.setattr(nat_pinger, "_PINGS_PER_SLICE", 1)
+    assert harness.pinged(3) == expected
+    assert 0 < harness.largest_burst < burst
+
+
+@pytest.mark.parametrize("counter", [DATAGRAMS_DROPPED_BY_KERNEL, DATAGRAMS_DROPPED_AFTER_WORKER_STALL])
+def test_no_phone_is_marked_unresponsive_while_the_worker_drops_datagrams(harness, counter):
+    records = harness.world.location.scan(0, 1_000)
+    for _ in range(6):
+        harness.world.counters.add(counter, 1)
+        assert harness.pinged()
+    assert harness.world.location.scan(0, 1_000) == records
+    harness.pinged(2 * INTERVAL)
+    assert harness.world.location.scan(0, 1_000) != records
