@@ -12,7 +12,7 @@ import time
 from collections import deque
 from typing import Final
 
-from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, CALL_PICKUP_IPC_TYPE
+from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, CALL_PICKUP_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.inbox import InterProcessQueue
@@ -20,6 +20,7 @@ from proxy.shm.policy_events import POLICY_EVENT_MESSAGE_TYPE
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import enqueue_message_and_wake_reader
+from workers.system.wakeups import wake_inbox_owners
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 
 CLUSTERER_PSEUDO_WORKER_INDEX: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
@@ -158,6 +159,26 @@ def broadcast_to_workers(process_context: ChildProcessContext, message: int, dat
     """Send an internal message to every worker that handles calls."""
     for slot in process_context.tables.worker_table.active_slots():
         send_internal_message(process_context, slot, message, data)
+
+
+class WorkerMessageBatch:
+    """Sends many internal messages of one type, and wakes each worker only once for them."""
+
+    def __init__(self, process_context: ChildProcessContext, message_type: int) -> None:
+        self._process_context = process_context
+        self._prefix = message_type.to_bytes(1, "little")
+        self._inboxes_to_wake: dict[int, InterProcessQueue] = {}
+
+    def add(self, call_id: bytes, payload: bytes) -> None:
+        """Queue a message for the worker that owns a Call-ID."""
+        worker = worker_index_for_call(self._process_context, hash_call_id(call_id))
+        inbox = self._inboxes_to_wake[worker] = get_worker_inbox(self._process_context, worker)
+        if not inbox.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, self._prefix + payload):
+            count_lost_message(self._process_context)
+
+    def wake_workers(self) -> None:
+        """Wake the workers for which messages have been queued."""
+        wake_inbox_owners(self._inboxes_to_wake, self._process_context.inbox_eventfds)
 
 
 class RetryingInboxSender:

@@ -9,7 +9,7 @@ from proxy.dialog.sweep cimport DialogSweep
 
 
 cdef class DialogExpirySweep(DialogSweep):
-    cdef object _event_history_writer, _process_context, _log, _cdr_file
+    cdef object _event_history_writer, _process_context, _log, _cdr_file, _timer_messages
     cdef DialogStore _dialog_store
     cdef tuple _cdr_variables
     cdef long long _cdr_retry_at

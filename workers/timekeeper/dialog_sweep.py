@@ -22,7 +22,7 @@ from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
+from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.history import EventHistoryWriter
 
@@ -48,6 +48,7 @@ class DialogExpirySweep(DialogSweep):
         super().__init__(tracker)
         self._event_history_writer = history
         self._process_context = process_context
+        self._timer_messages = WorkerMessageBatch(process_context, InternalMessage.DIALOG_TIMER_EXPIRED)
         self._log = process_context.log
         self._dialog_store = tracker.store
         self._cdr_file = file
@@ -63,9 +64,7 @@ class DialogExpirySweep(DialogSweep):
 
     def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         """Handle an expired timer of a live dialog by notifying the worker that owns the call."""
-        send_to_worker_owning_call(
-            self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
-        )
+        self._timer_messages.add(dialog.call_id, dialog.key)
 
     def send_byes_and_release_media(self, dialog: Dialog) -> None:
         """Tell the worker that owns an ended call to send any pending BYEs, release the media
@@ -91,6 +90,7 @@ class DialogExpirySweep(DialogSweep):
         """Write the queued CDRs once enough have accumulated to justify a disk sync, then yield the
         CPU. Called after each batch of the dialog scan.
         """
+        self._timer_messages.wake_workers()
         if self._event_history_writer is not None:
             self._event_history_writer.replicate_answered_call_events()
         if self._queued_ended_dialog_bytes >= _ENDED_DIALOG_BYTES_PER_CDR_WRITE:

@@ -48,6 +48,9 @@ _RECORDS_PER_TOMBSTONE_SCAN_BATCH: Final = 200
 # sweep rate: a large table is swept less often than a small one
 _SWEEP_RECORDS_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 10.0
+# Cached credentials are kept for days, so their table is swept more slowly while little of it expires.
+_CACHE_RECORDS_PER_SECOND: Final = 2_000
+_MAX_CACHE_SWEEP_INTERVAL_S: Final = 60.0
 # version horizon when nothing has to be replicated
 _MAX_RECORD_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 _ERROR_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines about the same condition
@@ -102,7 +105,7 @@ class TableSweeper:
         self._is_location_replicated = process_context.config.is_data_kind_replicated("location")
         self._tombstone_collector = TombstoneCollector(self._location_table)
         self._sweep_schedule = ExpirySweepSchedule(process_context, self._location_table)
-        self._next_sweep_at = self._next_tombstone_sweep_at = 0.0
+        self._next_sweep_at = self._next_tombstone_sweep_at = self._next_cache_sweep_at = 0.0
         self._error_logger = ErrorCounterLogger(process_context)
         self._hash_tables = process_context.tables.hash_tables
         self._maintenance = [
@@ -141,7 +144,8 @@ class TableSweeper:
                 self._next_tombstone_sweep_at = now + MAX_SWEEP_INTERVAL_S
                 self.sweep_tombstones(now_wall)
                 self._purge_deleted_gateway_states(now_wall)
-            self.expire_lookup_cache(now_wall)
+            if now >= self._next_cache_sweep_at:
+                self._next_cache_sweep_at = now + self.expire_lookup_cache(now_wall)
             self.sweep_script_tables()
 
     def sweep_tombstones(self, now_wall: int) -> None:
@@ -198,15 +202,20 @@ class TableSweeper:
             return _MAX_RECORD_VERSION
         return min(nodes.replication_watermark(), nodes.expiry_cutoffs()[2])
 
-    def expire_lookup_cache(self, now_wall: int) -> None:
-        """Remove expired entries from the cache of database lookups."""
+    def expire_lookup_cache(self, now_wall: int) -> float:
+        """Remove expired entries from the cache of database lookups; return how long the next sweep can wait."""
         access_tables = self._process_context.tables.access_control_tables
         if access_tables is None:
-            return
-        for keys in iter_batches(partial(access_tables.query_cache.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH):
+            return 0.0
+        cache, expired_count = access_tables.query_cache, 0
+        for keys in iter_batches(partial(cache.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH):
             for key in keys:
-                self._expire_cache_entry(access_tables.query_cache, key, now_wall)
+                self._expire_cache_entry(cache, key, now_wall)
+            expired_count += len(keys)
             self._process_context.heartbeat_and_yield_cpu()
+        if expired_count > EXPIRED_KEYS_PER_BATCH:
+            return 0.0
+        return min(cache.count / _CACHE_RECORDS_PER_SECOND, _MAX_CACHE_SWEEP_INTERVAL_S)
 
     def _expire_cache_entry(self, cache: QueryCacheTable, key: bytes, now_wall: int) -> None:
         cas_token = cache.read_with_cas_token(key)[1]
