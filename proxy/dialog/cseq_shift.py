@@ -103,14 +103,14 @@ def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
     """
     if to_caller:
         last_cseq = max(leg.cseq, resent_cseq)
-        shift_state = _next_cseq_shift_state(
+        shift_state = next_cseq_shift_state(
             last_cseq,
             leg.proxy_cseq_to_caller,
             leg.callee_cseq_at_last_proxy_request,
             leg.previous_cseq_offset_to_caller,
         )
     else:
-        shift_state = _next_cseq_shift_state(
+        shift_state = next_cseq_shift_state(
             max(leg.caller_cseq, resent_cseq),
             leg.proxy_cseq_to_callee,
             leg.caller_cseq_at_last_proxy_request,
@@ -131,7 +131,7 @@ def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
     return shift_state[0]
 
 
-def _next_cseq_shift_state(
+def next_cseq_shift_state(
     last_received: int, generated_cseq: int, base_cseq: int, previous_offset: int
 ) -> tuple[int, int, int]:
     """Compute the new CSeq shift for when this server inserts a request into a dialog.

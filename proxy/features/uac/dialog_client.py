@@ -15,6 +15,7 @@ from proxy.dialog.bridge import (
     is_leg_answered_locally,
 )
 from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.local_requests import (
@@ -71,7 +72,11 @@ class DialogClient:
     def __init__(self, worker: WorkerContext, tracker: DialogTracker) -> None:
         self.worker = worker
         self.tracker = tracker
-        self.timer_settings = tracker.store.rules.timer_settings
+
+    @property
+    def timer_settings(self) -> DialogTimerSettings:
+        """The current timer intervals, which a reload may change."""
+        return self.tracker.store.rules.timer_settings
 
     @property
     def bridged_calls(self) -> Any:

@@ -53,6 +53,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
+from proxy.features.uac.fast_pings import send_routine_pings
 from proxy.features.uac.late_answers import LateAnswers
 from proxy.limits.counters import DIALOG_PINGS
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -93,7 +94,7 @@ class InDialogSender(ByeSender):
         continues on this node even if a cluster peer still seems to be handling it.
         """
         dialog = self.load_owned_dialog(dialog_key)
-        if dialog is None:
+        if dialog is None or send_routine_pings(self.worker, dialog, self):
             return
         if not dialog.is_live:
             self._clean_up_ended_call(dialog)
@@ -250,7 +251,7 @@ class InDialogSender(ByeSender):
         result = None
         if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_locally(record, leg)):
             result = self.bridged_calls.make_session_refresh_callback(party)
-        on_undeliverable = partial(self._on_ping_undeliverable, party, reason, sent_epoch)
+        on_undeliverable = partial(self.on_ping_undeliverable, party, reason, sent_epoch)
         self.send(
             DialogRequest(record, leg, ping.to_caller, method, cseq, report, content, None, result, on_undeliverable)
         )
@@ -266,7 +267,7 @@ class InDialogSender(ByeSender):
         if not record.is_gateway(leg, to_caller) and self._has_missed_phone(
             record.caller if to_caller else leg, status
         ):
-            self._on_ping_undeliverable(party, reason, sent_epoch)
+            self.on_ping_undeliverable(party, reason, sent_epoch)
         elif status == STATUS_NO_SUCH_DIALOG:
             # A party that has just hung up responds 481. Its BYE may be late, and should still determine the end.
             self.worker.transaction_layer.timers.start(self.worker.now, _PING_481_DELAY_S, OneShotCallback(end_call), 0)
@@ -284,7 +285,7 @@ class InDialogSender(ByeSender):
         # The ping may have gone to another device of the same user, or into a connection that was already dead.
         return status in DIALOG_GONE_STATUSES and find_closed_flow(self.worker, phone.nat_address) is not None
 
-    def _on_ping_undeliverable(self, party: CallPartyReference, reason: EndReason, sent_epoch: int) -> None:
+    def on_ping_undeliverable(self, party: CallPartyReference, reason: EndReason, sent_epoch: int) -> None:
         """End a call whose party has been unreachable for `[dialog] reconnect_grace`."""
         dialog, now = self.load_owned_dialog(party.dialog_key), self.worker.wall
         if dialog is None or not dialog.is_live:
