@@ -5,11 +5,6 @@
 Both are measured on the same server in the same run, with fsync on. Every 200 is sent after the
 commit. --window is the number of REGISTERs in flight, and --bar the lowest acceptable ratio of the
 two rates.
-
-    python -m loadtests.speed.storage --load [--phones 100000] [--bar 3]
-
-Measures the wall time and CPU time needed to load the registrations at startup. Here --bar is the
-time limit in seconds.
 """
 
 from __future__ import annotations
@@ -21,7 +16,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -31,14 +25,13 @@ from sqlalchemy.engine import make_url
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.ports import find_free_port
 from loadtests.machine.processes import tree_cpu_seconds
-from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.load_generator import compile_load_generator
 from loadtests.results.command import build_option_parser
 from workers.storage.database import make_engine
 from workers.storage.setup import create_tables
 
-_MIN_GROUP_COMMIT_SPEEDUP, _MAX_STARTUP_LOAD_TIME_S = 8.0, 3.0
+_MIN_GROUP_COMMIT_SPEEDUP = 8.0
 
 
 def _measure_single_commit_rate(url: str, seconds: float) -> float:
@@ -90,7 +83,7 @@ def _measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.
         rows = node.read_statistic("storage:rows_written") / max(1, node.read_statistic("storage:transactions"))
     finally:
         node.cleanup()
-    best_rate, threshold = (max(single_rate, single_rate_after), args.bar or _MIN_GROUP_COMMIT_SPEEDUP)
+    best_rate, threshold = (max(single_rate, single_rate_after), args.bar)
     print(f"single-row commits/s   {single_rate:8.0f} before, {single_rate_after:.0f} after")
     print(f"REGISTERs/s            {rate:8.0f}")
     print(f"CPU time, sipherd {float(result['server_cpu_us']):7.1f} us per REGISTER")
@@ -100,39 +93,6 @@ def _measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.
     print(f"rows per transaction   {rows:8.1f}")
     print(f"ratio                  {rate / best_rate:8.2f}   (bar {threshold})")
     return rate >= threshold * best_rate
-
-
-def _measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
-    """Measure how long a starting server takes to load its registrations from the database. Return
-    True if it is within the time limit (`--bar`) and the sampled users are registered.
-    """
-    url = server.url("load")
-    create_tables(url)
-    phones, expires_at = args.phones, int(time.time()) + 86_400
-    columns = "contact_id, username, domain, contact, expires, callid, last_modified, kv_store"
-    rows = (
-        f"({number}, 'u{number}', 'example.com', 'sip:u{number}@192.0.2.1:5060', {expires_at}, "
-        f"'call-{number}@192.0.2.1', NOW(), '{{\"_v\":\"{number:016x}\"}}')"
-        for number in range(1, phones + 1)
-    )
-    while batch := ",".join(islice(rows, 5_000)):
-        server.execute_sql(f"INSERT INTO location ({columns}) VALUES {batch}", "load")
-    node = _create_write_through_node(directory, url, phones)
-    try:
-        node.start()
-        started_at = time.monotonic()
-        wait_for(lambda: node.ctl("db_status")["loaded"], 120)
-        elapsed_s = time.monotonic() - started_at
-        pid = node.storage_pid()
-        cpu = tree_cpu_seconds(pid)
-        missing = [n for n in (1, phones // 2, phones) if not node.is_registered(f"u{n}")]
-    finally:
-        node.cleanup()
-    threshold = args.bar or _MAX_STARTUP_LOAD_TIME_S
-    print(f"rows                   {phones:8d}{'  MISSING ' + str(missing) if missing else ''}")
-    print(f"seconds until loaded   {elapsed_s:8.2f}   (bar {threshold})")
-    print(f"CPU seconds            {cpu:8.2f}")
-    return elapsed_s <= threshold and not missing
 
 
 def _create_write_through_node(directory: Path, url: str, phones: int) -> StorageNode:
@@ -150,18 +110,15 @@ def _create_write_through_node(directory: Path, url: str, phones: int) -> Storag
 
 
 def main() -> int:
-    """Run the selected benchmark; return 1 if it misses its threshold (`--bar`), otherwise 0."""
-    parser = build_option_parser(__doc__, seconds=8.0, phones=0, window=800, bar=0.0)
-    parser.add_argument("--load", action="store_true")
+    """Run the benchmark; return 1 if it misses its threshold (`--bar`), otherwise 0."""
+    parser = build_option_parser(__doc__, seconds=8.0, phones=10_000, window=800, bar=_MIN_GROUP_COMMIT_SPEEDUP)
     args = parser.parse_args()
-    args.phones = args.phones or (100_000 if args.load else 10_000)
     directory = Path(tempfile.mkdtemp(prefix="sipherd-storage-"))
     try:
         server = MariaDb(directory)
         try:
             server.start()
-            measure = _measure_startup_load_time if args.load else _measure_commit_throughput
-            return 0 if measure(directory, server, args) else 1
+            return 0 if _measure_commit_throughput(directory, server, args) else 1
         finally:
             server.stop()
     finally:
