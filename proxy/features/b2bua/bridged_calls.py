@@ -5,10 +5,11 @@ notifying the owning worker, and sending ACK and BYE.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES, reason_phrase
-from proxy.core.client_request import AckRequest, noop_status_callback
+from proxy.core.client_request import AckRequest
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import (
     CallPartyReference,
@@ -242,8 +243,9 @@ class BridgedCalls:
             return True
 
         if dialog.modify_record(end_leg):
+            on_status = partial(self.in_dialog_sender.repeat_unconfirmed_bye, end)
             self.in_dialog_sender.send_in_dialog_request(
-                record, leg, False, "BYE", allocated_cseq[0], noop_status_callback, HeadersAndBody()
+                record, leg, False, "BYE", allocated_cseq[0], on_status, HeadersAndBody()
             )
         return ack
 

@@ -37,8 +37,8 @@ from proxy.dialog.bridge import (
     read_parking_state,
 )
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING, FLAG_END_REQUESTED
-from proxy.dialog.pending_byes import mark_bye_as_completed, mark_byes_pending
+from proxy.dialog.layout import FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING
+from proxy.dialog.pending_byes import mark_bye_as_completed, mark_byes_pending, pending_bye_flag
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.attended_transfer import (
@@ -620,10 +620,11 @@ class Transfer(TransferorDialog):
 
         def edit(record: DialogRecord) -> bool:
             transfer_state = TransferState.decode(record.transfer_state)
-            bit = FLAG_BYE_TO_CALLER_PENDING if transfer_state.transferor_is_caller else FLAG_BYE_TO_CALLEE_PENDING
-            mark_bye_as_completed(
-                record, transfer_state.callee_tag, bit, self.worker.wall, self.in_dialog_sender.timer_settings
-            )
+            if not record.flags & FLAG_GATEWAY_BYE_PENDING:  # otherwise the BYE is being repeated
+                flag = pending_bye_flag(bool(transfer_state.transferor_is_caller))
+                mark_bye_as_completed(
+                    record, transfer_state.callee_tag, flag, self.worker.wall, self.in_dialog_sender.timer_settings
+                )
             self.bridged_calls.store_transfer_and_update_timers(record, None)
             if end_reason is not None:
                 mark_byes_pending(record, end_reason, self.worker.wall)
