@@ -3,6 +3,7 @@
 python -m tests.simulation.billing 0-19999
 python -m tests.simulation.billing 17 --trace
 python -m tests.simulation.billing 0-999 --operator
+python -m tests.simulation.billing 0-999 --whole-nodes
 python -m tests.simulation.billing 0-48599 --product
 """
 
@@ -12,11 +13,16 @@ import argparse
 import gc
 import sys
 import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from itertools import product
 from pathlib import Path
 
 from tests.simulation.billing.operations import OperatedSimulation
 from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
+from tests.simulation.billing.whole_nodes import WholeNodeSimulation
+from tests.simulation.nodes.machine import Machine
 
 
 def main() -> int:
@@ -25,18 +31,23 @@ def main() -> int:
     parser.add_argument("--product", action="store_true", help="let the seeds enumerate all combinations")
     parser.add_argument("--trace", action="store_true", help="print the faults, messages and CDRs")
     parser.add_argument("--operator", action="store_true", help="add restores, resizes, rotations and new node IDs")
+    parser.add_argument("--whole-nodes", action="store_true", help="use two nodes with two workers each, over UDP")
     options, failed = parser.parse_args(), 0
     seeds = [seed for text in options.seeds for seed in range(int(text.split("-")[0]), int(text.split("-")[-1]) + 1)]
     combinations = [*product(*DIMENSIONS.values())] if options.product else []
-    simulation = OperatedSimulation if options.operator else Simulation
+    simulation: Callable[..., Simulation] = OperatedSimulation if options.operator else Simulation
     gc.freeze()
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory, ExitStack() as stack:
+        if options.whole_nodes:
+            stack.enter_context((machine := Machine()).installed())
+            simulation = partial(WholeNodeSimulation, machine)
         for seed in seeds:
             scenario = (
                 Scenario(seed, *combinations[seed % len(combinations)]) if combinations else Scenario.from_seed(seed)
             )
-            if violations := simulation(scenario, Path(directory), options.trace).run():
-                print(f"{tuple(scenario)}: {'; '.join(violations)}", flush=True)
+            run = simulation(scenario, Path(directory), options.trace)
+            if violations := run.run():
+                print(f"{tuple(run.scenario)}: {'; '.join(violations)}", flush=True)
                 failed += 1
     print(f"{failed} of {len(seeds)} seeds failed")
     return 1 if failed else 0

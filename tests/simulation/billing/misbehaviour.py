@@ -1,7 +1,17 @@
 """Phones and carriers that alter, misdirect, reject, delay, repeat or omit their messages.
 
-A phone may make a CDR differ from the carrier's bill only by the time that the server waits for its response to a BYE.
-A carrier can do more, for example delay its BYE. Each such fault adds the most that it can cost to `allowance_s`.
+A CDR may differ from the carrier's bill by `ledger.TOLERANCE_S`. Only these faults add to that, in `allowance_s`:
+
+    Fault                                             Allowance  Reason
+    A phone forges a BYE, or is slow to respond to it     3.5 s  The server waits so long before it sends its own BYE
+    A carrier rejects a BYE                                 5 s  It bills until the next one
+    A carrier rejects a ping                               30 s  That hides a lost call until the next ping
+    A carrier delays its 2xx, a BYE, or a response    the delay  The server records the time of arrival
+    to a BYE or a ping
+    A carrier omits or misdirects one of the latter        62 s  The next ping, or its timeout, shows the end
+    A trunk loses the call (simulation.py)                 31 s  The CDR ends at the last ping that it responded to
+
+The carriers have at most three faults in a run. Those of the phones are unlimited, but their allowance counts once.
 """
 
 from __future__ import annotations
@@ -68,6 +78,7 @@ class Misbehaviour:
         self._carrier_faults_left = _MAX_CARRIER_FAULTS
         self._fault_by_message: dict[bytes, str] = {}  # so that a retransmission has the fault of its original
         self.allowance_s = 0.0
+        self._has_phone_allowance = False
         self.on_fault: Callable[[str], object] = lambda _: None
 
     def strikes(self, party: Party, probability: float) -> bool:
@@ -113,7 +124,8 @@ class Misbehaviour:
         self.on_fault(f"{party.user}: {fault}")
         is_late_response = message.status and fault.startswith(("omitted", "delayed"))
         if party.is_phone and message.method == "BYE" and (is_late_response or fault in _POSING_FAULTS):
-            self.allowance_s += _BYE_RESPONSE_WAIT_S
+            self.allowance_s += 0 if self._has_phone_allowance else _BYE_RESPONSE_WAIT_S
+            self._has_phone_allowance = True
         if not party.is_phone and (is_answer or message.method in ("BYE", "OPTIONS")):
             if fault.startswith("delayed"):
                 self.allowance_s += delay_s

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from itertools import count
 from math import inf
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.scheduler import Scheduler
 from proxy.constants import TRANSPORT_NAMES
+from proxy.dialog.states import EndReason
 from proxy.sip.address import Address, address_with_transport, parse_address
 from tests.simulation.billing.misbehaviour import ACCOMPLICE_IP, Misbehaviour
 from tests.simulation.billing.node import Node, trunk_name
@@ -20,16 +22,29 @@ LATENCY_S: Final = 0.004
 _NAT_PORT: Final = 40_000
 
 
-class Network:
-    """The node's event loop and its surroundings. `problems` lists the messages that could not be routed."""
+class Results(NamedTuple):
+    """The server's CDRs, its logged errors, and the number of dialogs that it still has."""
 
-    def __init__(self, node: Node, misbehaviour: Misbehaviour, is_tracing: bool) -> None:
-        self.node, self.scheduler, self._misbehaviour = node, Scheduler(), misbehaviour
+    cdrs: list[dict[str, Any]]
+    errors: list[str]
+    dialog_count: int
+
+
+def needs_response(message: ReceivedSipMessage) -> bool:
+    return not message.status and message.method != "ACK"
+
+
+def respond_as_accomplice(request: ReceivedSipMessage) -> bytes:
+    return build_response(request, 200, f"Contact: <sip:{ACCOMPLICE_IP}>\r\n")
+
+
+class Network(ABC):
+    """The parties' side of the network. `problems` lists the messages that could not be routed."""
+
+    def __init__(self, scheduler: Scheduler, misbehaviour: Misbehaviour, is_tracing: bool) -> None:
+        self.scheduler, self._misbehaviour, self._is_tracing = scheduler, misbehaviour, is_tracing
         self.parties: dict[str, Party] = {}  # by IP address
         self.problems: list[str] = []
-        self._is_tracing = is_tracing
-        self._slots = count()
-        self._timer_at = self._sweep_at = inf
 
     def trace(self, text: str) -> None:
         """Print a line if tracing is on."""
@@ -40,6 +55,59 @@ class Network:
         if self._is_tracing:
             message = ReceivedSipMessage(data)
             self.trace(f"{text} {message.start_line} ({message.get('cseq')}) {message.get('call-id')[:20]}")
+
+    def send(self, party: Party, data: bytes) -> None:
+        """Send a party's message, or whatever its misbehaviour makes of it."""
+        message = party.pass_edge(data)
+        if error := party.find_routing_error(message):
+            self.problems.append(f"{party.role} {error} with {message.start_line}")
+            return
+        for delay_s, altered in self._misbehaviour.alter(party, message):
+            self.scheduler.call_later(LATENCY_S + delay_s, self._deliver_from_party, party, altered)
+
+    def _deliver_to_party(self, party: Party, message: ReceivedSipMessage) -> None:
+        self._trace_message(f"{party.user} gets", message.data)
+        if status := party.check_message(message):
+            self.problems.append(f"{party.role} rejects {message.start_line} with {status}")
+        elif not needs_response(message) or not (status := self._misbehaviour.reject(party, message)):
+            party.receive(message.data)
+        if status and needs_response(message):
+            self.send(party, build_response(message, status))
+
+    @abstractmethod
+    def _deliver_from_party(self, party: Party, data: bytes) -> None: ...
+
+    @abstractmethod
+    def disconnect(self, party: Party) -> None:
+        """Close a party's connection, if it has one."""
+
+    @abstractmethod
+    def end_all_calls(self) -> None:
+        """End every call, as an operator's command does."""
+
+    @abstractmethod
+    def read_results(self) -> Results:
+        """Return what the server has recorded so far."""
+
+
+class WorkerNetwork(Network):
+    """The event loop of a single worker, with all transports."""
+
+    def __init__(self, node: Node, misbehaviour: Misbehaviour, is_tracing: bool) -> None:
+        super().__init__(Scheduler(), misbehaviour, is_tracing)
+        self.node = node
+        self._slots = count()
+        self._timer_at = self._sweep_at = inf
+
+    def end_all_calls(self) -> None:
+        self.node.set_time(self.scheduler.now)
+        for key, _ in self.node.list_dialogs():
+            self.node.bridged_calls.end_call(key, EndReason.MI_TERMINATION)
+        self.flush()
+
+    def read_results(self) -> Results:
+        errors = [f"{event} {fields}" for level, event, fields in self.node.log.events if level == "error"]
+        return Results(self.node.cdrs, errors, len(self.node.list_dialogs()))
 
     def _listener_of(self, party: Party) -> int:
         return self.node.worker.server_identity.listener_by_socket[
@@ -60,7 +128,6 @@ class Network:
         return party.connection
 
     def disconnect(self, party: Party) -> None:
-        """Close a party's connection, if it has one."""
         if party.connection is not None:
             self.node.flows.mark_connection_closed(party.connection.flow >> 32)
             party.connection = None
@@ -79,15 +146,6 @@ class Network:
         return True
 
     # -- to the node ---------------------------------------------------------------------------------------------------
-
-    def send(self, party: Party, data: bytes) -> None:
-        """Send a party's message, or whatever its misbehaviour makes of it."""
-        message = party.pass_edge(data)
-        if error := party.find_routing_error(message):
-            self.problems.append(f"{party.role} {error} with {message.start_line}")
-            return
-        for delay_s, altered in self._misbehaviour.alter(party, message):
-            self.scheduler.call_later(LATENCY_S + delay_s, self._deliver_from_party, party, altered)
 
     def _deliver_from_party(self, party: Party, data: bytes) -> None:
         self._trace_message(f"{party.user} sends", data)
@@ -136,24 +194,18 @@ class Network:
 
     def _deliver_from_node(self, data: bytes, address: Address, listener: int) -> None:
         message, host = ReceivedSipMessage(data), address.hostport.decode().rpartition(":")[0]
-        party, needs_response = self.parties.get(host), not message.status and message.method != "ACK"
+        party = self.parties.get(host)
         if party is not None and self._can_reach(party, address) and listener == self._listener_of(party):
-            self._trace_message(f"{party.user} gets", data)
-            if status := party.check_message(message):
-                self.problems.append(f"{party.role} rejects {message.start_line} with {status}")
-            elif not needs_response or not (status := self._misbehaviour.reject(party, message)):
-                party.receive(data)
-            if status and needs_response:
-                self.send(party, build_response(message, status))
+            self._deliver_to_party(party, message)
             return
         self._trace_message(f"no party at {address.hostport_with_uri_params.decode()} gets", data)
         if not (party is not None and party.is_offline) and not (
             host == DEAD_IP and self._may_try_any_address(message)
         ):
             self.problems.append(f"{message.start_line} is sent to {address.hostport_with_uri_params.decode()}")
-        if needs_response and host == ACCOMPLICE_IP:
-            self._deliver_to_node(build_response(message, 200, f"Contact: <sip:{host}>\r\n"), address, listener)
-        elif needs_response and address.transport:
+        if needs_response(message) and host == ACCOMPLICE_IP:
+            self._deliver_to_node(respond_as_accomplice(message), address, listener)
+        elif needs_response(message) and address.transport:
             self.node.set_time(self.scheduler.now)
             on_request_send_failed(self.node.worker, data)
             self.flush()

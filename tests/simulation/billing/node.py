@@ -36,12 +36,16 @@ CALL_LIMIT: Final = 2  # of each user, in docs/provider.md
 HIDING_CALLS: Final = {"contact": "hide_topology()", "call-id": "hide_topology(call_id=True)", "b2bua": "b2bua()"}
 
 
-@cache
-def _load_policy(directory: Path, hiding: str) -> RoutingScript:
+def build_policy_source(hiding: str) -> str:
     """Return the tutorial's policy, which hides the topology of all calls unless `hiding` is empty."""
     text = build_policy().replace(f'"{HIDE_TOPOLOGY_HEADER}" in request.headers', str(bool(hiding)))
+    return text.replace("hide_topology()", HIDING_CALLS.get(hiding, "hide_topology()"))
+
+
+@cache
+def _load_policy(directory: Path, hiding: str) -> RoutingScript:
     path = directory / f"routing_{hiding}.py"
-    path.write_text(text.replace("hide_topology()", HIDING_CALLS.get(hiding, "hide_topology()")))
+    path.write_text(build_policy_source(hiding))
     return load_policy(path)
 
 
@@ -62,6 +66,15 @@ def _describe_gateway(role: str, site: Site) -> dict[str, str]:
     member = {"uri": f"sip:{host}:{site.port}{site.uri_parameter}", "listener": Site("udp", site.network).listener}
     member |= {"our_name": site.server} if site.network == "cloud" else {}
     return member | ({"username": "trunk", "password": PASSWORD} if role == "north" else {})
+
+
+def describe_gateway_sets(sites: dict[str, Site]) -> dict[str, dict[str, Any]]:
+    """Return the tutorial's `[gateways]` for trunks at the given sites."""
+    sets = {"carriers": ("north", "south"), "mobile": ("south",), "voicemail": ("box",)}
+    return {
+        name: {"order": "listed", "members": {role: _describe_gateway(role, sites[role]) for role in roles}}
+        for name, roles in sets.items()
+    }
 
 
 class Node(FakeWorker):
@@ -94,9 +107,7 @@ class Node(FakeWorker):
         config, directory, sites = _load_config(), self._directory, self._sites
         self.worker.open_connection_tables = FlowTables([self.flows])
         enable_authentication(self, FakeUsers(dict.fromkeys((ALICE, BOB), PASSWORD)), config, directory)
-        sets = {"carriers": ("north", "south"), "mobile": ("south",), "voicemail": ("box",)}
-        members = {name: {role: _describe_gateway(role, sites[role]) for role in roles} for name, roles in sets.items()}
-        FakeGateways(self, {name: {"order": "listed", "members": members[name]} for name in sets}, {})
+        FakeGateways(self, describe_gateway_sets(sites), {})
         self.sweep = _Sweep(self)
 
     def resolve(self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]) -> None:

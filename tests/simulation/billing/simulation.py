@@ -11,10 +11,9 @@ from typing import Final, NamedTuple
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
 from loadtests.reliability.ledger.traffic import LANDLINE_PREFIX
-from proxy.dialog.states import EndReason
 from tests.simulation.billing import ledger
 from tests.simulation.billing.misbehaviour import PING_INTERVAL_S, Misbehaviour
-from tests.simulation.billing.network import Network
+from tests.simulation.billing.network import Network, WorkerNetwork
 from tests.simulation.billing.node import ALICE, BOB, CALL_LIMIT, HIDING_CALLS, TRUNK_HOSTS, Node
 from tests.simulation.billing.party import Party
 from tests.simulation.billing.sites import PHONE_NETWORKS, TRANSPORTS, TRUNK_NETWORKS, Site
@@ -43,7 +42,7 @@ DIMENSIONS: Final = {
     "ending": ("near BYE", "far BYE", "operator", "phone vanishes", "trunk restarts"),
     "trouble": ("", "silence", "lost connection", "phone", "carrier", "both"),
 }
-_CULPRITS: Final = ("phone", "carrier", "both")
+CULPRITS: Final = ("phone", "carrier", "both")
 _HOUR_S: Final = 3_600
 _DEAD_CALL_S: Final = PING_INTERVAL_S + 65  # until the first ping, and then the grace period
 _CLEAN_UP_S: Final = 400
@@ -75,21 +74,30 @@ class Simulation:
 
     def __init__(self, scenario: Scenario, directory: Path, is_tracing: bool = False) -> None:
         self.scenario, self._random = scenario, random.Random(f"steps {scenario.seed}")
-        sites = {role: Site(*map(self._random.choice, (TRANSPORTS, TRUNK_NETWORKS))) for role in TRUNK_HOSTS}
-        main_trunk = "south" if scenario.feature == "failover" or FEATURES[scenario.feature][0] == "south" else "north"
-        sites[main_trunk] = Site(scenario.trunk_transport, scenario.trunk_network)
+        sites = self._choose_sites()
         self._has_pings = scenario.trouble != "silence"
         interval_s = PING_INTERVAL_S if self._has_pings else 24 * _HOUR_S
         settings = DialogSettings(enabled=True, capacity=32, profiles=("caller",), options_ping_interval=interval_s)
-        self.node = Node(directory, scenario.hiding, sites, settings)
         self.misbehaviour = Misbehaviour(self._random, scenario.trouble)
-        self.network = Network(self.node, self.misbehaviour, is_tracing)
+        self.network = self._start_server(directory, sites, settings, is_tracing)
         self.misbehaviour.on_fault = self.network.trace
         self.network.trace(f"{scenario} {sites}")
         self.trunks = [self._add_party(role, role, sites[role], number) for role, number in TRUNK_HOSTS.items()]
         self.trunks[0].requires_auth_for_calls = self._random.random() < 0.5
         phone_site = Site(scenario.phone_transport, scenario.phone_network)
         self.alice, self.bob = (self._add_party("phone", user, phone_site, 10 + int(user[-1])) for user in (ALICE, BOB))
+
+    def _choose_sites(self) -> dict[str, Site]:
+        scenario = self.scenario
+        sites = {role: Site(*map(self._random.choice, (TRANSPORTS, TRUNK_NETWORKS))) for role in TRUNK_HOSTS}
+        main_trunk = "south" if scenario.feature == "failover" or FEATURES[scenario.feature][0] == "south" else "north"
+        return sites | {main_trunk: Site(scenario.trunk_transport, scenario.trunk_network)}
+
+    def _start_server(
+        self, directory: Path, sites: dict[str, Site], dialogs: DialogSettings, is_tracing: bool
+    ) -> Network:
+        self.node = Node(directory, self.scenario.hiding, sites, dialogs)
+        return WorkerNetwork(self.node, self.misbehaviour, is_tracing)
 
     def _add_party(self, role: str, user: str, site: Site, number: int) -> Party:
         party = Party(role, user, site, number, self.network.scheduler, self.network.send)
@@ -203,10 +211,7 @@ class Simulation:
         if not legs:
             return
         if ending == "operator":
-            self.node.set_time(self.network.scheduler.now)
-            for key, _ in self.node.list_dialogs():
-                self.node.bridged_calls.end_call(key, EndReason.MI_TERMINATION)
-            self.network.flush()
+            self.network.end_all_calls()
         elif ending == "phone vanishes" and self._has_pings and legs[0].agent.role == "phone":
             self._lose_call(legs[0], is_offline=True)
         elif ending == "trunk restarts" and self._has_pings:
@@ -227,12 +232,12 @@ class Simulation:
     # -- the verdict ---------------------------------------------------------------------------------------------------
 
     def _audit(self) -> Iterator[str]:
-        for cdr in self.node.cdrs:
+        results = self.network.read_results()
+        for cdr in results.cdrs:
             self.network.trace(f"CDR {cdr}")
-        yield from ledger.audit(self.trunks, self.node.cdrs, self.misbehaviour.allowance_s)
-        yield from (
-            f"error logged: {event} {fields}" for level, event, fields in self.node.log.events if level == "error"
-        )
-        if self.scenario.trouble not in _CULPRITS:
+        yield from ledger.audit(self.trunks, results.cdrs, self.misbehaviour.allowance_s)
+        yield from (f"error logged: {error}" for error in results.errors)
+        if self.scenario.trouble not in CULPRITS:
             yield from self.network.problems
-            yield from (f"the dialog {key!r} is left" for key, _ in self.node.list_dialogs())
+            if results.dialog_count:
+                yield f"{results.dialog_count} dialogs are left"

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from itertools import combinations
 from pathlib import Path
 
 import pytest
 
+from loadtests.nodes.servers import PROJECT_ROOT
 from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
 
 
@@ -21,7 +24,10 @@ def choose_scenarios() -> Iterator[Scenario]:
         covered |= pairs
 
 
-REGRESSION_SEEDS = (382, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815, 12435, 13585, 14524, 15127)
+REGRESSION_SEEDS = (
+    *(382, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815),
+    *(12435, 13585, 14524, 15127, 16862),
+)
 SCENARIOS = [*choose_scenarios(), *map(Scenario.from_seed, REGRESSION_SEEDS)]
 PARTS = 6
 
@@ -30,6 +36,12 @@ PARTS = 6
 def test_cdrs_agree_with_the_carriers(tmp_path: Path, part: int) -> None:
     for scenario in SCENARIOS[part::PARTS]:
         assert Simulation(scenario, tmp_path).run() == [], scenario
+
+
+def test_cdrs_of_whole_nodes_agree_with_the_carriers() -> None:
+    command = [sys.executable, "-m", "tests.simulation.billing", "0-9", "--whole-nodes"]  # it replaces system calls
+    result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
+    assert result.stdout == "0 of 10 seeds failed\n", result.stderr
 
 
 def test_seeds_cover_every_pair_of_values() -> None:
