@@ -6,6 +6,7 @@ import ast
 import re
 import textwrap
 from collections.abc import Iterable
+from functools import cache
 from typing import Final
 
 from converter.functions.relays import relay_arguments_from_tm_modparams
@@ -254,9 +255,14 @@ def identifiers_used_transitively(code: str) -> list[str]:
     used = [*_identifiers_in_code(code)]
     for name in used:  # the list grows by the names that the helpers use
         if name in SOURCE_BY_HELPER_FUNCTION:
-            nodes = ast.walk(ast.parse(SOURCE_BY_HELPER_FUNCTION[name]))
-            used += {node.id for node in nodes if isinstance(node, ast.Name)}.difference(used)
+            used += _identifiers_in_helper(name).difference(used)
     return used
+
+
+@cache
+def _identifiers_in_helper(name: str) -> frozenset[str]:
+    nodes = ast.walk(ast.parse(SOURCE_BY_HELPER_FUNCTION[name]))
+    return frozenset(node.id for node in nodes if isinstance(node, ast.Name))
 
 
 def _import_sort_key(line: str) -> tuple[bool, str]:

@@ -12,6 +12,7 @@ every script.
 from __future__ import annotations
 
 import tomllib
+from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -28,6 +29,7 @@ class KnownBehaviourDifference(NamedTuple):
     new: str
 
 
+@cache
 def load_behaviour_differences() -> dict[str, list[KnownBehaviourDifference]]:
     """Return the known differences by the title of their topic."""
     paths = (Path(__file__).with_name(f"{topic}.toml") for topic in TOPIC_FILE_STEMS)
