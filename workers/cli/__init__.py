@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 
@@ -18,6 +20,7 @@ EXIT_INTERRUPTED = 130  # shell convention for SIGINT
 def main() -> None:
     """Run the command line; report expected errors as a message and an exit status."""
     use_pure_python_unless_fully_compiled()
+    atexit.register(gc.freeze)  # collecting the imported modules at exit would take a quarter of a command's time
     try:
         try:
             raise SystemExit(run_command(sys.argv[1:]))
