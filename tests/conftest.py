@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import signal
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import chdir
 from pathlib import Path
@@ -34,6 +36,7 @@ if authority := next(Path("/etc/ssl/certs").glob("*.pem"), None):
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     parser.addoption("--pure", action="store_true", help="run the Python sources, not the compiled modules")
+    parser.addoption("--cases", type=int, metavar="N", help="run at most N cases of each parametrised test")
     parser.addoption("--rewrite", action="store_true", help="update the recordings with the current output")
     parser.addoption("--outcomes", metavar="PREFIX", help="list tests in PREFIX.failed and PREFIX.skipped")
 
@@ -68,7 +71,18 @@ def _collect_garbage_per_module() -> Iterator[None]:
     gc.collect()
 
 
+def sample_cases(items: list[pytest.Item], limit: int) -> list[pytest.Item]:
+    """Return at most `limit` evenly spaced cases of each test function, in their original order."""
+    by_function = defaultdict(list)
+    for item in items:
+        by_function[item.nodeid.partition("[")[0]].append(item)
+    chosen = {item for cases in by_function.values() for item in cases[:: math.ceil(len(cases) / limit)]}
+    return [item for item in items if item in chosen]
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if limit := config.getoption("--cases"):
+        items[:] = sample_cases(items, limit)
     if not config.getoption("--pure"):
         return
     for item in items:

@@ -15,6 +15,8 @@ from loadtests.machine.ports import find_free_port
 from tests.support.features.toll_fraud_agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
 from tests.support.servers.process_harness import START_TIMEOUT_S, wait_for
 from tests.support.servers.provider import SOUTH, VOICEMAIL, Machine
+from workers.storage.setup import create_tables
+from workers.storage.subscribers import add_user
 
 MOBILE = "+491702222222"  # the tutorial sends these numbers to the carrier "south"
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"
@@ -79,8 +81,10 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
         file = machine.cwd / name
         assert old in file.read_text()
         file.write_text(file.read_text().replace(old, new))
-    users = (f"echo {PASSWORD} | sipherd db add-user {n}@example.com" for n in (ALICE, BOB, DAVE))
-    machine.run("\n".join(["sipherd db create", *users, "systemctl start sipherd"]))
+    create_tables(url := f"sqlite:///{machine.directory}/var/lib/sipherd/sipherd.db")
+    for user in (ALICE, BOB, DAVE):
+        add_user(url, user, "example.com", "example.com", PASSWORD)
+    machine.run("systemctl start sipherd")
     try:
         assert (site.alice.register(), site.bob.register()) == (200, 200)
         yield site
