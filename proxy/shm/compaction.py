@@ -30,11 +30,12 @@ _FREE_LISTS: Final = range(layout.FREE_LISTS_PER_SIZE_CLASS)
 _MIN_PAGES_PER_BATCH: Final = 32
 _MAX_BATCHES: Final = 64
 _PAGES_SURVEYED_PER_PAUSE: Final = 32
+_PAGES_EVACUATED_PER_PAUSE: Final = 8  # on a busy machine, each pause lasts milliseconds
 _RECORDS_MOVED_PER_PAUSE: Final = 128
 
 
 def compact_table(table: SharedHashTable, pause: Callable[[], object]) -> bool:
-    """Release the pages that a table can do without. Return True if another pass would release more.
+    """Release the pages that a table can do without. Return True if another pass may release more.
 
     `pause` is called between chunks of work, while no lock is held. May raise LockTimeout.
     """
@@ -49,13 +50,15 @@ def compact_table(table: SharedHashTable, pause: Callable[[], object]) -> bool:
             if (page + 1) % _PAGES_SURVEYED_PER_PAUSE == 0:
                 pause()
     has_shrunk = _shrink_slots(table, oversized_slots, used_slots, pause)
+    assigned_pages = slabs.count_assigned_pages()
     for size_class, used_by_page in used_slots.items():
         pages = _select_surplus_pages(size_class, used_by_page)
         batch_size = max(_MIN_PAGES_PER_BATCH, len(pages) // _MAX_BATCHES)
         for start in range(0, len(pages), batch_size):
             _release_pages(table, size_class, pages[start : start + batch_size], pause)
     slabs.reset_page_hint()
-    return has_shrunk
+    # A full table has no page for smaller slots until this pass has released one.
+    return has_shrunk or (bool(oversized_slots) and slabs.count_assigned_pages() < assigned_pages)
 
 
 def was_compaction_interrupted(table: SharedHashTable) -> bool:
@@ -71,7 +74,10 @@ def _shrink_slots(
 ) -> bool:
     """Move records that took larger slots in a full table to slots of their own size; True if any has moved."""
     has_moved = False
-    for (size_class, needed_class), offsets in sorted(oversized_slots.items(), reverse=True):
+    # The largest saving comes first, because a full table has only one page to start with.
+    for (size_class, needed_class), offsets in sorted(
+        oversized_slots.items(), key=lambda item: item[0][1] - item[0][0]
+    ):
         # The move may take the last page, so it must be sure to free one.
         if len(offsets) * layout.SLOT_SIZES[size_class] < 2 * layout.PAGE_BYTES:
             continue
@@ -103,10 +109,11 @@ def _release_pages(table: SharedHashTable, size_class: int, pages: list[int], pa
     for free_list, own_pages in pages_by_list.items():
         with _locked_free_list(slabs, size_class, free_list):
             unlist_free_slots(slabs, size_class, free_list, own_pages)
-    for page in pages:
+    for index, page in enumerate(pages):
         if not evacuate_page(table, page):
             break
-        pause()
+        if index % _PAGES_EVACUATED_PER_PAUSE == 0:
+            pause()
     for free_list, own_pages in pages_by_list.items():
         with _locked_free_list(slabs, size_class, free_list):
             # again, because writers have freed slots meanwhile

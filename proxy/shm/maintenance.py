@@ -20,8 +20,9 @@ _CROWDED_INTERVAL_S: Final = 30.0
 _NEARLY_FULL_INTERVAL_S: Final = 0.9
 _MAX_PAGES_SURVEYED_PER_SECOND: Final = 2_000  # limits the CPU time that a large table takes
 _GROWTH_BETWEEN_PASSES: Final = 0.2  # as a fraction of the pages that the last pass left free
+_MIN_WATCHED_GROWTH: Final = 0.02  # between two checks, as a fraction of the free pages
 _GROWTH_WATCH_S: Final = 2.0
-_MAX_PASSES_IN_A_ROW: Final = 8
+_MAX_PASSES_IN_A_ROW: Final = 32  # in a full table, each pass can only use the pages that the last one has released
 
 
 class TableMaintenance:
@@ -46,7 +47,7 @@ class TableMaintenance:
     def compact_if_due(self, now: float) -> None:
         """Compact the table if it is running out of pages, or has not been compacted for long."""
         table, level = self._table, self._table.page_fill_level
-        if level > max(self._last_level, _CROWDED_FILL_LEVEL / 2):
+        if level > self._last_level + _MIN_WATCHED_GROWTH * (1 - level):
             self._grew_at = now
         self._last_level = level
         if now - self._compacted_at < self._interval_s(level) and not was_compaction_interrupted(table):
