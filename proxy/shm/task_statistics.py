@@ -90,8 +90,9 @@ class TaskStatistics:
         while wanted not in (hashes := [arena.u64(offset) for offset in self._offsets]):
             victim = min({*hashes} - {hash_name(each.encode()) for each in names_in_use})  # 0 is a free row
             offset = self._offsets[hashes.index(victim)]
-            if arena.compare_swap_u64(offset, victim, wanted) and victim:
+            if victim:  # first, so that a crash cannot leave the old counts under the new name
                 arena.zero(offset + _RESTARTS, _ROW_BYTES - _RESTARTS)
+            arena.compare_swap_u64(offset, victim, wanted)
         offset = self._offsets[hashes.index(wanted)]
         arena.put(offset + _NAME, name.encode()[:_NAME_BYTES].ljust(_NAME_BYTES, b"\0"))
         return TaskStatisticsRow(arena, offset)

@@ -1,4 +1,4 @@
-"""Every shared hash table ages through churn, changing record sizes, resizes and crashes, and is compared with a dict.
+"""Every shared table ages through churn, changing record sizes, resizes and crashes, and is compared with a dict.
 
 SIPHERD_AGEING_SEEDS sets the number of seeds for each table.
 """
@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import os
 import random
+import re
 from contextlib import suppress
+from dataclasses import fields
 from itertools import count
 
 import pytest
@@ -19,16 +21,24 @@ from proxy.shm.maintenance import TableMaintenance
 from proxy.shm.repair import check_hash_table_consistency, reclaim_leaked_slots
 from proxy.shm.table_copy import StoredRecord, export_table
 from tests.support.shm.processes import killed_at
+from tests.support.shm.slot_tables import CAPACITY, SLOT_TABLES
 from workers.runtime.health_problems import list_health_problems
 from workers.settings.sections import Config
 from workers.tables.file_specs import TableSetupContext
 from workers.tables.persistent import open_and_resize_table
+from workers.tables.shared_files import SharedTables
 from workers.timekeeper.process import TableSweeper
 
 TABLES = ("location", "subscriptions", "waking", "dialogs", "answers", "destinations", "dns", "table-rates", "bans")
 SIZES = (3_000, 4_500, 7_000, 9_000, 12_000)  # large, so that a few hundred records fill a table
 LAST_HEADER_WORD = layout.HEADER_BYTES - 8
 NEVER = 1 << 62
+SEEDS = range(int(os.environ.get("SIPHERD_AGEING_SEEDS", "1")))
+# Rings, rows by process number, and values that are replaced as a whole: none has keys that come and go.
+AGELESS = {
+    *("ChangeLogRingBuffer", "InterProcessQueue", "ProcessTable", "WorkerTable", "CallIdToWorkerMap"),
+    *("SharedByteString", "SharedClusterState", "SharedDatabaseTableCache"),
+}
 
 
 @pytest.fixture
@@ -126,7 +136,7 @@ class AgeingTable:
         assert lost_bytes <= new.file_size_bytes / 10
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SIPHERD_AGEING_SEEDS", "1"))))
+@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("name", TABLES)
 def test_what_fits_a_new_table_fits_an_old_one(context, tmp_path, name, seed):
     setup = TableSetupContext(tmp_path, context.config, context.log)
@@ -137,6 +147,29 @@ def test_what_fits_a_new_table_fits_an_old_one(context, tmp_path, name, seed):
         step()
         aged.assert_equals_dict()
     aged.assert_holds_as_much_as_a_new_table()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("table_class", SLOT_TABLES)
+def test_table_with_fixed_slots_keeps_its_capacity(table_class, seed):
+    aged, chance, expected = table_class(), random.Random(seed), {}
+    for _ in range(60):
+        expected = {key: value for key, value in expected.items() if aged.can_retain and chance.random() < 0.3}
+        aged.retain(expected)
+        while len(expected) < CAPACITY:
+            key, value = chance.randbytes(chance.randint(6, 24)).hex().encode(), chance.randint(1, 3)
+            if chance.random() < 0.02:
+                killed_at(chance.randint(1, chance.choice((3, 20))), aged.store, key, value)
+            aged.store(key, value)
+            aged.keys.append(key)
+            expected[key] = value
+        assert {key: aged.load(key) for key in expected} == expected
+
+
+def test_every_kind_of_shared_table_is_aged(context):
+    aged = [*context.tables.hash_tables.values(), *(table_class().table for table_class in SLOT_TABLES)]
+    declared = {re.search(r"[A-Z]\w+", field.type)[0] for field in fields(SharedTables)}
+    assert declared == {type(table).__name__ for table in aged} | AGELESS
 
 
 def test_timekeeper_compacts_every_table_and_reports_the_full_ones(context):
