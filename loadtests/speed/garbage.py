@@ -34,7 +34,7 @@ timer_c_seconds = 900
 _SWEEP_WAIT_S: Final = 6
 # A library of the policy, so that a reload does not run it again.
 _PROBE: Final = """
-import time
+import gc, time
 from workers.udp.garbage import CycleCollector, MemoryGuard
 from workers.udp.old_policies import OldPolicyCollector
 
@@ -47,6 +47,11 @@ def timed(function):
         pauses.append(time.thread_time() - start)
     return measure
 
+def time_automatic_collection(phase, info):
+    if info["generation"] == 0:
+        pauses.append(time.thread_time() - (pauses.pop() if phase == "stop" else 0))
+
+gc.callbacks.append(time_automatic_collection)
 CycleCollector.tick, MemoryGuard.check = timed(CycleCollector.tick), timed(MemoryGuard.check)
 OldPolicyCollector.tick = timed(OldPolicyCollector.tick)
 """

@@ -17,8 +17,8 @@ from proxy.errors import OutOfMemory
 from workers.system import heap_slices, memory
 
 _MIB: Final = 1 << 20
-# Python itself collects the young objects before they would make a tick too long, but never the old ones.
-_AUTOMATIC_THRESHOLDS: Final = (15_000, 1 << 30, 1 << 30)
+# Python itself collects the young objects if they pile up between two ticks, but never the old ones.
+_AUTOMATIC_THRESHOLDS: Final = (2_000, 1 << 30, 1 << 30)
 _SLICE_CPU_SHARE: Final = 0.005  # while slices find little garbage
 _REWARDING_GARBAGE_SHARE: Final = 0.05  # of a slice; above it, the next slice follows at once
 _MAX_SLICE_TIME_S: Final = 0.003  # per tick
@@ -61,13 +61,13 @@ class CycleCollector:
         while slice_started_at - started_at < _MAX_SLICE_TIME_S:
             object_count = heap_slices.rejuvenate_oldest_objects()
             freed, now = gc.collect(1), self._cpu_time()
-            if freed <= object_count * _REWARDING_GARBAGE_SHARE:
+            if freed <= object_count * _REWARDING_GARBAGE_SHARE and not self.is_sweeping:
                 self._next_slice_at = now + (now - slice_started_at) / _SLICE_CPU_SHARE
                 return
             slice_started_at = now
 
     def start_sweep(self) -> None:
-        """Examine a slice at every tick, until all present objects have had their turn. Without slices, do nothing."""
+        """Examine slices at every tick, until all present objects have had their turn. Without slices, do nothing."""
         if self.is_incremental:
             marker = _SweepMarker()
             self._sweep_markers.add(marker)

@@ -9,7 +9,7 @@ from workers.system import memory
 from workers.udp.garbage import MAX_TRANSACTIONS_WHEN_QUIET, CycleCollector
 from workers.udp.policy_versions import PolicyVersions
 
-_TICKS_PER_FULL_COLLECTION: Final = 10  # without slices
+_TICKS_BETWEEN_SEARCHES: Final = 10  # while a replaced policy is still referenced
 
 
 class OldPolicyCollector:
@@ -21,7 +21,8 @@ class OldPolicyCollector:
 
     def __init__(self, policies: PolicyVersions, collector: CycleCollector) -> None:
         self._policies, self._collector = policies, collector
-        self._swept_count = self._released_count = policies.unloaded_count
+        self._released_count = policies.unloaded_count
+        self._counts_at_sweep = len(policies.replaced), policies.unloaded_count
         self._tick_count = 0
 
     def tick(self, transaction_count: int) -> None:
@@ -29,18 +30,22 @@ class OldPolicyCollector:
         policies, collector = self._policies, self._collector
         is_quiet = transaction_count <= MAX_TRANSACTIONS_WHEN_QUIET
         self._tick_count += 1
-        if policies.unloaded_count > self._swept_count:
-            self._swept_count = policies.unloaded_count
+        has_unloaded = policies.unloaded_count > self._released_count
+        counts = len(policies.replaced), policies.unloaded_count
+        if counts != self._counts_at_sweep:
+            self._counts_at_sweep = counts
             collector.start_sweep()
-        if collector.is_sweeping:
+        is_behind = policies.unloaded_count > self._released_count + 1  # reloads come faster than sweeps end
+        if collector.is_sweeping and not (is_behind and is_quiet):
             return
-        if self._swept_count > self._released_count and (is_quiet or not collector.is_incremental):
-            self._released_count = self._swept_count
+        if has_unloaded and (is_quiet or not collector.is_incremental):
+            self._released_count = policies.unloaded_count
             if policies.unloaded_definitions or not collector.is_incremental:  # a cycle that fits into no slice
                 gc.collect()
                 policies.unloaded_definitions.clear()  # a library may refer to the rest
             memory.release_free_memory()
-        elif policies.replaced and collector.is_incremental:
-            collector.start_sweep()
-        elif policies.replaced and is_quiet and self._tick_count % _TICKS_PER_FULL_COLLECTION == 0:
-            gc.collect()
+        elif policies.replaced and self._tick_count % _TICKS_BETWEEN_SEARCHES == 0:
+            if collector.is_incremental:
+                collector.start_sweep()
+            elif is_quiet:
+                gc.collect()
