@@ -58,7 +58,9 @@ def files_in(directory: Path) -> dict[Path, bytes]:
 @pytest.fixture
 def node(make_node) -> StorageNode:
     node = make_node(SQLITE, BILLING + '[log]\nlevel = "info"\n')
-    (node.directory / "policy.py").write_text(POLICY + "import rates\n")
+    (node.directory / "policy.py").write_text(POLICY + "import rates, carrier_sdk.client\n")
+    (node.directory / "site-packages/carrier_sdk").mkdir(parents=True)
+    (node.directory / "site-packages/carrier_sdk/client.py").touch()
     (node.directory / "rates.py").write_text('open(__file__.replace("rates.py", "rates.csv")).close()\n')
     (node.directory / "rates.csv").write_text("49,0.01\n")
     node.runtime_dir.mkdir(exist_ok=True)
@@ -184,7 +186,8 @@ def test_shipped_logrotate_rules_lose_no_cdr_and_reopen_the_log(node, sides, tmp
         text = text.replace(shipped, str(local))
     rules.write_text(text), rules.chmod(0o644)
     caller, callee = sides(node.launch())
-    wait_for(lambda: caller.try_register("alice", timeout=0.5) == 200)
+    probe, _ = sides(node)  # late responses must not reach the caller
+    wait_for(lambda: probe.try_register("alice", timeout=0.5) == 200)
     rotated_at = 0
     for number in range(3):
         Call(caller, callee, number).hang_up(caller)

@@ -23,7 +23,7 @@ FORMAT_VERSION: Final = 1
 _MANIFEST_NAME: Final = "manifest.json"
 _COMPRESSION_LEVEL: Final = 3  # the server needs the CPU too
 
-MemberKind = Literal["config", "file", "runtime", "table", "database", "cdr"]
+MemberKind = Literal["config", "file", "libraries", "runtime", "table", "database", "cdr"]
 
 
 class Access(BaseModel):

@@ -17,6 +17,7 @@ from proxy.errors import SipherdError
 from workers.backup.archive import Access, Manifest, Member, MemberKind, hash_file, sync_to_disk, write_archive
 from workers.backup.config_files import find_config_files
 from workers.backup.databases import copy_sqlite_database, describe_other_databases, list_sqlite_files
+from workers.backup.libraries import find_library_directory, pack_libraries
 from workers.backup.table_dump import TABLE_CLASS_BY_ID, dump_table, list_table_files
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
 from workers.settings.sections import Config
@@ -47,6 +48,8 @@ class _Snapshot:
         for name, path in find_config_files(config, extra_files).items():
             if path not in databases:
                 self._add("file", name, path)
+        if (libraries := find_library_directory(config)).is_dir():
+            self._add("libraries", libraries.name, libraries, pack_libraries)
         present = {path.name for path in runtime_dir.iterdir()}
         for name in sorted(present & {NODE_SECRET_FILE, CDR_JOURNAL_FILE}):
             self._add("runtime", name, runtime_dir / name)

@@ -21,6 +21,7 @@ from proxy.shm import table_ids
 from proxy.storage import schema
 from workers.backup.archive import Access, Manifest, Member, hash_file, sync_to_disk, unpack_archive
 from workers.backup.databases import describe_other_databases, empty_tables, list_sqlite_files
+from workers.backup.libraries import find_library_directory, restore_libraries
 from workers.backup.table_dump import TABLE_CLASS_BY_ID, list_table_files, load_table, read_dump
 from workers.cli.cdr_reader import CdrReader
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
@@ -37,6 +38,7 @@ _MIRROR_BY_TABLE_ID: Final = {
     table_ids.LOCATION_TABLE_ID: schema.location_table,
     table_ids.DIALOGS_TABLE_ID: schema.dialog_table,
 }
+_OUTSIDE_DIRECTORY: Final = "NOT restored, because it is outside the configuration's directory; use --all-files"
 Report = Callable[[str], object]
 
 
@@ -70,6 +72,12 @@ def restore_backup(
                 is_allowed = restores_all_files or target.is_relative_to(config_path.parent)
                 report(f"  {target}: {_restore_config_file(member, content, target, is_allowed)}")
         config = load_config(config_path)
+        libraries = find_library_directory(config)
+        for member, content in members:
+            if member.kind == "libraries":
+                is_allowed = restores_all_files or libraries.is_relative_to(config_path.parent) or libraries.exists()
+                result = restore_libraries(content, libraries, member.access) if is_allowed else _OUTSIDE_DIRECTORY
+                report(f"  {libraries}: {result}")
         _make_directory(config.node.runtime_dir, manifest.runtime_dir_access)
         lock = lock_runtime_dir(config.node.runtime_dir)
         try:
@@ -108,7 +116,7 @@ def _restore_config_file(member: Member, content: Path, target: Path, is_allowed
             else "KEPT, but differs; to restore it, move it away first"
         )
     if not is_allowed:
-        return "NOT restored, because it is outside the configuration's directory; use --all-files"
+        return _OUTSIDE_DIRECTORY
     target.parent.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(content, staged := _staging_path(target))
     member.access.apply(staged)
