@@ -90,7 +90,7 @@ groups:
         annotations:
           summary: "A gateway may still be billing a call that {{ $labels.instance }} has ended. Its log names the call."
       - alert: SipherdTableAlmostFull
-        expr: sipherd_table_fill_ratio{table!~"location|dialogs|subscriptions"} > 0.9
+        expr: sipherd_table_fill_ratio{table!~"location|dialogs|subscriptions|dns"} > 0.9
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -138,3 +138,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Processes keep restarting, or sipherd has hit a bug, on {{ $labels.instance }}."
+      - alert: SipherdTaskFailing
+        expr: sum without (reason) (rate(sipherd_task_failures_total[5m])) / rate(sipherd_task_seconds_count[5m]) > 0.1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "More than a tenth of the calls of the task {{ $labels.task }} fail on {{ $labels.instance }}."
+      - alert: SipherdTaskRestarting
+        expr: increase(sipherd_task_restarts_total[10m]) > 3
+        labels: { severity: warning }
+        annotations:
+          summary: "The task {{ $labels.task }} keeps crashing, hanging or leaking on {{ $labels.instance }}."
