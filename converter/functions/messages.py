@@ -181,10 +181,10 @@ def _build_header_addition(scope: TranslationScope, function: str, name: str, va
         scope.update_data_flow_facts(f"{STATE_HEADER_ADDED_PREFIX}{name} by {function}")
     if function == "append_hf":
         return f"{message}.headers.append({value_code})"
-    if was_inserted:
-        scope.add_report_note("this header comes before those that were inserted earlier", SEVERITY_MINOR)
     if not was_appended:
         return f"{message}.headers.add({value_code})"
+    if was_inserted:
+        scope.add_report_note("this header comes before those that were inserted earlier", SEVERITY_MINOR)
     return f"insert_header({message}, {value_code})"
 
 

@@ -14,6 +14,7 @@ from types import CodeType
 from typing import Final, NamedTuple
 
 from proxy.errors import ConfigError
+from workers.settings.converted_policy import keep_converted_header_order
 from workers.settings.script_modules import SIPHERD_PACKAGES, walk_code_objects
 from workers.settings.text_files import decode_text_file
 
@@ -64,7 +65,8 @@ def compile_policy(path: Path) -> PolicyCode:
     """Compile a routing script and its local modules. Raise ConfigError if the script itself is invalid."""
     try:
         source = read_script_source(path)
-        policy = PolicyCode(compile(source, str(path), "exec"), {}, {})
+        tree = ast.parse(source, path)
+        policy = PolicyCode(compile(tree if keep_converted_header_order(tree) else source, str(path), "exec"), {}, {})
     except OSError as error:
         raise ConfigError(
             [f"The routing script {path} cannot be read: {error.strerror}. Check [routing] script."]
@@ -72,7 +74,7 @@ def compile_policy(path: Path) -> PolicyCode:
     except (SyntaxError, ValueError) as error:
         line = getattr(error, "lineno", None) or 1
         raise ConfigError([f"{path}:{line}: the routing script is not valid Python: {error}."]) from None
-    _add_imports(policy, path, _SCRIPT, source, policy.script)
+    _add_imports(policy, path, _SCRIPT, tree, policy.script)
     return policy
 
 
@@ -83,9 +85,9 @@ def read_script_source(path: Path) -> str | bytes:
     return decode_text_file(source) if b"\0" in source else source
 
 
-def _add_imports(policy: PolicyCode, script: Path, importer: str, source: str | bytes, code: CodeType) -> None:
+def _add_imports(policy: PolicyCode, script: Path, importer: str, tree: ast.Module, code: CodeType) -> None:
     """Record the imports of one file, and add the local modules among them."""
-    imports = policy.imports[importer] = [*_find_imports(ast.parse(source), True)]
+    imports = policy.imports[importer] = [*_find_imports(tree, True)]
     for name, _ in imports:
         _add_local_module(policy, script, name.partition(".")[0])
     if any("import_module" in each.co_names for each in walk_code_objects(code)):  # it may import any of them
@@ -120,7 +122,7 @@ def _add_local_module(policy: PolicyCode, script: Path, top_name: str) -> None:
             policy.modules[name] = str(file), f"{file} is not valid Python: {error}"
         else:
             policy.modules[name] = str(file), code
-            _add_imports(policy, script, name, source, code)
+            _add_imports(policy, script, name, ast.parse(source), code)
 
 
 def _module_files(stem: Path, name: str) -> list[tuple[str, Path]]:

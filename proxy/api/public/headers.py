@@ -90,6 +90,9 @@ class Headers:
     def add(self, name: str, value: str) -> None:
         """Add a line above the existing lines of a header.
 
+        In a policy whose docstring says that `sipherd convert` has generated it, the line goes below those that the
+        policy has added, as with `insert_hf()`.
+
         Raises:
             ValueError: The server manages this header, or the value has a control character.
 
@@ -97,6 +100,9 @@ class Headers:
             request.headers.add("Diversion", f"<{request.uri}>;reason=no-answer")
         """
         self._writable_changes().add_first(encode_text(name), encode_text(value))
+
+    def _add_above_received(self, name: str, value: str) -> None:
+        self._writable_changes().add(encode_text(name), encode_text(value))
 
     def append(self, name: str, value: str) -> None:
         """Add a line below the existing lines of a header.
