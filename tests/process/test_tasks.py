@@ -217,6 +217,7 @@ def test_reload_adds_replaces_and_removes_tasks(make_server):
     assert not task_processes(server)
     reload(POLICY)
     wait_for_version(1)
+    assert {row["PID"]: f"sipherd: {row['Type']}" for row in server.ctl("ps")["Tasks"]} == task_processes(server)
     with undisturbed_calls(server, 1):
         reload(POLICY + "assert 'sipherd: task' not in open('/proc/self/cmdline').read()", "reload refused")
         for version in (2, 3, 4):

@@ -124,7 +124,7 @@ class TaskServer:
             self._retire(self._executor.defect)
 
     def _retire(self, reason: str) -> None:
-        """Have the workers move to a new process. This one serves them until that is ready."""
+        """Tell the workers to request a new process, and keep serving them until it is ready."""
         if self._is_retiring:
             return
         self._is_retiring = True

@@ -20,6 +20,7 @@ from workers.control.commands.command import (
 )
 from workers.control.health import collect_health_check_inputs, database_not_loaded_reason
 from workers.control.statistics import NodeStatistics
+from workers.control.task_processes import find_task_processes
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW, LEVEL_NUMBER_BY_NAME
 from workers.system.version import VERSION
@@ -52,6 +53,7 @@ class CoreCommands(CommandGroup):
     @command
     def ps(self) -> dict[str, list[dict[str, Any]]]:
         """List the processes of this node."""
+        tasks = [{"PID": pid, "Type": role} for pid, role in find_task_processes(self._process_table.read_row(0).pid)]
         return {
             "Processes": [
                 {
@@ -66,7 +68,8 @@ class CoreCommands(CommandGroup):
                     **self._worker_state(row.row_index - FIRST_WORKER_PROCESS_TABLE_ROW),
                 }
                 for row in self._process_table.occupied_rows()
-            ]
+            ],
+            **({"Tasks": tasks} if tasks else {}),
         }
 
     def _worker_state(self, worker_index: int) -> dict[str, Any]:
