@@ -585,6 +585,8 @@ TASK_CALLS: Final = declare_counter("sipherd:task_calls")
 """Calls of the policy's tasks."""
 TASK_FAILURES: Final = declare_counter("sipherd:failed_task_calls")
 """Calls of tasks that ended with a TaskError."""
+REJECTIONS_NOT_ANNOUNCED: Final = declare_counter("sipherd:rejections_not_announced")
+"""Wrong passwords that came too fast to tell the other workers, which may also report them as `no_credentials`."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

@@ -611,7 +611,7 @@ def _announce_rejection(request: ServerRequest) -> None:
     """Inform the worker that sent the challenge. For a REGISTER, that need not be this one."""
     announcer = request.worker.features.get(RejectionAnnouncer)
     if announcer is not None:
-        announcer.announce(request.source.hostport, request.worker.wall)
+        announcer.announce(request)
 
 
 def _accept_nonce_use(

@@ -16,7 +16,7 @@ from proxy.dialog.ended_call import extract_user_at_host
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import nonce_serial
 from proxy.limits import causes
-from proxy.limits.counters import CHALLENGES_NOT_WATCHED
+from proxy.limits.counters import CHALLENGES_NOT_WATCHED, REJECTIONS_NOT_ANNOUNCED
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
@@ -47,13 +47,15 @@ class RejectionAnnouncer:
         self._broadcast = broadcast
         self._second = self._count = 0
 
-    def announce(self, source: bytes, wall_s: int) -> None:
+    def announce(self, request: ServerRequest) -> None:
         """Broadcast the sender's address and port, unless this second's limit is reached."""
-        if wall_s != self._second:
-            self._second, self._count = wall_s, 0
+        if request.worker.wall != self._second:
+            self._second, self._count = request.worker.wall, 0
         self._count += 1
         if self._count <= _MAX_ANNOUNCEMENTS_PER_S:
-            self._broadcast(source)
+            self._broadcast(request.source.hostport)
+        else:
+            request.worker.counters.add(REJECTIONS_NOT_ANNOUNCED, 1)
 
 
 class ChallengeWatch(TimerOwner):
