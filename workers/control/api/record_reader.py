@@ -42,6 +42,9 @@ class RecordReader:
             return await asyncio.get_running_loop().sock_recv(self._socket, _MAX_MESSAGE_BYTES)
         except OSError:
             return b""
+        except asyncio.CancelledError:
+            self.stop()  # or the next read would get this one's response
+            raise
         finally:
             self._is_busy = False
 
