@@ -142,6 +142,8 @@ def gateway_cdr_fields(forwarding_state: ForwardingState, target: Target) -> Cdr
         number = b""
     if number:
         fields[b"number"] = _truncate_cdr_field(number)
+        if forwarding_state.worker.emergency_call_matcher.has_emergency_request_uri(forwarding_state.message):
+            fields[b"sos"] = b"1"
     return fields
 
 

@@ -162,6 +162,8 @@ class DialogRecord:
     last_seen: bytes = declare_optional_field(b"seen")  # see last_seen.py
     # the Unix times since which pings to the callee and to the caller have been undeliverable
     unreachable_since: bytes = declare_optional_field(b"unreachable")
+    # set with `outgoing_called_number` if the received Request-URI was an emergency number
+    emergency_mark: bytes = declare_optional_field(b"sos")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     # optional fields of later versions

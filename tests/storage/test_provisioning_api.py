@@ -382,9 +382,13 @@ CARRIER_POLICY = """
 async def on_request(request):
     if request.in_dialog:
         request.relay()
+    elif request.gateway:
+        request.relay(request.lookup())
     elif await request.authorize():
         request.create_dialog()
         request.record_route()
+        if request.uri.user == b"112":
+            request.change_uri(user="+4930110")
         await request.relay_to("carriers")
 """
 
@@ -404,8 +408,11 @@ def test_suspended_user_makes_and_keeps_only_emergency_calls(start, tmp_path):
             phone.send(invite := phone.build_invite(number))
             phone.send_ack_for_failure(invite, challenge := phone.receive_matching(lambda got: got.status == 407))
             credentials.store_challenge(challenge)
-            phone.send(invite := phone.build_invite(number, credentials.authorization_header("INVITE", uri, "c")))
-            received = carrier.receive_matching(lambda got: got.data.startswith(f"INVITE sip:{number}@".encode()))
+            invite = phone.build_invite(number, credentials.authorization_header("INVITE", uri, "c"))
+            phone.send(invite := invite.replace(f"To: <{uri}", "To: <sip:112@example.com"))
+            routed = "+4930110" if number == "112" else number
+            received = carrier.receive_matching(lambda got: got.data.startswith(f"INVITE sip:{routed}@".encode()))
+            assert "sip:112@" in received.get("To")
             carrier.respond(received, 200, "OK")
             answer = phone.receive_matching(lambda got: got.status == 200)
             phone.send(phone.build_in_dialog_request("ACK", invite, answer, 0))
@@ -418,7 +425,10 @@ def test_suspended_user_makes_and_keeps_only_emergency_calls(start, tmp_path):
         for method, number in (("INVITE", "+4930123"), ("MESSAGE", "bob"), ("REGISTER", ""), ("REGISTER", "112")):
             response = phone.send_request_with_digest_auth(method, number, Credentials("alice", SECRET))
             assert response.data.startswith(b"SIP/2.0 403 Account suspended")
+        assert not node.is_registered("alice")
         connect("112")
+        carrier.send(carrier.build_invite("alice"))
+        phone.respond(phone.receive_matching(lambda got: got.data.startswith(b"INVITE ")), 486, "Busy Here")
         api.request_and_assert_status(200, "PUT", ALICE, {"end_calls": True})
         assert carrier.receive_matching(lambda got: got.method == "BYE").get("Call-ID") == paid_call
         assert not carrier.receive_matching(lambda got: got.method == "BYE" and got.get("Call-ID") != paid_call, 0.3)

@@ -6,7 +6,7 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.features.auth.authentication import Authentication, authorize
 from proxy.features.auth.subscriber import is_suspended
-from proxy.features.auth.suspension import admit_suspended_user
+from proxy.features.auth.suspension import admit_suspended_user, register_for_call_back
 
 
 def needs_authentication(request: ProxyRequest) -> bool:
@@ -49,7 +49,17 @@ async def authenticate(
     user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
     if user is not None:
         record_billing_account(request, user)
+        if request.method == "INVITE" and not request.in_dialog:
+            _allow_emergency_call_back(request, auth, user)
     return user
+
+
+def _allow_emergency_call_back(request: ProxyRequest, auth: Authentication, user: User) -> None:
+    """Make a suspended user, who cannot register, reachable if this call is an emergency call."""
+    if request.worker.emergency_call_matcher.has_emergency_request_uri(request.message):
+        result = auth.user_lookup.get_cached(auth.build_subscriber_query(user.name, user.realm, user.domain))
+        if result is not None and is_suspended(result.encoded_rows):
+            register_for_call_back(request, user)
 
 
 async def _unless_suspended(request: ProxyRequest, auth: Authentication, user: User) -> User | None:

@@ -30,13 +30,16 @@ class UserCallTerminator(DialogCommandBase):
 
 
 def _users_of(record: DialogRecord) -> tuple[bytes, ...]:
-    called = parse_uri(record.to_uri)
-    callee = unquote_to_bytes(record.answered_by_aor or called.user + b"@" + called.host)
+    callee = record.answered_by_aor
+    with suppress(BadMessage):
+        called = parse_uri(record.to_uri)
+        callee = callee or called.user + b"@" + called.host
     account = str(build_cdr(record).get("account") or "").encode()
-    return account, record.forwarded_by, record.transferred_by, callee
+    return account, record.forwarded_by, record.transferred_by, unquote_to_bytes(callee)
 
 
 def _is_emergency_call(record: DialogRecord, matcher: EmergencyMatcher) -> bool:
     """Return True if the dialled or the routed number is an emergency number; a policy may translate either way."""
-    numbers = record.outgoing_called_number, matcher.dialled_number(parse_uri(record.to_uri))
-    return any(map(matcher.is_emergency_number, numbers))
+    if record.outgoing_called_number:  # the call may cost money, and its caller can write anything into To
+        return bool(record.emergency_mark) or matcher.is_emergency_number(record.outgoing_called_number)
+    return matcher.is_emergency_number(matcher.dialled_number(parse_uri(record.to_uri)))
