@@ -27,7 +27,9 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import CALL_PICKUP_IPC_TYPE
 from proxy.core.request import ServerRequest
+from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.header import read_creator_node, read_invite_cseq, read_owner_node
+from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import move_user_part_to_parameters
 from proxy.errors import SipherdError
@@ -54,7 +56,7 @@ if TYPE_CHECKING:
 
 SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
 # a REFER too, because the timers of the call's node would run the transfer a second time
-_OWNED_REQUEST_PREFIXES: Final = (b"CANCEL ", b"ACK ", b"INVITE ", b"REFER ")
+_OWNED_REQUEST_PREFIXES: Final = (b"CANCEL ", b"ACK ", b"INVITE ", b"REFER ", b"BYE ")
 DIALOG_ID_PARAM: Final = b";did="  # in this server's Route header
 _TOPOLOGY_HIDING_PARAM: Final = b";th="  # in a Contact rewritten by topology hiding
 _BRANCH_PARAM: Final = b";branch="
@@ -80,6 +82,7 @@ class AnycastRouter:
         self.requests_awaiting_dialog_count = 0
         # INVITEs waiting in another node's policy, and that node
         self.owner_node_by_pending_invite: dict[bytes, int] = {}
+        self.referred_calls = RecentlySeenMessages()
         # this node's Via values, up to the node ID
         self.via_prefixes_without_node_id: list[bytes] = []
 
@@ -226,6 +229,10 @@ class AnycastRouter:
         if tracker is None:
             return 0
         message = parse(request)
+        if message.method == "REFER":
+            self.referred_calls.add((message.call_id, b""), self.worker.now)
+        elif message.method == "BYE":
+            return self._bye_owner_node(message, tracker.match_dialog(message))
         dialog = tracker.find_dialog_created_by_invite(message, message.branch)
         if dialog is None:
             dialog = tracker.match_dialog(message)
@@ -241,11 +248,23 @@ class AnycastRouter:
         by_owner = dialog.state in (DialogState.EARLY, DialogState.DELETED)
         return read_owner_node(dialog.encoded_record) if by_owner else read_creator_node(dialog.encoded_record)
 
+    def _bye_owner_node(self, bye: Message, dialog: Dialog | None) -> int:
+        """Return the node that runs a transfer in a BYE's call; 0 if there is none.
+
+        A transferor hangs up as soon as it is notified, when this node's record may not show the transfer yet. The BYE
+        would then disconnect the transferee.
+        """
+        if dialog is None:
+            return 0
+        record = dialog.encoded_record
+        is_referred = self.referred_calls.contains((bye.call_id, b""), self.worker.now)
+        return read_creator_node(record) if is_referred or read_transfer_state(record) is not None else 0
+
     def _is_dialog_not_yet_replicated(self, message: Message) -> bool:
-        """Return True if a CANCEL or re-INVITE belongs to a dialog that has not been replicated to this node yet."""
+        """Return True if a CANCEL, re-INVITE or REFER belongs to a dialog that has not been replicated here yet."""
         if message.method == "CANCEL":
             return self.worker.transaction_layer.find_cancelled_invite(message) is None
-        return message.method == "INVITE" and message.to_tag != b"" and DIALOG_ID_PARAM in message.data
+        return message.method != "ACK" and message.to_tag != b"" and DIALOG_ID_PARAM in message.data
 
 
 class _RequestAwaitingDialog(TimerOwner):

@@ -166,6 +166,12 @@ def test_reinvite_and_its_ack_go_to_node_that_owns_call(node):
     assert node.receive(alice.in_dialog("INVITE", cseq=first)) == 1
 
 
+def test_bye_of_a_transferor_follows_its_refer(node):
+    node.flow.run(["reply bob 200", "ack alice"])
+    alice = node.flow.phones["alice"]
+    assert [node.receive(alice.in_dialog(method)) for method in ("BYE", "REFER", "BYE")] == [0, 1, 1]
+
+
 def test_initial_ack_stays_local_even_with_large_cseq(node):
     alice = node.flow.phones["alice"]
     alice.cseq = 70_000
