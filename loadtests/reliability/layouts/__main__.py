@@ -25,7 +25,7 @@ from loadtests.results.command import LoadTestJsonReport, build_option_parser, r
 def _run_layout(name: str, options: argparse.Namespace, directory: Path) -> LoadTestJsonReport:
     directory.mkdir()
     with ExitStack() as stack:
-        deployment = ProcessDeployment(LAYOUTS[name], directory, stack)
+        deployment = ProcessDeployment(LAYOUTS[name], directory, stack, options.quick)
         matrix = Matrix(deployment, options)
         deployment.spawn(matrix.run())
         deployment.run_until(lambda: matrix.is_done)

@@ -18,7 +18,7 @@ from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE
 
 PHONE_IPS: Final = ("198.51.100.1", "198.51.100.2")  # by place
 _POLL_INTERVAL_S: Final = 0.1
-_START_TIMEOUT_S: Final = 120.0
+START_TIMEOUT_S: Final = 120.0
 T = TypeVar("T")
 
 
@@ -91,7 +91,7 @@ class Deployment(ABC):
         started = list(nodes)
         for node in started:
             self.start(node)
-        await expect(f"the nodes {started} to serve", lambda: all(map(self.is_serving, started)), _START_TIMEOUT_S)
+        await expect(f"the nodes {started} to serve", lambda: all(map(self.is_serving, started)), START_TIMEOUT_S)
         await Sleep(2)
 
     def route(self, place: int, node: int) -> None:

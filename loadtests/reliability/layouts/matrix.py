@@ -15,7 +15,7 @@ from loadtests.reliability.layouts.scenarios import SCENARIOS, Scenario
 
 _WAVE_TIMEOUT_S: Final = 400.0
 _CDR_DELAY_S: Final = 8.0
-_CASE_INTERVAL_S: Final = 0.02
+_CASE_INTERVAL_S: Final = 0.05
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -19,7 +19,7 @@ from loadtests.nodes.api_client import ApiClient, build_control_section_toml
 from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, Sipherd
 from loadtests.phones.push_service import FakePushService
 from loadtests.reliability.layouts.definitions import Layout, build_policy, format_toml, merge_settings
-from loadtests.reliability.layouts.deployment import PHONE_IPS, Deployment, expect
+from loadtests.reliability.layouts.deployment import PHONE_IPS, START_TIMEOUT_S, Deployment, Failure, expect
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import Address
@@ -29,6 +29,7 @@ from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables
 
+_USERS_OF_QUICK_RUN: Final = 900
 _API_PORT: Final = 8888
 _FIRST_ROUTING_TABLE: Final = 100  # one per place, from which its parties' datagrams are routed
 _SMALL_TABLES: Final = {"location": {"capacity": 10_000}, "dialog": {"capacity": 2_000}, "workers": {"udp": 2}}
@@ -50,8 +51,9 @@ class ProcessDeployment(Deployment):
 
     has_real_processes = True
 
-    def __init__(self, layout: Layout, directory: Path, stack: ExitStack) -> None:
+    def __init__(self, layout: Layout, directory: Path, stack: ExitStack, is_quick: bool) -> None:
         super().__init__(layout, directory, Scheduler())
+        self._user_count = _USERS_OF_QUICK_RUN if is_quick else self.user_count
         self.network = stack.enter_context(NamespaceNetwork(len(layout.nodes)))
         stack.enter_context(self.network.enter_namespace(PHONES_NAMESPACE))
         self._set_up_routing()
@@ -59,7 +61,7 @@ class ProcessDeployment(Deployment):
         self._threads = stack.enter_context(ThreadPoolExecutor())
         self._push_service = stack.enter_context(FakePushService(PHONES_IP))
         self._sockets: dict[Party, socket.socket] = {}
-        self._running: set[int] = set()
+        self._start_by_node: dict[int, Future[None]] = {}  # of the running nodes
         shared_url = self._create_shared_database(stack) if layout.has_shared_database else ""
         self.nodes = {number: _Node(self.network, directory / str(number), number) for number in layout.nodes}
         for number, node in self.nodes.items():
@@ -104,7 +106,7 @@ class ProcessDeployment(Deployment):
         (node.directory / "routing.py").write_text(build_policy())
         if number == 1 or not self.layout.has_shared_database:
             create_tables(database_url)
-            setup.add_users(database_url, self.user_count)
+            setup.add_users(database_url, self._user_count)
 
     def run_until(self, is_done: Callable[[], bool]) -> None:
         """Exchange datagrams and run the scheduler."""
@@ -144,20 +146,32 @@ class ProcessDeployment(Deployment):
         )
 
     def start(self, node: int) -> None:
-        self._running.add(node)
         self.nodes[node].spawn()
+        self._start_by_node[node] = self._threads.submit(self._wait_until_serving, node)
+
+    def _wait_until_serving(self, node: int) -> None:
+        """Block until a node is healthy and has its REST API. In the main thread, this would stall the parties."""
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while time.monotonic() < deadline:
+            time.sleep(0.3)
+            if check_health(self.nodes[node].runtime_dir).status is HealthStatus.SERVING:
+                with self.network.enter_namespace(node), suppress(ConnectionRefusedError):
+                    socket.create_connection(("127.0.0.1", _API_PORT)).close()
+                    return
+        raise Failure(f"node {node} is not serving")
 
     async def stop(self, node: int) -> None:
-        self._running.discard(node)
+        del self._start_by_node[node]
         await expect(f"node {node} to stop", self._threads.submit(self.nodes[node].stop, 60).done, 90)
 
     def power_off(self, node: int) -> None:
-        self._running.discard(node)
+        del self._start_by_node[node]
         self.nodes[node].suspend_all_processes()
         self.nodes[node].kill_all_processes()
 
     def is_serving(self, node: int) -> bool:
-        return node in self._running and check_health(self.nodes[node].runtime_dir).status is HealthStatus.SERVING
+        start = self._start_by_node.get(node)
+        return start is not None and start.done() and start.exception() is None
 
     def set_address(self, node: int, has_address: bool) -> None:
         with suppress(subprocess.CalledProcessError):  # it is so already
