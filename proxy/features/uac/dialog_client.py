@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
 
 from proxy.core.client_request import AckRequest, RequestBuilder, UacRequest, noop_status_callback
 from proxy.core.context import WorkerContext
@@ -25,6 +24,7 @@ from proxy.dialog.local_requests import (
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.collaborators import BridgedCallHandler
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.trunk_auth import find_gateway_of_call_leg, new_cnonce
 from proxy.features.toll_fraud.destinations import may_send_generated_in_dialog_request
@@ -79,12 +79,9 @@ class DialogClient:
         return self.tracker.store.rules.timer_settings
 
     @property
-    def bridged_calls(self) -> Any:
-        """The object that manages transferred and parked calls, whose legs this server bridges as a
-        B2BUA. None if dialog tracking is off.
-        """
-        calls = self.worker.features.get(CallTracker)
-        return None if calls is None else calls.bridged_calls
+    def bridged_calls(self) -> BridgedCallHandler:
+        """The manager of transferred and parked calls, whose legs this server bridges as a B2BUA."""
+        return self.worker.features[CallTracker].bridged_calls
 
     def load_owned_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under `key`; None if it is gone or another node is responsible."""
