@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from proxy.limits.counters import DATAGRAMS_FROM_OTHER_WORKERS, EVENT_LOOP_ITERATIONS, RECEIVED_DATAGRAMS
+from proxy.limits.counters import DATAGRAMS_FROM_OTHER_WORKERS, EVENT_LOOP_ITERATIONS, NAT_PINGS, RECEIVED_DATAGRAMS
 from proxy.shm.process_table import Counters
 
 # Average messages per loop iteration. The second is lower, so that the policy does not flap.
@@ -27,6 +27,7 @@ class CpuSchedulerTuner:
         self._counters = counters
         self._sched_batch_setter = sched_batch_setter
         self._uses_sched_batch = False
+        self._ping_counts = (counters.get(NAT_PINGS),) * 2  # at the last two calls
         self._previous_message_count, self._previous_loop_iteration_count = self._read_counters()
 
     def adapt_to_load(self) -> None:
@@ -36,7 +37,11 @@ class CpuSchedulerTuner:
         """
         messages, iterations = self._read_counters()
         limit = _LOW_LOAD_MESSAGES_PER_ITERATION if self._uses_sched_batch else _HIGH_LOAD_MESSAGES_PER_ITERATION
-        is_high = messages - self._previous_message_count > limit * (iterations - self._previous_loop_iteration_count)
+        # The responses to NAT keepalives arrive in batches even on an idle server.
+        ping_count = self._counters.get(NAT_PINGS)
+        new_messages = messages - self._previous_message_count - (ping_count - self._ping_counts[0])
+        self._ping_counts = (self._ping_counts[1], ping_count)
+        is_high = new_messages > limit * (iterations - self._previous_loop_iteration_count)
         self._previous_message_count, self._previous_loop_iteration_count = messages, iterations
         if is_high != self._uses_sched_batch:
             self._uses_sched_batch = is_high

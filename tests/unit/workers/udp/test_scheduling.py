@@ -28,3 +28,14 @@ def test_worker_uses_sched_batch_only_while_its_batches_are_large():
         switch.adapt_to_load()
         is_batch.append(os.sched_getscheduler(0) == os.SCHED_BATCH)
     assert is_batch == [False, True, True, False, True, False]
+
+
+def test_responses_to_nat_keepalives_are_not_high_load():
+    counters, switches = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0), []
+    tuner = CpuSchedulerTuner(counters, switches.append)
+    for pings, received, expected in ((700, 300, []), (0, 400, []), (0, 400, [True])):
+        counters.add(counter_ids.NAT_PINGS, pings)
+        counters.add(counter_ids.RECEIVED_DATAGRAMS, received)
+        counters.add(counter_ids.EVENT_LOOP_ITERATIONS, 10)
+        tuner.adapt_to_load()
+        assert switches == expected
