@@ -15,6 +15,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 from json import detect_encoding
 from typing import TYPE_CHECKING, Any, Final
 
@@ -306,12 +307,17 @@ class TlsContexts:
         if self.server is not None and len({info.host_names for info in self.certificate_infos}) > 1:
             self.server.sni_callback = self._on_sni
         self._server_authorities = None if settings.server_ca is None else read_ca_certificates(settings.server_ca)
-        self.client = _client_context(settings, self.key_pairs, self._server_authorities)
+        _set_ciphers_and_version(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), settings)  # checks them now
         self._settings = settings
         # the host names that the first certificate lacks; a context is built on first use, because it holds all CAs
         self.other_clients: dict[str, ssl.SSLContext | None] = {
             name: None for name in names if name not in self.certificate_infos[0].host_names
         }
+
+    @cached_property
+    def client(self) -> ssl.SSLContext:
+        """The context for outgoing connections. It is built on first use, because loading the system's CAs is slow."""
+        return _client_context(self._settings, self.key_pairs, self._server_authorities)
 
     def select_client_certificate(self, our_name: str) -> str:
         """Return the certificate name, possibly a wildcard, that covers `our_name`; empty for the first certificate."""

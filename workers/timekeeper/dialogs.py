@@ -8,6 +8,7 @@ from typing import Final
 
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE
+from proxy.limits.counters import PROCESS_RESTARTS
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
 from proxy.storage.status import persisted_deletions_watermark
@@ -26,6 +27,9 @@ from workers.timekeeper.webhook import AnsweredCallReporter
 _DIALOGS_SCANNED_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 5.0
 _MAX_CLEANUP_BATCHES_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
+# Stale profile members are left by crashes, so they are searched for at the full rate only for a while after one.
+_QUIET_PROFILE_BATCHES_PER_SECOND: Final = 2
+_FAST_PROFILE_SWEEP_S: Final = 60.0
 # time for changes begun by the previously active node to replicate
 _REPLICATION_WAIT_AFTER_FAILOVER_S: Final = 1.0
 
@@ -57,7 +61,8 @@ class DialogMaintenance:
             self._answered_call_reporter = AnsweredCallReporter(
                 process_context, self._dialog_tracker.store, history.webhook
             )
-        self._next_sweep_at = 0.0
+        self._next_sweep_at = self._fast_profile_sweep_until = 0.0
+        self._restart_count = -1
         self._cluster_state = process_context.tables.cluster_state
         self._sharing_tag_change_count = 0
         process_context.reload_prepare_callback = self.prepare_reload
@@ -119,13 +124,22 @@ class DialogMaintenance:
                 self._process_context.heartbeat_and_yield_cpu()
                 if self._expiry_sweep.tombstone_cursor == 0:
                     break
+        self._remove_stale_profile_members(self._expiry_sweep, chunk_count, now)
+
+    def _remove_stale_profile_members(self, sweep: DialogExpirySweep, chunk_count: int, now: float) -> None:
+        restart_count = self._process_context.tables.process_table.counter_total(PROCESS_RESTARTS)
+        if restart_count != self._restart_count:
+            self._restart_count, self._fast_profile_sweep_until = restart_count, now + _FAST_PROFILE_SWEEP_S
+        if now > self._fast_profile_sweep_until:
+            chunk_count = min(chunk_count, _QUIET_PROFILE_BATCHES_PER_SECOND)
         removed = 0
         for _ in range(chunk_count):
-            removed += self._expiry_sweep.remove_stale_profile_members()
+            removed += sweep.remove_stale_profile_members()
             self._process_context.heartbeat_and_yield_cpu()
-            if self._expiry_sweep.profile_member_cursor == 0:
+            if sweep.profile_member_cursor == 0:
                 break
         if removed:
+            self._fast_profile_sweep_until = now + _FAST_PROFILE_SWEEP_S
             self._process_context.log.debug("stale profile members removed", members=removed)
 
     def _check_sharing_tags(self, now: float) -> None:

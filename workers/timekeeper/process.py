@@ -46,7 +46,8 @@ EXPIRED_KEYS_PER_BATCH: Final = 64  # keys per chunk
 # records per chunk; they must be copied to be inspected
 _RECORDS_PER_TOMBSTONE_SCAN_BATCH: Final = 200
 # sweep rate: a large table is swept less often than a small one
-_SWEEP_RECORDS_PER_SECOND: Final = 20_000
+_SWEEP_RECORDS_PER_SECOND: Final = 10_000
+_RECORDS_PER_TOMBSTONE_SWEEP: Final = 40_000
 MAX_SWEEP_INTERVAL_S: Final = 10.0
 # Cached credentials are kept for days, so their table is swept more slowly while little of it expires.
 _CACHE_RECORDS_PER_SECOND: Final = 2_000
@@ -153,7 +154,7 @@ class TableSweeper:
         of the location table.
         """
         cutoff = self._binding_expiry_cutoffs(now_wall).tombstone_cutoff
-        for _ in range(_SWEEP_RECORDS_PER_SECOND // _RECORDS_PER_TOMBSTONE_SCAN_BATCH):
+        for _ in range(_RECORDS_PER_TOMBSTONE_SWEEP // _RECORDS_PER_TOMBSTONE_SCAN_BATCH):
             self._tombstone_collector.delete_excess_in_next_batch(cutoff, _RECORDS_PER_TOMBSTONE_SCAN_BATCH)
             self._process_context.heartbeat_and_yield_cpu()
             if not self._tombstone_collector.is_scanning:

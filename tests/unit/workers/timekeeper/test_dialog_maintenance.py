@@ -173,6 +173,11 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(context, pause
     node.timekeeper._expiry_sweep.tombstone_cursor = node.timekeeper._expiry_sweep.profile_member_cursor = 0
     node.call(3), done.clear(), node.tick(3)
     assert done == {"graves": 1, "members": 1}, "a finished sweep does not restart"
+    node.timekeeper._expiry_sweep.profile_member_cursor = 1
+    for second, restarts, expected in ((100, 0, 2), (101, 1, 10)):
+        context.tables.process_table.counters(0).add(counters.PROCESS_RESTARTS, restarts)
+        node.call(second), done.clear(), node.tick(second)
+        assert done["members"] == expected, "profiles are swept at the full rate only after a crash"
 
 
 def test_cdr_is_not_written_for_concurrently_changed_call(node):
