@@ -114,7 +114,7 @@ def main() -> int:
         __doc__,
         phones=100_000,
         rate=(0.0, f"calls per second; by default one per {_PHONES_PER_CPS:,} phones"),
-        ramp=(60.0, "seconds in which the calls build up; a multiple of 30 spreads their pings evenly"),
+        ramp=(90.0, "seconds in which the calls build up; a multiple of 30 spreads their pings evenly"),
         windows=6,
         seconds=(60.0, "duration of a window"),
         kamailio=("kamailio", "programs or chroot directories, separated by commas; empty for none"),
