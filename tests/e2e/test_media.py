@@ -32,6 +32,7 @@ from loadtests.phones.wire import Dialog
 from loadtests.reliability.failover import FailoverNode
 from tests.e2e.baresip_runner import Baresip
 from tests.e2e.browser_runner import Browser, is_browser_available
+from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.servers.rtp import (
     RtpEndpoint,
     are_relays_idle,

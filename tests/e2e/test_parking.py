@@ -15,6 +15,7 @@ from loadtests.phones.wire import Dialog, ReceivedSipMessage
 from tests.e2e.baresip_runner import start_external_call, write_tone
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
+from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.servers.rtp import are_relays_idle
 from tests.support.servers.transfers import expect_history, read_cdrs
 

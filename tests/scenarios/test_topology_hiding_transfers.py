@@ -9,6 +9,7 @@ import pytest
 from proxy.sip.header_ids import CONTACT
 from tests.support.calls.flow import Flow
 from tests.support.calls.scenario_steps import SET_UP, TRANSFER_ANSWER_STEPS, expect
+from tests.support.media.fixtures import checked_sdp  # noqa: F401
 
 POLICIES = {  # policy -> the phones that see a replaced Call-ID
     "hide_transfers": {"bob", "carol"},

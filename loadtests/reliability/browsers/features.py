@@ -176,6 +176,7 @@ def with_video(feature: Callable[..., Parties]) -> Callable[..., Parties]:
         for browser in browsers:
             browser.use_video()
         parties = feature(office, *clients)
+        expect_audio(*parties)
         _expect_ice_responses(*parties)
         if len(browsers) == len(clients) and feature is not parking:  # a parking slot rejects video
             for party in parties:

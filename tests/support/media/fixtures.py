@@ -1,4 +1,4 @@
-"""Fixtures that give every phone of a simulated worker an offer/answer checker."""
+"""Fixtures that give every scripted phone an offer/answer checker, with a simulated worker or on a socket."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from collections import defaultdict
 
 import pytest
 
+from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
+from loadtests.phones.phone import Phone
 from proxy.sip.message import parse
 from tests.support.media.offer_answer import OfferAnswerChecker
 from workers.testing.fake_worker import FakeWorker
@@ -13,13 +15,10 @@ from workers.testing.fake_worker import FakeWorker
 
 @pytest.fixture
 def unchecked_sdp():
-    """Switch `checked_sdp` off, for a test whose phones or relay break the rules on purpose."""
+    """Switch `checked_sdp` off, for a test whose phones have checkers of their own."""
 
 
-@pytest.fixture(autouse=True)
-def checked_sdp(request, monkeypatch):
-    # Scripted phones never change their o= line, and an ordinary call passes it on.
-    checkers = defaultdict(lambda: OfferAnswerChecker(checks_origin=False))
+def _watch_simulated_phones(monkeypatch, checkers):
     deliver, collect = FakeWorker.deliver, FakeWorker.collect_sent_messages
 
     def deliver_checked(world, data, source, *listener):
@@ -32,9 +31,47 @@ def checked_sdp(request, monkeypatch):
             checkers[world.log, datagram.to.hostport].observe(datagram.message, is_sent=False)
         return sent
 
+    monkeypatch.setattr(FakeWorker, "deliver", deliver_checked)
+    monkeypatch.setattr(FakeWorker, "collect_sent_messages", collect_checked)
+
+
+def _watch_socket_phones(monkeypatch, checkers):
+    send, receive = Phone.send, Phone.receive_raw
+    send_shared, on_message = SharedUdpTransport.send, AutoReplyUserAgent.on_message
+
+    def observe(phone, data, is_sent):
+        if data and b"CSeq" in data:  # not a keepalive
+            checkers[phone].observe(parse(data), is_sent)
+        return data
+
+    def send_checked(phone, data, *arguments, **options):
+        observe(phone, data.encode() if isinstance(data, str) else data, True)
+        send(phone, data, *arguments, **options)
+
+    def send_shared_checked(transport, text, *arguments):
+        observe(text.partition("\nContact: ")[2].partition("\r")[0], text.encode(), True)
+        send_shared(transport, text, *arguments)
+
+    def on_message_checked(agent, message):
+        observe(agent.contact, message.data, False)
+        on_message(agent, message)
+
+    def receive_checked(phone, *arguments, **options):
+        return observe(phone, receive(phone, *arguments, **options), False)
+
+    monkeypatch.setattr(Phone, "send", send_checked)
+    monkeypatch.setattr(Phone, "receive_raw", receive_checked)
+    monkeypatch.setattr(SharedUdpTransport, "send", send_shared_checked)
+    monkeypatch.setattr(AutoReplyUserAgent, "on_message", on_message_checked)
+
+
+@pytest.fixture(autouse=True)
+def checked_sdp(request, monkeypatch):
+    # Scripted phones never change their o= line, and an ordinary call passes it on.
+    checkers = defaultdict(lambda: OfferAnswerChecker(checks_origin=False))
     if "unchecked_sdp" not in request.fixturenames:
-        monkeypatch.setattr(FakeWorker, "deliver", deliver_checked)
-        monkeypatch.setattr(FakeWorker, "collect_sent_messages", collect_checked)
+        _watch_simulated_phones(monkeypatch, checkers)
+        _watch_socket_phones(monkeypatch, checkers)
     yield
     # The server does not correct the answers of a call that it only relays.
     relayed = tuple(text for checker in checkers.values() for text in checker.own_violations)

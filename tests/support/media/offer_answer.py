@@ -154,5 +154,7 @@ class OfferAnswerChecker:
             session.dtls = dtls
 
     def _session(self, message: Message) -> _Session:
+        if not message.to_tag:  # a rejected initial INVITE leaves no session for the next one to continue
+            self._sessions.pop((message.call_id, frozenset((message.from_tag, b""))), None)
         early = self._sessions.get((message.call_id, frozenset((message.from_tag, b""))), _Session())
         return self._sessions.setdefault((message.call_id, frozenset((message.from_tag, message.to_tag))), copy(early))
