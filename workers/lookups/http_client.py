@@ -3,6 +3,9 @@
 A request on an open connection uses no task, coroutine or asyncio timer, because those would cost
 more CPU time than the rest of the SIP call. The client follows no redirects, keeps no cookies, uses
 no proxy and does not decompress.
+
+With aiohttp in its place, the benchmark's `http` call costs 2.5 times the CPU time at full load, and
+1.6 times at 500 CPS (measured on a busy machine).
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ Blocks of one size share a page, and 64 pages form a region. Under high load a r
 transparent huge page, so a growing number of transactions causes few page faults. It counts against
 RLIMIT_DATA only while it is in use. Larger objects, and those that existed before
 `install_object_allocator`, stay with Python's allocator. The GIL protects all state.
+
+With Python's allocator, the benchmark's `provider-carrier` call costs 10 % more CPU time at full
+load and 3 % more at 500 CPS (measured on a busy machine, to within about 4 points).
 """
 
 from libc.stdint cimport uint64_t
