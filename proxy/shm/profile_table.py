@@ -313,8 +313,9 @@ class DialogProfileTable:
             self._finish_interrupted_ops()
         entry_index = cursor
         end = min(cursor + limit, self.profile_entry_capacity)
+        hashes = self.arena.copy(_KEY_HASH_ARRAY_OFFSET + 4 * cursor, 4 * (max(end, cursor) - cursor))
         while entry_index < end:
-            if self.arena.u32(_KEY_HASH_ARRAY_OFFSET + 4 * entry_index):
+            if get_u32(hashes, 4 * (entry_index - cursor)):
                 offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
                 if self.arena.u32(offset + _PROFILE_KEY_LENGTH_OFFSET) == 0 or (
                     self.arena.u32(offset + _DIALOG_COUNT_OFFSET) == 0

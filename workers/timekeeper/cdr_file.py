@@ -141,7 +141,8 @@ def _cdr_fingerprint(line: bytes) -> bytes:
     did = line[: find_text(line, b",")]
     if line.endswith(b"]}\n"):
         did += line.partition(b'"inferred"')[2]
-    return did + b"?" if b'"answer":null' in line else did
+    # the end of `"answer":null`, because the search stops at each occurrence of its first byte
+    return did + b"?" if find_text(line, b'wer":null') >= 0 else did
 
 
 def read_last_cdr_lines(path: Path) -> list[bytes]:
