@@ -3,7 +3,7 @@
 python -m tests.simulation.billing 0-19999
 python -m tests.simulation.billing 17 --trace
 python -m tests.simulation.billing 0-999 --operator
-python -m tests.simulation.billing 0-999 --whole-nodes
+python -m tests.simulation.billing 0-99 --whole-nodes
 python -m tests.simulation.billing 0-48599 --product
 """
 

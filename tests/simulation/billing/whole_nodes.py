@@ -19,11 +19,11 @@ from tests.simulation.billing.sites import PRIVATE_IP, Site
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.network import CLUSTER_LATENCY_S, to_sockaddr
 from tests.simulation.nodes.node import SimulatedNode
-from tests.simulation.nodes.simulation import BOOT_S
 from workers.control.commands.dialog_base import mark_dialog_for_termination
 from workers.settings.storage import DialogSettings
 
 _SITE: Final = Site("udp", "public")
+_SYNC_S: Final = 6  # until two new nodes are synchronised
 _QUIET_S: Final = 75  # longer than any party delays a message or an answer
 
 
@@ -66,6 +66,11 @@ class ClusterNetwork(Network):
 
     def read_results(self) -> Results:
         cdrs = audit.read_cdrs(node.directory / setup.CDR_FILE for node in self.nodes)
+        # A node takes an ACK as proof that its peer has seen the 2xx (rule R24). So a call that the caller only feigns
+        # has a CDR without seconds, beside that of the late answer.
+        late_tags = {cdr["callee_tag"] for cdr in cdrs if cdr["reason"] == "SIP Race Condition"}
+        feigned = [cdr for cdr in cdrs if cdr["callee_tag"] in late_tags and cdr["reason"] == "Downstream BYE"]
+        cdrs = [cdr for cdr in cdrs if cdr["duration"] or cdr not in feigned]
         errors = [error for node in self.nodes for error in node.errors]
         return Results(cdrs, errors, sum(node.count_dialogs() for node in self.nodes))
 
@@ -107,7 +112,7 @@ class WholeNodeSimulation(Simulation):
         try:
             for node in self.network.nodes:
                 node.start()
-            self.wait(BOOT_S)
+            self.wait(_SYNC_S)
             return super().run()
         finally:
             for node in self.network.nodes:
