@@ -133,7 +133,7 @@ class _Sweep(DialogExpirySweep):
     """The timekeeper's sweep, which calls the worker directly and appends the CDRs to a list."""
 
     def __init__(self, node: Node) -> None:
-        context: Any = SimpleNamespace(log=node.log, heartbeat_and_yield_cpu=lambda: None)
+        context: Any = SimpleNamespace(log=node.log, heartbeat_and_yield_cpu=lambda: None, inbox_eventfds=[])
         file: Any = SimpleNamespace(open=lambda: None, has_recent_cdr=lambda _: False, append=self._append_cdrs)
         super().__init__(context, node.bridged_calls.dialog_tracker, file)
         self._node = node
