@@ -23,22 +23,22 @@ from workers.udp import event_loop
 # needs more for something every message requires, raise the limit and give the reason in the
 # commit. TLS has no limit because OpenSSL does most of the work.
 INSTRUCTION_LIMITS = {
-    "options": 13_880,
-    "register": 22_860,
-    "restarted": 22_860,
+    "options": 13_690,
+    "register": 22_580,
+    "restarted": 22_580,
     "digest": 33_680,
     "yealink": 34_250,
     "zoiper": 33_570,
     "call": 103_100,
     "call@2": 128_400,
-    "tracked": 160_000,
+    "tracked": 156_600,
     "hidden": 384_900,
     "between": 496_100,
-    "provider-phone": 312_100,
-    "provider-carrier": 346_500,
-    "trunk": 293_600,
-    "tcp-refresh": 33_170,
-    "tcp-call": 199_100,
+    "provider-phone": 300_000,
+    "provider-carrier": 331_100,
+    "trunk": 283_000,
+    "tcp-refresh": 32_600,
+    "tcp-call": 180_400,
 }
 
 
