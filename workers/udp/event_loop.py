@@ -111,8 +111,7 @@ class WorkerEventLoop:
         self.next_timeout_check_at = 0.0  # iterations may be much more frequent
         self.once_per_second_tasks: list[Callable[[], None]] = []
         self.next_once_per_second_run_at = 0.0
-        # start of the last iteration; 0 if no stale data can be queued
-        self.last_iteration_at = 0.0
+        self.last_iteration_at = 0.0  # start of the last iteration; 0 if no stale data can be queued
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
         self.serving_since = 0.0
         self.traffic_stats = TrafficStats(self.counters)
@@ -122,10 +121,8 @@ class WorkerEventLoop:
         self.last_timers_run_at = 0.0  # time when timers were last run
         self.max_next_sleep_s = _HEARTBEAT_INTERVAL_S  # reset after each sleep
         self.stream_sender: StreamSender | None = None  # None if only UDP is configured
-        # NAT keepalive responses not yet processed by the pinger
-        self.pending_keepalive_response_count = 0
-        # only NAT keepalive responses arrived, and more will follow
-        self.may_wait_for_more_keepalive_responses = False
+        self.pending_keepalive_response_count = 0  # NAT keepalive responses not yet processed by the pinger
+        self.may_wait_for_more_keepalive_responses = False  # only such responses arrived, and more will follow
         # set while draining: publishes calls before sending
         self.call_id_publisher_while_draining: DrainingCallRegistry | None = None
         self.has_unread_datagrams = False  # the last iteration left datagrams in a socket
