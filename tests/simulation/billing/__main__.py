@@ -22,7 +22,7 @@ from pathlib import Path
 from tests.simulation.billing.operations import OperatedSimulation
 from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
 from tests.simulation.billing.whole_nodes import WholeNodeSimulation
-from tests.simulation.nodes.machine import Machine
+from tests.support.cluster.simulated_machine import Machine
 
 
 def main() -> int:

@@ -16,9 +16,8 @@ from tests.simulation.billing.node import TRUNK_HOSTS, build_policy_source, desc
 from tests.simulation.billing.party import Party
 from tests.simulation.billing.simulation import CULPRITS, Scenario, Simulation
 from tests.simulation.billing.sites import PRIVATE_IP, Site
-from tests.simulation.nodes.machine import Machine
-from tests.simulation.nodes.network import CLUSTER_LATENCY_S, to_sockaddr
-from tests.simulation.nodes.node import SimulatedNode
+from tests.support.cluster.simulated_machine import Machine
+from tests.support.cluster.simulated_node import CLUSTER_LATENCY_S, SimulatedNode, to_sockaddr
 from workers.control.commands.dialog_base import mark_dialog_for_termination
 from workers.settings.storage import DialogSettings
 

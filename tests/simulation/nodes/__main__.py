@@ -20,8 +20,8 @@ from pathlib import Path
 from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
 from tests.simulation.nodes.faults import FAULTS
-from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.simulation import Scenario, Simulation
+from tests.support.cluster.simulated_machine import Machine
 
 TMPFS_DIR = Path("/dev/shm")  # creating and deleting the shared files on a disk takes longer
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from tests.simulation.nodes.network import Network
-from tests.simulation.nodes.node import CLUSTERER, TIMEKEEPER, SimulatedNode
+from tests.support.cluster.simulated_node import CLUSTERER, TIMEKEEPER, SimulatedNode
 
 SYNC_S: Final = 3.0  # time for a node to catch up before the next fault
 Steps = Iterator[float]

@@ -22,9 +22,17 @@ from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import Address
 from tests.simulation.nodes.__main__ import TMPFS_DIR
-from tests.simulation.nodes.machine import Machine
-from tests.simulation.nodes.network import CLUSTER_LATENCY_S, LATENCY_S, to_sockaddr
-from tests.simulation.nodes.node import CLUSTERER, NOTIFIER, STORAGE, TIMEKEEPER, SimulatedNode
+from tests.simulation.nodes.network import LATENCY_S
+from tests.support.cluster.simulated_machine import Machine
+from tests.support.cluster.simulated_node import (
+    CLUSTER_LATENCY_S,
+    CLUSTERER,
+    NOTIFIER,
+    STORAGE,
+    TIMEKEEPER,
+    SimulatedNode,
+    to_sockaddr,
+)
 from workers.storage.setup import create_tables
 
 _CAPACITY: Final = 2_048

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from loadtests.reliability.ledger.agent import Address, UserAgent, describe_message
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraffic
-from proxy.sip.address import parse_address
-from tests.simulation.nodes.machine import Machine
-
-if TYPE_CHECKING:
-    from tests.simulation.nodes.node import SimulatedNode
+from tests.support.cluster.simulated_machine import Machine
+from tests.support.cluster.simulated_node import CLUSTER_LATENCY_S, SimulatedNode, to_sockaddr
 
 LATENCY_S: Final = 0.004
-CLUSTER_LATENCY_S: Final = 0.000_3
 
 
 class Network:
@@ -78,7 +74,3 @@ class Network:
         """Deliver a cluster frame to the other node, if the link works."""
         if self.can_replicate:
             self.scheduler.call_later(CLUSTER_LATENCY_S, self.nodes[peer - 1].receive_frame, frame)
-
-
-def to_sockaddr(address: Address) -> bytes:
-    return parse_address(address[0].encode(), address[1]).sockaddr

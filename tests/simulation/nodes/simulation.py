@@ -14,9 +14,9 @@ from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, GATEWAY_IP_BY_ROLE, Call
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults
-from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.network import Network
-from tests.simulation.nodes.node import MAX_REPLICATION_DELAY_S, SimulatedNode
+from tests.support.cluster.simulated_machine import Machine
+from tests.support.cluster.simulated_node import MAX_REPLICATION_DELAY_S, SimulatedNode
 
 BOOT_S: Final = 2.0
 CALLS_PER_FAULT: Final = 4

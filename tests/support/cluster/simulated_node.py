@@ -24,9 +24,9 @@ from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.worker_table import WorkerCommand
-from proxy.sip.address import Address
+from proxy.sip.address import Address, parse_address
 from proxy.storage import queries
-from tests.simulation.nodes.machine import Crash, Machine
+from tests.support.cluster.simulated_machine import Crash, Machine
 from workers.clusterer.process import ClustererProcess
 from workers.notifier import process as notifier
 from workers.runtime.child import ChildProcessContext
@@ -54,6 +54,7 @@ ROWS: Final = {
 }
 IDLE_S: Final = 1.0  # real processes wake up more often, but only for work that can wait
 CLUSTERER_TIMER_S: Final = 0.5  # its timers fire this coarsely, which saves most of the CPU time
+CLUSTER_LATENCY_S: Final = 0.000_3
 WAKE_UP_S: Final = 0.000_2
 MAX_REPLICATION_DELAY_S: Final = 0.02  # the clusterer's sleep under load
 SMALL_TABLES: Final = {
@@ -83,6 +84,10 @@ def _shared_resources() -> tuple[SharedLogLevels, ConfigReloadCoordinator, list[
     """Return the objects that all simulations use. The descriptors are never waited for."""
     fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(7)]
     return SharedLogLevels("notice"), ConfigReloadCoordinator(), fds
+
+
+def to_sockaddr(address: tuple[str, int]) -> bytes:
+    return parse_address(address[0].encode(), address[1]).sockaddr
 
 
 class NodeNetwork(Protocol):
