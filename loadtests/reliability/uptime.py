@@ -5,6 +5,8 @@
 The calls and the checks are those of `loadtests.reliability.ledger` (requires root). Each call also awaits a task, and
 is signed with STIR/SHAKEN. The policy is reloaded every five minutes. The report has each process's
 private memory in MiB at the start, in the middle and at the end. The ledger's `--faults` follow, each for as long.
+Every call has new phones, so the workers' bounded caches of addresses and recent calls keep filling for hours at the
+default rate.
 
 Exit status: 1 if a check fails, a process was replaced or one has grown by 4 MiB in the second half.
 """

@@ -670,7 +670,8 @@ def exported(context: ChildProcessContext) -> set[str]:
     """Return all metric names that may be exported, including those without a current sample."""
     text = NodePrometheusCollector(context).render_text().decode()
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
-    return set(kinds) | {f"{name}_bucket" for name in kinds if kinds[name] == "histogram"}
+    histograms = [name for name in kinds if kinds[name] == "histogram"]
+    return set(kinds) | {f"{name}_{part}" for name in histograms for part in ("bucket", "count")}
 
 
 def test_the_dashboard_names_only_what_is_exported(full_node):
