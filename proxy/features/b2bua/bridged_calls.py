@@ -154,7 +154,7 @@ class BridgedCalls:
         party: CallPartyReference,
         method: str,
         sdp: bytes,
-        on_sdp: Callable[[bytes], object],
+        on_sdp: Callable[[bytes], None],
         *,
         uses_link: bool = True,
         has_passed_relay: bool = False,
