@@ -6,7 +6,8 @@ that handled the REFER continues with that INVITE as its request.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Coroutine
+import types
+from collections.abc import Callable, Collection, Coroutine, Generator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -602,6 +603,16 @@ class _PolicySwitchToInvite(AsyncOperation):
         call.run(_TransferInvitePolicyFunction(coroutine, refer.policy))
 
 
+async def _continue_coroutine(suspended: Coroutine[Any, Any, None]) -> None:
+    """Run the rest of a suspended coroutine. A feature that wraps the policy could not `await` it directly."""
+
+    @types.coroutine
+    def delegate() -> Generator[Any, Any, None]:
+        yield from suspended.__await__()
+
+    await delegate()
+
+
 class _TransferInvitePolicyFunction:
     """The policy function that routes the INVITE of a transfer.
 
@@ -619,6 +630,6 @@ class _TransferInvitePolicyFunction:
         """
         coroutine, self.suspended_coroutine = self.suspended_coroutine, None
         if coroutine is not None:
-            return coroutine
+            return _continue_coroutine(coroutine)
         assert self.policy is not None
         return self.policy(request)
