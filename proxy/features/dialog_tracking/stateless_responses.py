@@ -8,6 +8,7 @@ from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
 from proxy.dialog.deferred_messages import CalleeRoutingInfo, MessageAwaitingDialog, update_dialog_or_defer_message
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.ended_call import read_caller_account
 from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
     CALLER_NAT_ADDRESS_INDEX,
@@ -87,12 +88,20 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
         if leg is not None and leg.answered_at_ms:
             if leg.flags & LEG_FLAG_GATEWAY:
                 on_answer_retransmitted(dialog)
-        elif flags & LEG_FLAG_GATEWAY and not dialog.is_live and require_bye_after_answer(dialog, response.to_tag):
-            call_tracker.bridged_calls.in_dialog_sender.send_pending_byes(dialog.record())
+        elif flags & LEG_FLAG_GATEWAY:
+            _on_gateway_answer(call_tracker, dialog, response)
     cseq = response.cseq
     sent_cseq = cseq + cseq_offset_from_record_route(response) if stored is None else stored.cseq
     if sent_cseq > cseq:
         store_cseq_offset_of_initial_invite(dialog, response.to_tag, cseq, sent_cseq)
+
+
+def _on_gateway_answer(call_tracker: CallTracker, dialog: Dialog, response: Message) -> None:
+    """Remember a gateway's first 2xx, so that its retransmissions are no late answers. Hang up if a BYE crossed it."""
+    payer = dialog.get_optional_field(b"forwarded_by") or read_caller_account(dialog.encoded_record)
+    call_tracker.recent_answers.append((response.branch, response.to_tag, payer))
+    if not dialog.is_live and require_bye_after_answer(dialog, response.to_tag):
+        call_tracker.bridged_calls.in_dialog_sender.send_pending_byes(dialog.record())
 
 
 def _store_branch_cdr_fields(call_tracker: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address) -> int:

@@ -192,11 +192,12 @@ class LateAnswers:
         self._sender.send_pending_byes(record, self._may_be_billed_already(attempt, response))
 
     def _may_be_billed_already(self, attempt: Attempt, response: Message) -> bool:
-        """Return True if nothing is known of a 2xx's call, so that it may have been accepted before a restart.
+        """Return True if this worker has not seen a 2xx's attempt, so that it may have got a CDR before a restart.
 
         A cluster recognises such a call by its tombstone.
         """
-        is_known = attempt.encoded_call or self._find_first_answer(response)[0] or self._load_call(attempt)
+        has_attempt = any(each.dialog_id == attempt.dialog_id for each in self._attempts.values())
+        is_known = attempt.encoded_call or self._find_first_answer(response)[0] or has_attempt
         return not is_known and not self._tracker.store.rules.replicated
 
     def _build_leg(self, attempt: Attempt, response: Message, address: Address, listener: int) -> Leg:

@@ -13,6 +13,6 @@ def test_ledger_agrees_with_acc_after_the_operators_actions(tmp_path, seed, feat
     assert OperatedSimulation(Scenario.from_seed(seed)._replace(feature=feature), tmp_path).run() == []
 
 
-@pytest.mark.parametrize("seed", [14, 43, 53])
+@pytest.mark.parametrize("seed", [14, 43, 53, 203, 213])
 def test_answer_retransmitted_after_a_restart_gives_no_second_cdr(tmp_path, seed):
     assert OperatedSimulation(Scenario.from_seed(seed), tmp_path).run() == []
