@@ -7,6 +7,7 @@ from typing import Any
 from proxy.registrar.binding import Binding
 from proxy.registrar.registration import ParsedRegister
 from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.history_codec import encode_event
 
 _EVENT_KIND_BY_BINDING_CHANGE = (0, EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED)
 
@@ -23,15 +24,11 @@ class RegistrationEventLogger:
         `BindingUpdate.event_type_for_history`).
         """
         if self.history_writer.is_event_history_enabled:
+            # Encoded directly, because a `HistoryEvent` is slow to build.
             source, user_agent = registration.source.hostport, registration.user_agent
-            event = HistoryEvent(
-                _EVENT_KIND_BY_BINDING_CHANGE[kind],
-                registration.now_ms,
-                registration.aor,
-                source=source,
-                phrase=user_agent,
-            )
-            self.history_writer.add_to_event_history(event)
+            texts = (registration.aor, b"", source, b"", b"", user_agent, b"", b"", b"", b"", b"")
+            event = encode_event(_EVENT_KIND_BY_BINDING_CHANGE[kind], registration.now_ms, texts, 0, 0, 1, 0, 0)
+            self.history_writer.add_encoded_history_event(event)
 
 
 def expiry_event(aor: bytes, binding: Binding) -> HistoryEvent:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import cython
 
 from proxy.errors import BadMessage, LockTimeout, RequestRejected, ShmError
-from proxy.registrar.binding import Binding, LocationErrorCounts, decode_bindings, encode_bindings
+from proxy.registrar.binding import LocationErrorCounts, decode_bindings, encode_bindings
 from proxy.registrar.binding_update import compute_binding_update
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.edit import LocationEditor
@@ -239,16 +239,17 @@ class Registrar:
         if payload is None and not update.has_changes and has_excess_tombstones(self.location_table):
             # no space for the tombstone of a binding that only other nodes may have
             return _make_200_ok_result(registration, None, 0)
-        version = self.record_version_clock.next_version(registration.now_ms, _highest_version(stored))
+        version = 0 if payload is None else highest_replication_version(payload, count)
+        version = self.record_version_clock.next_version(registration.now_ms, version)
         for binding in update.changed_bindings:
             binding.replication_version = version
         bindings = update.bindings
-        if rules.replicated:
+        if rules.replicated and (stored or update.removals_of_unknown_contacts):
             tombstones += make_binding_tombstones(update.removals_of_unknown_contacts, registration.now_s, rules.node)
             bindings = combine_bindings_and_tombstones(bindings, stored, tombstones, version)
         record = encode_bindings(bindings) if bindings else None
         on_event = self.on_binding_event if update.event_type_for_history else None
-        has_capacity = payload is not None or self.location_table.count < self.location_table.capacity
+        has_capacity = payload is not None or self.location_table.is_below_capacity
         if on_event is not None and has_capacity:
             # before the commit, so that a crash here causes a retransmission
             on_event(update.event_type_for_history, registration)
@@ -294,10 +295,6 @@ def _may_use_outbound(request: Message, contact_headers: bytes) -> bool:
     if not request.has(SUPPORTED) and not request.has(REQUIRE):
         return False
     return contains_text(contact_headers, _REG_ID_PARAM)
-
-
-def _highest_version(stored_bindings: list[Binding]) -> int:
-    return max([binding.replication_version for binding in stored_bindings], default=0)
 
 
 def _make_200_ok_result(registration: ParsedRegister, record: bytes | None, count: int) -> RegisterResult:

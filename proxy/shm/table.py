@@ -271,6 +271,11 @@ class SharedHashTable(HashChains):
         return self._sum_stripe_record_counts()
 
     @property
+    def is_below_capacity(self) -> bool:
+        """True if the record count allows another record. Cheaper than `count`, but inexact after a crash."""
+        return self.arena.u64(_RECORD_COUNT_OFFSET) < self.capacity
+
+    @property
     def total_item_count(self) -> int:
         """The sum over all records of a per-record count that is kept for statistics.
 

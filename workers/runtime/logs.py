@@ -116,8 +116,12 @@ class Log:
         """Queue an event, such as a registration, for the event history and for the webhook."""
         if event.cause:
             self.on_failure(event)
+        self.add_encoded_history_event(event.encode())
+
+    def add_encoded_history_event(self, body: bytes) -> None:
+        """Queue an encoded event for the history and the webhook, without reporting it as a failure."""
         inbox = self._event_history_queue
-        if inbox is not None and not inbox.push(0, b"", 0, event.encode()):
+        if inbox is not None and not inbox.push(0, b"", 0, body):
             self._on_event_history_push_failed()
 
     # -- lines ------------------------------------------------------------------------------------

@@ -66,6 +66,10 @@ class RecordingLog:
         """Store a history event."""
         self.history_events.append(event)
 
+    def add_encoded_history_event(self, body: bytes) -> None:
+        """Decode and store a history event."""
+        self.add_to_event_history(HistoryEvent.decode(body))
+
     def is_level_enabled(self, level: str) -> bool:
         """Return True, because lines of all levels are stored."""
         return True
