@@ -39,11 +39,11 @@ def extract_opensips_data(row: Mapping[str, Any]) -> OpensipsContactData:
         for name, value in texts.items()
         if name not in _SIPHERD_KV_STORE_KEYS and not (name[:1] == "_" and name[1:] in row)
     }
-    names = tuple(name for name in str(row["cflags"] or "").split() if name != NAT_FLAG_NAME)
+    names = [name for name in str(row["cflags"] or "").split() if name != NAT_FLAG_NAME]
     flags = row["flags"] if isinstance(row["flags"], int) else 0
     if "_v" in texts and SIPHERD_FLAGS_KV_KEY not in texts:
         flags = 0  # version 0.1.0 stored its own flags in this column
-    return OpensipsContactData(row["attr"] or None, names, flags, keys)
+    return OpensipsContactData(row["attr"] or None, tuple(names), flags, keys)
 
 
 def _restore_opensips_data(row: LocationRow, opensips_data: OpensipsContactData) -> None:

@@ -82,7 +82,8 @@ def make_cached_row_versions(
     flat: tuple[int, ...] = ()
     for pair in row_id_version_pairs:
         flat += pair
-    return CachedRowVersionsOfAor(flat, static_fields_digest, newest_tombstone_version)
+    # The constructor of a NamedTuple is a Python function, and this runs for every row.
+    return tuple.__new__(CachedRowVersionsOfAor, (flat, static_fields_digest, newest_tombstone_version))
 
 
 def compute_row_changes(
@@ -135,7 +136,7 @@ def compute_row_changes(
     new_rows = [(identity, item.replication_version) for identity, item in binding_by_id.items()]
     removal_version = max([item.replication_version for item in tombstones]) if tombstones else 0
     state = make_cached_row_versions(new_rows, static_fields_digest if new_rows else 0, removal_version)
-    return RowChanges(rows, deleted, removed, state if bindings else None)
+    return tuple.__new__(RowChanges, (rows, deleted, removed, state if bindings else None))
 
 
 def _rows_to_delete(

@@ -59,6 +59,7 @@ class LocationRowLoader:
                 binding.replication_version = self._version_for_opensips_row(key, binding)
             binding.origin_node = binding.origin_node or self.node_id
         outdated = []
+        self.table.prefetch(list(rows_by_aor))
         for key, loaded in rows_by_aor.items():
             state = self._load_aor(key, loaded, known_rows.get(key), now, max_version)
             if state is not None:

@@ -14,7 +14,8 @@ columns. A value in `kv_store` is therefore used only while it still matches its
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 import orjson
@@ -52,6 +53,10 @@ _NUL_PLACEHOLDER: Final = "\u2400"  # replaces a zero byte, which OpenSIPS treat
 _NUL_PLACEHOLDER_AS_JSON: Final = "\\u2400"
 # kv_store key for each column's full value
 _KV_STORE_KEY_BY_COLUMN: Final = {column: f"_{column}" for column in COLUMN_WIDTHS}
+# Nearly all rows have the same few domains and sockets.
+_normalize_domain = lru_cache(1_024)(normalize_domain)
+_from_opensips_socket = lru_cache(1_024)(convert_from_opensips_socket_name)
+_to_opensips_socket = lru_cache(1_024)(to_opensips_socket)
 
 
 def split_aor(key: bytes) -> tuple[bytes, bytes]:
@@ -60,6 +65,17 @@ def split_aor(key: bytes) -> tuple[bytes, bytes]:
         return key, b""
     user, _, domain = key.rpartition(b"@")
     return user, domain
+
+
+def name_columns(column_names: list[str], rows: Sequence[tuple[Any, ...]]) -> list[LocationRow]:
+    """Convert rows from a database driver to dicts."""
+    template, named_rows = dict.fromkeys(column_names), []
+    for values in rows:
+        row = template.copy()  # unlike a new dict, it need not grow
+        for index in range(len(values)):
+            row[column_names[index]] = values[index]
+        named_rows.append(row)
+    return named_rows
 
 
 def binding_to_location_row(
@@ -98,7 +114,7 @@ def binding_to_location_row(
         "flags": 0,
         "cflags": NAT_FLAG_NAME if behind_nat else None,
         "user_agent": truncate_to_column_width("user_agent", binding.user_agent, kv_items),
-        "socket": truncate_to_column_width("socket", to_opensips_socket(binding.socket), kv_items)
+        "socket": truncate_to_column_width("socket", _to_opensips_socket(binding.socket), kv_items)
         if binding.socket
         else None,
         "methods": None
@@ -110,8 +126,9 @@ def binding_to_location_row(
         "attr": None,
     }
     if binding.optional_fields:
-        extensions = sorted(binding.optional_fields.items())
-        texts = {name.decode("latin-1"): value.decode("latin-1") for name, value in extensions}
+        texts = {}
+        for name, value in sorted(binding.optional_fields.items()):
+            texts[name.decode("latin-1")] = value.decode("latin-1")
         kv_items["_la"] = _encode_ascii_json(texts)
     if binding.sharing_tag:
         kv_items["_st"] = binding.sharing_tag.decode("latin-1")
@@ -144,7 +161,7 @@ def truncate_to_column_width(column: str, value: bytes, overflow_values: dict[st
     """
     text = value.decode("utf-8", "replace")
     is_storable = "\0" not in text and "\ufffd" not in text
-    if is_storable and len(text) <= COLUMN_WIDTHS[column] and text[-1:] != " ":
+    if is_storable and len(text) <= COLUMN_WIDTHS[column] and not text.endswith(" "):
         return text
     overflow_values[f"_{column}"] = value.decode("latin-1")
     return text.replace("\0", "\ufffd")[: COLUMN_WIDTHS[column]]
@@ -188,7 +205,11 @@ def parse_kv_store(kv_store: Any) -> dict[str, str]:
         return {}
     if not isinstance(parsed, dict):
         return {}
-    items = {name: value for name, value in parsed.items() if isinstance(value, str)}
+    items: dict[str, str] = parsed
+    for value in items.values():
+        if not isinstance(value, str):
+            items = {name: text for name, text in items.items() if isinstance(text, str)}
+            break
     if _NUL_PLACEHOLDER in kv_store or _NUL_PLACEHOLDER_AS_JSON in kv_store:
         items = {name: value.replace(_NUL_PLACEHOLDER, "\0") for name, value in items.items()}
     return items
@@ -213,7 +234,7 @@ class LocationRowReader:
 
     def _build_aor_key(self, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
         user = _bytes_from_column("username", row, kv_items)
-        domain = normalize_domain(_bytes_from_column("domain", row, kv_items))
+        domain = _normalize_domain(_bytes_from_column("domain", row, kv_items))
         if not domain and not ("_v" in kv_items and self.is_domain_column_used):
             domain = self.default_domain
         return user + b"@" + domain if domain else user
@@ -230,7 +251,7 @@ class LocationRowReader:
         binding.path = _bytes_from_column("path", row, kv_items)
         binding.user_agent = _bytes_from_column("user_agent", row, kv_items)
         binding.instance = _bytes_from_column("sip_instance", row, kv_items).strip(b'"')
-        binding.socket = convert_from_opensips_socket_name(_bytes_from_column("socket", row, kv_items))
+        binding.socket = _from_opensips_socket(_bytes_from_column("socket", row, kv_items))
         binding.allowed_methods_mask = (
             _ALL_SIP_METHODS_MASK if row["methods"] is None else _int_from_column(row["methods"])
         )
@@ -240,7 +261,7 @@ class LocationRowReader:
             row["last_modified"]
         )
         binding.modified_at = min(max(modified_at, 0), MAX_TIMESTAMP)
-        binding.sharing_tag = kv_items.get("_st", "").encode("latin-1", "ignore")
+        binding.sharing_tag = _bytes_from_kv_store(kv_items, "_st")
         binding.optional_fields = _parse_binding_optional_fields(kv_items.get("_la", ""))
         binding.reg_id = _int_from_column(kv_items.get("_ri"), MAX_TIMESTAMP)
         binding.origin_node = _int_from_column(kv_items.get("_on"), 0xFFFF)
@@ -251,12 +272,12 @@ class LocationRowReader:
             binding.flags = _int_from_column(row["flags"], 0x7FFF) << FIRST_USER_DEFINED_FLAG_BIT
         binding.flags &= ~TOMBSTONE_FLAG  # a contact row is never a tombstone
         received = _bytes_from_column("received", row, kv_items)
-        if received or NAT_FLAG_NAME in str(row["cflags"] or "").split():
+        if received or (row["cflags"] and NAT_FLAG_NAME in str(row["cflags"]).split()):
             binding.flags |= FLAG_BEHIND_NAT
-        binding.received = _received_address(received)
+        binding.received = _received_address(received) if received else b""
         # no other program has rewritten the row
         if not received and str(row["kv_store"]).startswith(KV_STORE_PREFIX):
-            binding.received = kv_items.get("_rc", "").encode("latin-1", "ignore")
+            binding.received = _bytes_from_kv_store(kv_items, "_rc")
         return self._build_aor_key(row, kv_items), binding
 
 
@@ -277,10 +298,17 @@ def _parse_binding_optional_fields(text: str) -> dict[bytes, bytes]:
     try:
         if not text.startswith("{"):  # earlier versions used the binary list format
             return dict(decode_pairs(text.encode("latin-1")))
-        document = orjson.loads(text)
-        return {name.encode("latin-1"): value.encode("latin-1") for name, value in document.items()}
-    except (AttributeError, ValueError, CorruptRecord):
+        return {_to_latin1(name): _to_latin1(value) for name, value in orjson.loads(text).items()}
+    except (AttributeError, TypeError, ValueError, CorruptRecord):
         return {}
+
+
+def _to_latin1(text: str) -> bytes:
+    return text.encode("latin-1")
+
+
+def _bytes_from_kv_store(kv_items: dict[str, str], key: str) -> bytes:
+    return kv_items[key].encode("latin-1", "ignore") if key in kv_items else b""
 
 
 def _int_from_column(value: Any, maximum: int = _ALL_SIP_METHODS_MASK) -> int:
@@ -301,6 +329,8 @@ def _parse_expires(value: Any) -> int:
 
 
 def _parse_q(value: Any, kv_items: dict[str, str]) -> int:
+    if value == -1:
+        return -1
     try:
         rounded = round(float(value) * 1_000)
         exact = int(kv_items.get("_q", rounded))

@@ -42,6 +42,7 @@ MAX_CONNECTION_IDLE_S: Final = 30.0
 IDLE_TRANSACTION_TIMEOUT_S: Final = 5
 _LOCK_WAIT_TIMEOUT_S: Final = 1  # wait for rows locked by another transaction
 _SQLITE_BUSY_TIMEOUT_MS: Final = 1_000
+_SQLITE_CACHE_KIB: Final = 32_768  # holds the pages of a large transaction, which would otherwise be written repeatedly
 SQLITE_VM_STEPS_PER_TIMEOUT_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
 _SQL_WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 SLOW_QUERY_S: Final = SLOW_OPERATION_THRESHOLD_US / 1_000_000
@@ -429,6 +430,7 @@ def _prepare_sqlite(connection: Any, _record: Any) -> None:
     connection.text_factory = _decode_leniently
     for pragma in ("journal_mode=WAL", "synchronous=FULL", f"busy_timeout={_SQLITE_BUSY_TIMEOUT_MS}"):
         connection.execute(f"PRAGMA {pragma}")
+    connection.execute(f"PRAGMA cache_size=-{_SQLITE_CACHE_KIB}")
 
 
 def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:

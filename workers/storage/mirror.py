@@ -19,7 +19,7 @@ from proxy.registrar.row_differences import (
     merge_cached_row_versions,
 )
 from proxy.registrar.row_refreshes import RefreshUpdateParameters
-from proxy.registrar.rows import LocationRow
+from proxy.registrar.rows import LocationRow, name_columns
 from proxy.shm.table import SharedHashTable
 from proxy.storage.statements import VersionColumn, delete_row_unless_newer, select_page
 from workers.runtime.child import ChildProcessContext
@@ -266,7 +266,8 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         row_changes = self.compute_row_changes(key, encoded_record)
         if row_changes is not None:
             batch.rows_to_upsert += row_changes.rows_to_write
-            batch.tombstones += [(key, tombstone) for tombstone in row_changes.unwritten_tombstones]
+            for tombstone in row_changes.unwritten_tombstones:
+                batch.tombstones.append((key, tombstone))
             batch.expected_rows_by_record_key[key] = row_changes.database_rows_after_write
             for identity, version in row_changes.rows_to_delete.items():
                 batch.rows_to_delete.append({"identity": identity, "known": self._record_version_as_hex(version)})
@@ -344,7 +345,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         names = [str(column.name) for column in statement.selected_columns]
         while True:
             page = self._fetch_rows_after(statement, last_id)
-            rows = [dict(zip(names, row, strict=True)) for row in page]
+            rows = name_columns(names, page)
             yield rows
             if len(rows) < limit:
                 return
