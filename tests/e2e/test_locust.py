@@ -4,14 +4,8 @@ import csv
 import os
 import subprocess
 import sys
-from importlib.util import find_spec
-
-import pytest
 
 from loadtests.nodes.servers import PROJECT_ROOT
-
-# Not imported here, because Locust monkey-patches the sockets of its process.
-pytestmark = pytest.mark.skipif(find_spec("locust") is None, reason="needs locust: pip install 'sipherd[load]'")
 
 
 def test_every_scenario_ends_without_a_failure(server, tmp_path):
