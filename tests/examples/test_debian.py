@@ -37,7 +37,6 @@ class Machine:
 
     def run(self, script: str, word: str, version: str = "") -> subprocess.CompletedProcess[str]:
         text = (CONF / "debian" / script).read_text().replace("@VERSION@", version)
-        text = text.replace("/usr/bin/python3", "python3")
         text = re.sub(r"(?<![\w.}])/(opt|etc|run|usr|var)/", rf"{self.directory}/\1/", text)
         path = f"{self.directory}/bin:{os.environ['PATH']}"
         return subprocess.run(
