@@ -407,7 +407,7 @@ def test_killed_fork_returns_internal_error(context):
 
 def test_fork_is_killed_if_pidfd_open_fails(context, monkeypatch):
     endpoint, pids = JsonRpcServer(context), []
-    monkeypatch.setattr(os, "pidfd_open", lambda pid: pids.append(pid) or os.dup(-1), raising=False)
+    monkeypatch.setattr("workers.control.child_processes.open_pidfd", lambda pid: pids.append(pid) or os.dup(-1))
     assert orjson.loads(handle_line(endpoint, rpc_request("ul_dump", 1)))["error"]["code"] == -32_603
     with pytest.raises(ChildProcessError):
         os.waitpid(pids[0], os.WNOHANG)
