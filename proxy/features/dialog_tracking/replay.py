@@ -136,6 +136,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
             request.stored_invite_replay = None
             if all(matches) and self.cancel_reason is None:
                 _add_untried_targets(fork, targets, [item for item in matches if item])
+            elif self.cancel_reason is None:
+                _call_woken_apps(fork, targets)
         self._wait_for_branches(fork, stored[-1].ring_deadline_ms)
 
     def restore_remaining_branches(self) -> None:
@@ -301,6 +303,21 @@ def _outbound_flow_targets(target: Target) -> list[Target]:
         if target.fallback_outbound_flow is None
         else [target, *_outbound_flow_targets(target.fallback_outbound_flow)]
     )
+
+
+def _call_woken_apps(fork: Fork, targets: list[Target]) -> None:
+    """Call the apps that have registered a new contact after a push, while no worker was waiting for that."""
+    tried = [branch.target for branch in fork.branches]
+    unreached_aors = {x.target.aor for x in fork.branches if x.state <= CALLING and x.target not in targets}
+    woken = [
+        target
+        for target in targets
+        if (target.remote_binding or target).push_notification_data
+        and target.aor in unreached_aors
+        and not any(flow in tried for flow in _outbound_flow_targets(target))
+    ]
+    if woken:
+        fork.start(woken, fork.worker.now)
 
 
 def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target]) -> None:
