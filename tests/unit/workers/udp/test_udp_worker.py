@@ -614,7 +614,7 @@ def test_tag_takeover_resumes_stored_requests_at_once(context, tmp_path, monkeyp
         page = context.tables.cluster_state = SharedClusterState.create(None, 7, ["vip"])
         monkeypatch.setattr(
             RequestRecoveryAfterCrash,
-            "_on_sharing_tag_change",
+            "_resume_all",
             lambda _: resumed.append(page.version_of_sharing_tag(b"vip")),
         )
         recovery = RequestRecoveryAfterCrash(context, harness.worker.loop.proxy_core, harness.worker.stored_requests)
