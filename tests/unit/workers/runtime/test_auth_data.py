@@ -396,7 +396,7 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     again.close(is_clean_shutdown=True)
     larger = open_shared_tables(configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log)
     assert larger.nonces.capacity >= 5_000
-    assert larger.query_cache.capacity == 1_000
+    assert (larger.query_cache.capacity, larger.query_cache.count) == (1_500, 1)
     assert larger.domain_and_address_rows.max_list_bytes == 8_192
     larger.close(is_clean_shutdown=True)
 

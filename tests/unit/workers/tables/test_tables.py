@@ -361,7 +361,8 @@ def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, 
         storage = {"urls": ["sqlite:///a.db"], "list_bytes": 64 * capacity}
         settings = {"auth": {"enabled": True, "cache": capacity, "nonces": capacity}, "storage": storage}
         tables = open_shared_tables(Config.model_validate(sections | settings), log)
-        assert tables.query_cache.capacity == capacity <= tables.nonces.capacity < 2 * capacity
+        assert tables.query_cache.capacity == 1.5 * capacity
+        assert capacity <= tables.nonces.capacity < 2 * capacity
         assert tables.domain_and_address_rows.max_list_bytes >= 64 * max(before, capacity), (
             "a larger file is kept with its rows"
         )
