@@ -23,6 +23,7 @@ class Party(UserAgent):
         self.incoming_calls: list[Leg] = []
         self.keepalive_sources: list[str] = []
         self.blf_state = ""
+        self.lost_call_ids: set[str] = set()  # a ping in these calls gets 481, but a BYE gets 200
         self.binding_by_server: dict[str, str] = {}  # of a carrier: the Contact that each server has registered
         self.on_incoming_call = self._ring
         self._open_hosts: set[str] = set()
@@ -74,6 +75,9 @@ class Party(UserAgent):
             (self.hang_up if replaced.is_up else self.cancel)(replaced)
 
     def _on_in_dialog_request(self, transaction: Transaction) -> None:
+        if transaction.request.method == "BYE" and transaction.request.get("call-id") in self.lost_call_ids:
+            self._respond(transaction, 200)
+            return
         super()._on_in_dialog_request(transaction)
         if transaction.status == 200 and (state := re.search(r"<state>(\w+)", transaction.request.body)):
             self.blf_state = state[1]

@@ -218,6 +218,7 @@ async def hang_up_unseen(case: Case) -> None:
     await case.checkpoint()
     for leg in ended:
         leg.end("lost BYE")
+    case.deployment.gateways["south"].lost_call_ids.add(ended[1].call_id)
     deployment = case.deployment
     await expect("the nodes to return", lambda: deployment.is_serving(deployment.serving[phone.place]), 200)
     await Sleep(8)

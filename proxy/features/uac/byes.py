@@ -128,8 +128,10 @@ class ByeSender(DialogClient):
             or self.worker.features[CallTracker].has_pending_bye(dialog)
         ):
             return False
-        is_lost_in_outage = record.end_reason in _CUT_OFF_REASONS and Outage(dialog.store.table).is_unverified(record)
-        if record.end_reason in PING_END_REASONS or is_lost_in_outage:
+        is_unverified = Outage(dialog.store.table).is_unverified(record)
+        if is_unverified and record.end_reason in PING_END_REASONS:
+            return True  # it has confirmed no ping since the outage, and some gateways accept any BYE
+        if record.end_reason in PING_END_REASONS or (is_unverified and record.end_reason in _CUT_OFF_REASONS):
             return bye_status in (STATUS_NO_SUCH_DIALOG, STATUS_TIMEOUT)
         # Without a repeated 2xx, the ACK may only have bypassed dialog tracking, and the call was up without pings.
         is_unacknowledged = record.end_reason == EndReason.SETUP_TIMEOUT and bool(record.last_seen)
