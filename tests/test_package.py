@@ -181,7 +181,7 @@ def test_each_commit_has_its_own_version(tmp_path, monkeypatch):
     assert version_of_git_checkout(tmp_path) == ""
     subprocess.run([*git, "init", "-q"], check=True)
     for subject, suffix in (
-        (f"Prepare Release {RELEASE_VERSION}", "+g{}"),
+        (f"Prepare Release {RELEASE_VERSION}", ".dev1+g{}"),
         (f"Release {RELEASE_VERSION}", ""),
         ("Fix a bug", ".post1+g{}"),
         (f"Release {RELEASE_VERSION}'s locks", ".post2+g{}"),
