@@ -97,7 +97,7 @@ def parse_ping_response(data: bytes) -> int:
 
 def _parse_udp_address(received: bytes) -> Address | None:
     """Return the address from which a contact has registered; None for a connection."""
-    address = parse_ipv4_hostport(received)
+    address: Address | None = parse_ipv4_hostport(received)
     if address is not None:
         return address
     host, _, port = received.rpartition(b":")

@@ -121,7 +121,7 @@ def parse_address(host: bytes, port: int) -> Address:
     return address
 
 
-@cython.locals(
+@cython.locals(  # type: ignore[untyped-decorator]
     hostport=bytes, raw=bytearray, address=Address, index=cython.int, byte=cython.int, number=cython.int,
     start=cython.int, offset=cython.int,
 )  # fmt: skip

@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -32,7 +33,8 @@ class DriverRows(NamedTuple):
     rows: Sequence[tuple[Any, ...]]
 
 
-class DriverQuery(NamedTuple):
+@dataclass(slots=True)
+class DriverQuery:
     """A database operation that runs one of our own queries."""
 
     statement: Select[Any]
