@@ -330,9 +330,9 @@ def test_full_dialog_table_is_counted_as_overload(tmp_path):
         else:
             request.reply(503)
 
-    settings = DialogSettings(enabled=True, capacity=16, profiles=("caller",))
+    settings = DialogSettings(enabled=True, capacity=20, profiles=("caller",))
     world, alice = World(tmp_path, policy, dialogs=settings), ScriptedPhone("alice", ALICE)
-    for name in [*["bob"] * 15, "first", "second"]:  # the last record is reserved for another caller
+    for name in [*["bob"] * 19, "first", "second"]:  # the last record is reserved for another caller
         sent = world.deliver(alice.request("INVITE", f"sip:{name}@example.com"), ALICE)
     assert sent[-1].message.status == 503
     assert world.count("sipherd:refusals_overload") == 2
@@ -345,9 +345,9 @@ def test_policy_gets_503_outcome_when_dialog_table_is_full(tmp_path):
         request.record_route()
         statuses.append((await request.relay()).status)
 
-    settings = DialogSettings(enabled=True, capacity=16, when_full="refuse")
+    settings = DialogSettings(enabled=True, capacity=20, when_full="refuse")
     world, alice = World(tmp_path, policy, dialogs=settings), ScriptedPhone("alice", ALICE)
-    for _ in range(16):  # the last record is reserved for another caller
+    for _ in range(20):  # the last record is reserved for another caller
         sent = world.deliver(alice.request("INVITE", "sip:bob@192.0.2.2"), ALICE)
     assert (statuses, sent[-1].message.status, sent[-1].header("Retry-After")) == ([503], 503, "5")
 

@@ -247,36 +247,36 @@ TIMELINE = """
 9200 node 7: DATA 28
 9201 one more, after 207 iterations
 9201 node 2: ACK 29 whole
-9205 node 7: DATA 1
-9206 node 2: ACK 30 whole
-9300 many register at node 2, after 211 iterations
+9201 node 7: DATA 1
+9202 node 2: ACK 30 whole
+9300 many register at node 2, after 210 iterations
 9300 node 2: DATA 28
 9300 node 7: ACK 29 whole
-9302 one here, after 212 iterations
-9305 node 7: DATA 1
-9306 node 2: ACK 31 whole
-9400 a pipe admits a request, after 216 iterations
+9302 one here, after 211 iterations
+9302 node 7: DATA 1
+9303 node 2: ACK 31 whole
+9400 a pipe admits a request, after 214 iterations
 9625 node 7: COUNTS 1
-10050 the tag is given to this node, after 220 iterations
+10050 the tag is given to this node, after 218 iterations
 10050 synced, {'5': ''}, bad frames 0, active for ['vip'], node 2: [7, 0]
 10200 node 7: COUNTS 0
-10500 the virtual IP is added, after 223 iterations
+10500 the virtual IP is added, after 221 iterations
 10500 synced, {'5': ''}, bad frames 0, active for ['vip', 'near'], node 2: [7, 7]
-10600 the virtual IP is removed, after 224 iterations
+10600 the virtual IP is removed, after 222 iterations
 10600 synced, {'5': ''}, bad frames 0, active for ['vip'], node 2: [7, 0]
-10700 the tag is given to node 2, after 226 iterations
+10700 the tag is given to node 2, after 224 iterations
 10700 synced, {'5': ''}, bad frames 0, active for [], node 2: [2, 0]
-10800 rows are sent, after 229 iterations
+10800 rows are sent, after 227 iterations
 10800 node 7: PROVISIONED_ROWS
-10900 rows arrive, after 230 iterations
-11000 foreign frames arrive, after 234 iterations
+10900 rows arrive, after 228 iterations
+11000 foreign frames arrive, after 232 iterations
 12000 synced, {'5': ''}, bad frames 2, active for [], node 2: [2, 0]
-12000 nothing happens, after 240 iterations
-21000 node 2 leaves, after 288 iterations
+12000 nothing happens, after 238 iterations
+21000 node 2 leaves, after 286 iterations
 21000 node 2: BYE
 21200 synced, {'5': ''}, bad frames 2, active for ['vip'], node 2: [2, 0]
-21500 a phone registers without a peer, after 293 iterations
-22000 the server is stopping, after 298 iterations
+21500 a phone registers without a peer, after 291 iterations
+22000 the server is stopping, after 296 iterations
 24000 node 7: BYE
 set_peers 1, heartbeat 496, authenticate_peers 496, reopen_failed_connections 43, close 1
 """
@@ -609,11 +609,20 @@ def test_yields_cpu_after_heavy_work(paced, world, work, used_ns, is_waited_for,
     process = paced.process
     process.next_tick_at, module.time.thread_time_ns = next_ticks, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
-        cluster.outbox.counters[work] = module.MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES // 2
+        cluster.outbox.counters[work] = module.MAX_BURST_RECORDS // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
     world.poll = lambda ms, is_nap=False: paced.actions.append(f"{'nap' if is_nap else 'wait'} {ms}")
     process._wait_for_work()
     assert (paced.actions, process.is_idle) == (expected, not work)
+
+
+def test_short_burst_is_replicated_without_sleeping():
+    throttle = module.ReplicationThrottle()
+    sleeps = []
+    for now, total_records in ((10_000, 300), (10_001, 600), (20_000, 900)):
+        throttle.on_tick(now)
+        sleeps.append(throttle.sleep_ms_before_next_batch(total_records, 0, 0))
+    assert sleeps == [0, module.MIN_SLEEP_BETWEEN_BATCHES_MS, 0]
 
 
 def test_yields_cpu_between_frames(paced):

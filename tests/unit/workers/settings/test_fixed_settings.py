@@ -266,7 +266,7 @@ def test_location_table_and_inboxes_have_configured_size(context):
 
 
 def test_push_table_capacity_follows_calls_setting(context):
-    assert context.tables.requests_awaiting_phones.capacity == 4 * 25
+    assert context.tables.requests_awaiting_phones.capacity == 2 * 25
 
 
 @pytest.mark.parametrize(("node", "own"), [(1, b"10.0.0.10:5060"), (2, b"10.0.0.10:5060"), (9, b"")])
@@ -306,7 +306,7 @@ def test_database_write_intervals_follow_settings(modes, seconds):
 
 def test_auth_tables_have_configured_size(context):
     access = context.tables.access_control_tables
-    assert access.query_cache.capacity == 5_000
+    assert access.query_cache.capacity == 7_500  # half as much again for aliases and unknown names
     assert 3_000 <= access.nonces.capacity < 6_000
     assert access.nonces.lifetime_ms == 70_000
     assert {access.domain_and_address_rows.max_list_bytes, access.dialplan_rows.max_list_bytes} == {9_024}
