@@ -74,7 +74,7 @@ class EndedCalls:
         log = SimpleNamespace(is_level_enabled=lambda _: False, error=self.log)
         tables = SimpleNamespace(process_table=self.slots)
         context: Any = SimpleNamespace(
-            tables=tables, process_table_row=0, log=log, heartbeat_and_yield_cpu=lambda: None
+            tables=tables, process_table_row=0, log=log, heartbeat_and_yield_cpu=lambda: None, inbox_eventfds=[]
         )
         return DialogExpirySweep(context, DialogTracker(store), CdrFile(self.path))
 
