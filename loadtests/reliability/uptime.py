@@ -1,12 +1,12 @@
 """Runs the two nodes of docs/provider.md for a long time, with a policy that makes reference cycles.
 
-    python -m loadtests.reliability.uptime [--minutes 60] [--rate 1] [--faults move,workers]
+    python -m loadtests.reliability.uptime [--minutes 60] [--rate 6] [--faults move,workers]
 
 The calls and the checks are those of `loadtests.reliability.ledger` (requires root). Each call also awaits a task, and
 is signed with STIR/SHAKEN. The policy is reloaded every five minutes. The report has each process's
 private memory in MiB at the start, in the middle and at the end. The ledger's `--faults` follow, each for as long.
-Every call has new phones, so the workers' bounded caches of addresses and recent calls keep filling for hours at the
-default rate.
+Every call has new phones. A run with fewer than 20,000 calls therefore shows how the workers' bounded caches of
+addresses and recent calls fill, which looks like a leak.
 
 Exit status: 1 if a check fails, a process was replaced or one has grown by 4 MiB in the second half.
 """
@@ -14,6 +14,7 @@ Exit status: 1 if a check fails, a process was replaced or one has grown by 4 Mi
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import signal
 import sys
@@ -103,6 +104,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
                 print(node.node_number, sample.metrics, sample.memory_by_process, file=sys.stderr, flush=True)
                 assert sample.metrics["sipherd:reloads"] == number, node.log
 
+    gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
     INJECTOR_BY_FAULT_NAME["age"] = age
     args.faults, args.seconds, args.keepalived = f"age,{args.faults}".rstrip(","), 60 * args.minutes, False
     report, has_passed = run_load_test(args, directory, _ExtendedPair)
@@ -120,5 +122,5 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 
 
 if __name__ == "__main__":
-    parser = build_option_parser(__doc__, minutes=60.0, rate=(1.0, "calls per second"), faults="", seed=1)
+    parser = build_option_parser(__doc__, minutes=60.0, rate=(6.0, "calls per second"), faults="", seed=1)
     sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

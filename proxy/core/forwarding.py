@@ -53,7 +53,7 @@ if not cython.compiled:
     from proxy.sip.grammar import contains_text
 
 _DEFAULT_MAX_FORWARDS = 70
-_ADDRESS_CACHE_SIZE = 65_536
+_ADDRESS_CACHE_SIZE = 4_096
 _DEFAULT_MAX_BREADTH = bounds.MAX_BREADTH
 _MAX_ADDRESS_CACHE_KEY_BYTES = bounds.MAX_MEMOIZED_INPUT_BYTES
 _NO_REWRITTEN_HEADERS: dict[int, bytes] = {}

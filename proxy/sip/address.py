@@ -25,7 +25,9 @@ _DECIMAL_TEXT_BY_OCTET = tuple(b"%d" % number for number in range(256))
 _OCTET_BY_TEXT = {text: number for number, text in enumerate(_DECIMAL_TEXT_BY_OCTET)}
 _IPV6_ZERO_RUN_TEXTS = tuple(b":0" * length + b":" for length in range(8, 1, -1))
 _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
-_MAX_CACHED_ADDRESSES = 65_536  # cache size; it is cleared when full, so a flood cannot grow it
+# A full cache is cleared. It holds only recent peers, because an entry for every phone would take tens of megabytes
+# in each process.
+_MAX_CACHED_ADDRESSES = 4_096
 
 _cache_by_text: dict[tuple[bytes, int], Address] = {}
 _cache_by_sockaddr: dict[bytes, Address] = {}

@@ -21,7 +21,7 @@ if not cython.compiled:
 _MAC_BYTES = 8
 _ZEROED_MAC_FIELD = bytes(_MAC_BYTES)
 # a ringing call's responses bring its tokens back, so the cache saves decrypting them
-_TOKEN_CACHE_SIZE = 16_384
+_TOKEN_CACHE_SIZE = 4_096
 # RFC 4648 §5: characters that are allowed in a URI parameter
 _BASE64_DIGITS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 _URLSAFE_TO_STANDARD_BASE64 = bytes.maketrans(b"-_", b"+/")
