@@ -1,4 +1,4 @@
-"""Anycast: the peers that are down, and the surviving node that takes over their duties."""
+"""The peers that are down, and the surviving anycast node that takes over their duties."""
 
 from __future__ import annotations
 
@@ -8,8 +8,19 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import PeerLink
 
 
+def is_looking_for_peers(cluster: Cluster, now: int) -> bool:
+    """Return True in the first seconds after a start, while a missing peer may merely not have connected yet.
+
+    A node with intact files counts as synced meanwhile, although that peer may have ended its calls.
+    """
+    started_at = cluster.anti_entropy.started_at
+    if 0 <= started_at <= now - cluster.settings.timers.seed_node_snapshot_wait_ms:
+        return False
+    return not all(link.next_hop_node_id for link in cluster.link_by_peer.values())
+
+
 def list_failed_peers(cluster: Cluster) -> list[int]:
-    """Return the IDs of the unreachable peers; none while this node is still looking for its peers."""
+    """Return the IDs of the unreachable peers; none if this node is not synced and has not seen them all."""
     failed = [link for link in cluster.link_by_peer.values() if not link.next_hop_node_id]
     if not cluster.enabled or (failed and not cluster.anti_entropy.is_synced() and not _was_seen(cluster, failed)):
         return []

@@ -19,7 +19,7 @@ from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.sharing_tags import NODE_ID_MASK_IN_TAG_EPOCH, SharingTagState
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
-from workers.clusterer.failed_peers import find_successor, list_failed_peers
+from workers.clusterer.failed_peers import find_successor, is_looking_for_peers, list_failed_peers
 from workers.runtime.child import ChildProcessContext
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.tables.dialogs import opensips_hash_size
@@ -53,7 +53,7 @@ class SharingTagManager:
         self._split_brain_peer_by_tag: dict[str, int] = {}
         # clusters whose tags have been restored after a restart
         self._clusters_with_restored_tags: set[int] = set()
-        self._next_deletion_cutoff_update_ms = 0
+        self._next_deletion_cutoff_update_ms = self._last_tick_at = 0
         self._address_watcher = self._open_address_watcher() if self._virtual_ip_by_tag else None
 
     def _open_address_watcher(self) -> NetlinkAddressWatcher | None:
@@ -76,6 +76,7 @@ class SharingTagManager:
 
         Return True if a tag has changed, which must be announced to the peers at once.
         """
+        self._last_tick_at = now
         for cluster_id, cluster in self._clusters.items():
             if cluster_id not in self._clusters_with_restored_tags:
                 self._clusters_with_restored_tags.add(cluster_id)
@@ -180,7 +181,9 @@ class SharingTagManager:
     def _adopt_failed_peers(self) -> None:
         """Take over the duties of failed anycast peers, which no tag can follow, or return them."""
         cluster = self._clusters.get(self._config.cluster.id)
-        if cluster is not None and self._config.cluster.anycast:
+        if cluster is None or is_looking_for_peers(cluster, self._last_tick_at):
+            return
+        if self._config.cluster.anycast:
             nodes = list_failed_peers(cluster) if find_successor(cluster) == cluster.settings.node else []
             if self._cluster_state.set_adopted_nodes(nodes):
                 self._log.notice("acting for failed nodes", nodes=" ".join(map(str, nodes)) or "none")
@@ -208,7 +211,9 @@ class SharingTagManager:
                     cluster_state.set_sharing_tag_state(tag, tag_state.activation_epoch, is_active)
                     changed = True
             is_synced = cluster.anti_entropy.is_synced()
-            if cluster_state.is_synced(cluster_id) != is_synced:
+            if cluster_state.is_synced(cluster_id) != is_synced and not (
+                is_synced and is_looking_for_peers(cluster, self._last_tick_at)
+            ):
                 cluster_state.set_node_in_sync_with_cluster(cluster_id, is_synced)
         return changed
 
