@@ -55,6 +55,7 @@ from proxy.dialog.record import dialog_key, read_dialog_string
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallProber
+from proxy.features.dialog_tracking.lost_ringing import RingingRecovery
 from proxy.features.dialog_tracking.ownership import OwnershipRule, find_ownership_rule
 from proxy.features.dialog_tracking.replay import MIN_RESPONSE_TIMEOUT_S, InviteRecoveryAfterTakeover
 from proxy.features.dialog_tracking.ring_timeout import (
@@ -293,6 +294,8 @@ class CallSetupFailover:
         if self.peer_replication_state == PEERS_IN_SYNC and previous != PEERS_IN_SYNC:
             self._apply_deferred_dialog_events()
             self.peer_resync_deadline, self.next_dialog_scan_at = 0.0, now
+        elif previous == PEERS_IN_SYNC != self.peer_replication_state and self.dialog_store.rules.is_anycast_cluster:
+            RingingRecovery(self.worker.transaction_layer).start(now)
 
     def _apply_deferred_dialog_events(self) -> None:
         """Apply to this worker's calls the ACKs, BYEs and responses that are waiting in the dialog table.
