@@ -12,6 +12,7 @@ from workers.runtime.logs import Log
 
 INITIAL_BACKOFF_S: Final = 0.25
 _MAX_BACKOFF_S: Final = 5.0
+_MAX_PROBE_INTERVAL_S: Final = 1.0
 # failures this close together extend one backoff, despite successes between
 _BACKOFF_RESET_AFTER_S: Final = 60.0
 
@@ -60,6 +61,13 @@ class CircuitBreaker:
             self.failure_count_for_backoff + 1 if now - self.failed_at < _BACKOFF_RESET_AFTER_S else 1
         )
         delay = min(_MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_count_for_backoff - 1, 10))
+        self._schedule_retry(now, delay)
+
+    def record_failed_probe(self, now: float) -> None:
+        """Schedule the next probe. Unlike an operation, a probe blocks nothing, so it does not extend the backoff."""
+        self._schedule_retry(now, min(_MAX_PROBE_INTERVAL_S, INITIAL_BACKOFF_S * (self.consecutive_failure_count + 1)))
+
+    def _schedule_retry(self, now: float, delay: float) -> None:
         self.consecutive_failure_count += 1
         self.failed_at = now
         self.retry_at = now + delay * (0.5 + self._random_jitter() / 2)
@@ -122,7 +130,7 @@ class MonitoredDatabase:
             error = repr(exception)
         if error:
             self.last_error = error
-            self.breaker.record_failure(time.monotonic())
+            self.breaker.record_failed_probe(time.monotonic())
             self._has_probe_succeeded = None
         else:
             self._has_probe_succeeded = True

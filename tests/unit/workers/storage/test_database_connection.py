@@ -72,6 +72,15 @@ def test_reconnect_uses_jittered_exponential_backoff():
     assert patient.retry_at == 205
 
 
+def test_database_is_probed_every_second_in_a_long_outage(monkeypatch, log):
+    monkeypatch.setattr(time, "monotonic", lambda: 100.0)
+    database = Database("sqlite://", log)
+    monkeypatch.setattr(database, "probe", lambda: "refused")
+    for _ in range(20):
+        database._run_probe()
+    assert 100.5 <= database.breaker.retry_at <= 101
+
+
 def test_outage_is_logged_with_reason_and_gets_random_delay(monkeypatch, log, lines):
     monkeypatch.setattr("random.random", lambda: 0.5)
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
