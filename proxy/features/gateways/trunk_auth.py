@@ -8,7 +8,7 @@ failure.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING
 
 from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.core.branch import Branch, replace_response_with_503
@@ -31,6 +31,9 @@ from proxy.shm.named_values import NameValuePairs
 from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 
+if TYPE_CHECKING:
+    from proxy.features.gateways.gateway_sets import Gateways
+
 
 def can_retry_with_credentials(gateway: Gateway, branch: Branch) -> bool:
     """Return True if a branch ended with a challenge and its gateway has credentials."""
@@ -42,7 +45,7 @@ class TrunkAuthentication:
     """The digest authentication state of one request towards one gateway."""
 
     def __init__(
-        self, worker_gateways: Any, forwarding_state: ForwardingState, gateway: Gateway, target: Target
+        self, worker_gateways: Gateways, forwarding_state: ForwardingState, gateway: Gateway, target: Target
     ) -> None:
         self.worker_gateways = worker_gateways
         self.forwarding = forwarding_state
@@ -129,7 +132,7 @@ class _InDialogAuthRetry(ForkResultHandler):
         self.fork_owner.on_fork_succeeded(fork, now)
 
 
-def retry_with_trunk_auth(gateways: Any, fork_owner: ForkResultHandler, fork: Fork, now: float) -> bool:
+def retry_with_trunk_auth(gateways: Gateways, fork_owner: ForkResultHandler, fork: Fork, now: float) -> bool:
     """Resend an in-dialog request with trunk credentials after a gateway has challenged it. Return
     False if the failure is not such a challenge.
     """
@@ -168,12 +171,12 @@ def _follows_dialog_route(forwarding_state: ForwardingState, target: Target) -> 
 
 
 def find_gateway_of_call_leg(
-    gateways: Any, profiles: NameValuePairs, address: Address, socket: bytes
+    gateways: Gateways, profiles: NameValuePairs, address: Address, socket: bytes
 ) -> Gateway | None:
     """Return the gateway on one leg of a call, or None if that party is not a gateway.
 
     The gateway that the call was routed to is named in the call's dialog `profiles`; any other is
-    found by `address`. `gateways` is the worker's `Gateways` object.
+    found by `address`.
     """
     gateway_name = dict(profiles).get(GATEWAY_CALLS_PROFILE, b"").decode()
     gateway: Gateway | None = gateways.gateway(gateway_name) or gateways.index_by_source_address.find_gateway(
@@ -200,7 +203,7 @@ def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:
     return cseq if dialog.modify_record(allocate) else 0
 
 
-def on_credentials_rejected(worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branch) -> None:
+def on_credentials_rejected(worker: WorkerContext, gateways: Gateways, gateway: Gateway, branch: Branch) -> None:
     """Log that a gateway rejected the trunk credentials, and fail its branch with 503."""
     count = gateways.state_table.failures_by_code(gateway.state_table_row).get(branch.status, 1)
     if should_log_nth_error(count):

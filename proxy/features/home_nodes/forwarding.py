@@ -16,7 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import quote
 from zlib import crc32
 
@@ -46,6 +46,18 @@ _FAILOVER_ROUTE_PARAM = b";failover"  # the phone has another flow, so the home 
 _PUSH_TOKEN_HASH_URI_PARAM = b";woken="
 PLACEHOLDER_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
 _HOME_NODE_RESPONSE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
+
+
+class CallIdentity(Protocol):
+    """A received message, or a request that the policy is about to send."""
+
+    @property
+    def call_id(self) -> bytes:
+        """The Call-ID."""
+
+    @property
+    def from_tag(self) -> bytes:
+        """The From tag."""
 
 
 class RegistrarNodeRouter(Feature):
@@ -90,7 +102,7 @@ class RegistrarNodeRouter(Feature):
             return self._select_own_flows(request.worker, request.message, contacts)
         return [self.route_binding(request.worker, request.message, called_uri, phone) for phone in contacts]
 
-    def route_binding(self, worker: WorkerContext, message: Any, called_uri: bytes, phone: Target) -> Target:
+    def route_binding(self, worker: WorkerContext, message: CallIdentity, called_uri: bytes, phone: Target) -> Target:
         """Return the target of a phone's newest flow, with those of its other flows as fallbacks.
 
         If all flows lead through other sites, the last resort is to call the phone directly. That reaches a phone
@@ -160,7 +172,9 @@ class RegistrarNodeRouter(Feature):
         uri = called_uri + _PUSH_TOKEN_HASH_URI_PARAM + phone.push_notification_data.token_hash
         return self._target_via_home_node(phone, message, uri, b"")
 
-    def _target_via_home_node(self, phone: Target, message: Any, called_uri: bytes, parameters: bytes) -> Target:
+    def _target_via_home_node(
+        self, phone: Target, message: CallIdentity, called_uri: bytes, parameters: bytes
+    ) -> Target:
         target, home_address = _target_with_identity(called_uri, phone), self.peer_addresses[phone.origin]
         target.remote_binding = phone
         _set_route(target, home_address, parameters, self._route_signature(message, home_address))
@@ -181,12 +195,11 @@ class RegistrarNodeRouter(Feature):
         signature = self._route_signature(message, self.own_address + (operation[0] if operation else b""))
         return _HOME_NODE_ROUTE_PARAM + signature + b">" in routes
 
-    def _route_signature(self, message: Any, home_address: bytes) -> bytes:
+    def _route_signature(self, message: CallIdentity, home_address: bytes) -> bytes:
         """Return the signature for the Route that sends a request to a phone's home node.
 
         The signature has no timestamp. A retransmission therefore gets the same Route, and so the
-        same Via branch (rule R4 in ARCHITECTURE.md). `message` is any object with a Call-ID and a
-        From tag, such as a request that the policy is about to send.
+        same Via branch (rule R4 in ARCHITECTURE.md).
         """
         return self.signer.sign_record_route(message.call_id, message.from_tag, b"home:" + home_address)
 
@@ -236,7 +249,7 @@ def _set_route(target: Target, home_address: bytes, parameters: bytes, signature
     target.response_timeout_s = _HOME_NODE_RESPONSE_TIMEOUT_S
 
 
-def _prepare_direct_attempt(message: Any, phone: Target) -> bool:
+def _prepare_direct_attempt(message: CallIdentity, phone: Target) -> bool:
     """Make another site's binding a target that this node calls itself; return False if that cannot work."""
     if not isinstance(message, Message) or message.cseq_method not in ("INVITE", "CANCEL", "ACK"):
         return False  # any other request might be delivered twice
