@@ -49,6 +49,7 @@ FEATURES = (
     "stored_requests",
     "push",
     "sql_location",
+    "new_bindings",
     "blf",
     "media",
     "gateways",

@@ -587,6 +587,8 @@ TASK_FAILURES: Final = declare_counter("sipherd:failed_task_calls")
 """Calls of tasks that ended with a TaskError."""
 REJECTIONS_NOT_ANNOUNCED: Final = declare_counter("sipherd:rejections_not_announced")
 """Wrong passwords that came too fast to tell the other workers, which may also report them as `no_credentials`."""
+UNCONFIRMED_BINDINGS: Final = declare_counter("sipherd:unconfirmed_bindings")
+"""With anycast or `homes`: new bindings whose 200 was sent before all reachable peers had acknowledged them."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

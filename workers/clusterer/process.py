@@ -14,6 +14,7 @@ from typing import Any, Final
 from proxy.cluster.cluster import Cluster
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_CLUSTER
 from workers.clusterer import saved_state
+from workers.clusterer.acked_position import AckedPositionPublisher, is_acked
 from workers.clusterer.bus import ClusterBus
 from workers.clusterer.counts import CallAndRateCountReplicator
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
@@ -130,10 +131,9 @@ class ClustererProcess:
         self.relay_for_history_events = HistoryEventForwarder(self.cluster_topology)
         self.credential_invalidator = CredentialCacheInvalidator(self.cluster_topology)
         self.publisher_of_dialog_sync_state = DialogSyncStatusPublisher(self.cluster_topology)
-        self.clusters_by_id, self.replicated_table_stores = (
-            self.cluster_topology.clusters,
-            self.cluster_topology.table_stores,
-        )
+        self.acked_position = AckedPositionPublisher(self.cluster_topology)
+        self.clusters_by_id = self.cluster_topology.clusters
+        self.replicated_table_stores = self.cluster_topology.table_stores
         self.command_executor = ClusterCommandExecutor(
             self.cluster_topology, self.activate_sharing_tag, self._schedule_immediate_status_report
         )
@@ -280,6 +280,7 @@ class ClustererProcess:
         if now >= self.next_tick_at:
             self.tick(now)
         self.send_frames()
+        self.acked_position.publish()
         # wake the readers of changes received from peers
         self.process_context.waker_for_table_change_readers.wake_readers()
         is_idle = self.is_idle
@@ -436,12 +437,7 @@ class ClustererProcess:
 
 def _has_unacked_changes(cluster: Cluster) -> bool:
     """Return True if a reachable peer has not yet acknowledged all local changes."""
-    head = cluster.replication.backlog_of_local_changes.next_change_position
-    links = cluster.link_by_peer.values()
-    return any(
-        link.next_hop_node_id and link.sender.is_sending_changes and link.sender.acked_backlog_position < head
-        for link in links
-    )
+    return not is_acked(cluster, cluster.replication.backlog_of_local_changes.next_change_position)
 
 
 def serve(process_context: ChildProcessContext) -> int:

@@ -313,6 +313,11 @@ class ClusterSettings(ClusterMembershipSettings):
         return any(len(x.homes) > 1 and x.contents is not None and "dialogs" not in x.contents for x in self.clusters)
 
     @property
+    def has_several_active_nodes(self) -> bool:
+        """True if a phone may be called through another node than the one with which it has registered."""
+        return self.is_clustering_enabled and (self.anycast or any(len(x.homes) > 1 for x in self.clusters))
+
+    @property
     def cluster_ids(self) -> tuple[int, ...]:
         """The ids of all clusters that this node is a member of."""
         return tuple(cluster.id for cluster in self.clusters)

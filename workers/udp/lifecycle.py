@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from proxy.features.new_bindings.replication_wait import NewBindingWait
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.limits.counters import REJECTED_DURING_SHUTDOWN
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
@@ -214,7 +215,7 @@ class WorkerLifecycle:
         over.
         """
         worker = self.worker
-        delayed = worker.features.get(DelayedRegisterResponses)
+        delayed = worker.features.get(DelayedRegisterResponses) or worker.features.get(NewBindingWait)
         delayed_count = 0 if delayed is None else len(delayed.queue)
         counts_transactions = (
             not self.worker_table.is_stopping or worker.now - self.rejecting_requests_since < SHUTDOWN_RESPONSE_WAIT_S

@@ -29,6 +29,7 @@ from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.new_bindings.replication_wait import NewBindingWait
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.features.sql_location.on_demand import OnDemandBindingLoader
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
@@ -270,6 +271,8 @@ class UdpWorker:
         delayed_responses = setup_delayed_register_responses(process_context, worker)
         if delayed_responses is not None:
             loop.timeout_check_callbacks.append(delayed_responses.reject_timed_out_registers)
+        elif process_context.config.cluster.has_several_active_nodes:
+            worker.features[NewBindingWait] = NewBindingWait(worker, process_context.tables.change_ring)
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback | None:
         """Prepare a new configuration revision; return the function that applies it, or None until it is ready.
