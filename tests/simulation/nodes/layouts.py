@@ -12,6 +12,8 @@ import json
 import random
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -127,6 +129,19 @@ class SimulatedDeployment(Deployment):
         return [f"node {number}: {error}" for number, node in self.nodes.items() for error in node.errors]
 
 
+@contextmanager
+def simulate_layout(name: str, machine: Machine, seed: int) -> Iterator[SimulatedDeployment]:
+    """Yield the nodes of a layout, which have yet to be started."""
+    with (
+        tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory,
+        machine.installed(_CAPACITY),
+    ):
+        deployment = SimulatedDeployment(LAYOUTS[name], Path(directory), machine, seed)
+        yield deployment
+        for node in deployment.nodes.values():
+            node.kill()
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_options(parser)
@@ -134,19 +149,13 @@ def main() -> int:
     options, machine, problems, cases = parser.parse_args(), Machine(), [], 0
     gc.disable()
     for name in options.layouts:
-        with (
-            tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory,
-            machine.installed(_CAPACITY),
-        ):
-            deployment = SimulatedDeployment(LAYOUTS[name], Path(directory), machine, options.seed)
+        with simulate_layout(name, machine, options.seed) as deployment:
             matrix = Matrix(deployment, options)
             deployment.spawn(matrix.run())
             while not matrix.is_done:
                 machine.scheduler.run_until(machine.scheduler.now + 1)
             problems.extend(matrix.list_problems())
             cases += len(matrix.cases)
-            for node in deployment.nodes.values():
-                node.kill()
     print(*problems, json.dumps({"cases": cases, "problems": len(problems)}), sep="\n")
     return int(bool(problems))
 

@@ -51,6 +51,11 @@ def test_outage_is_not_billed():
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_calls_survive_races_with_replication():
+    result = simulate(module="races")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_manual_has_current_feature_table():
     assert format_table() in PAGE.read_text(), "run python -m loadtests.reliability.layouts.table"
 

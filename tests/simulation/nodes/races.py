@@ -1,0 +1,102 @@
+"""Races between a message and replication, which the matrix avoids by waiting at its checkpoints.
+
+PYTHONHASHSEED=0 python -m tests.simulation.nodes.races
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import product
+from typing import Final
+
+from loadtests.reliability.layouts.case import Case
+from loadtests.reliability.layouts.deployment import Failure, Sleep, expect
+from loadtests.reliability.layouts.faults import FAULTS
+from tests.simulation.nodes.layouts import simulate_layout
+from tests.support.cluster.simulated_machine import Machine
+
+Race = Callable[[Case], Awaitable[None]]
+
+
+async def call_new_binding(case: Case) -> None:
+    """A phone is called at the other place as soon as it has its 200."""
+    for _ in range(8):  # the replication delay is random
+        phone = case.new_phone(1)
+        phone.register(lambda *_, user=phone.user: case.dial(case.carrier(0), user))
+        await case.ringing(phone)
+
+
+async def register_without_peer(case: Case) -> None:
+    """A peer that has just failed does not delay a 200 until the phone retransmits."""
+    statuses: list[int] = []
+    case.deployment.power_off(case.deployment.serving[1])
+    case.new_phone(0).register(lambda status, _: statuses.append(status))
+    await expect("the 200", lambda: statuses == [200], 0.45)
+
+
+async def return_with_ended_calls(case: Case, absence_s: float) -> None:
+    """A node returns with the records of ringing calls, its own and its peer's, that were cancelled meanwhile."""
+    phones = [await case.phone(0), await case.phone(1)]
+    callers = [case.dial(case.carrier(role), phone.user) for role, phone in product((0, 1), phones)]
+    await Sleep(1)
+    async with FAULTS["power cut"].inject(case.deployment):
+        for leg in callers:
+            leg.agent.cancel(leg)
+        await expect("the 487s", lambda: all(leg.invite_final_status == 487 for leg in callers))
+        await Sleep(absence_s)
+        case.deployment.events.clear()
+    await Sleep(3)
+    if invites := [text for text, data in case.deployment.events if data.startswith(b"INVITE ")]:
+        raise Failure(f"an ended call was resumed: {invites}")
+
+
+async def lose_ringing(case: Case) -> None:
+    """The router sends the only 180 of a healthy node's call to a node that has just failed."""
+    deployment, phone, events = case.deployment, await case.phone(1), []
+    phone.on_incoming_call = lambda leg, _: phone.incoming_calls.append(leg)
+    case.dial(case.carrier(0), phone.user).on_event = events.append
+    callee = await case.ringing(phone)
+    await Sleep(0.5)
+    deployment.power_off(deployment.serving[1])
+    phone.send_180_ringing(callee)
+    await Sleep(3)  # BGP's hold time
+    deployment.route(1, deployment.serving[0])
+    await expect("the caller to hear ringing", lambda: "ringing" in events, 4)
+
+
+RACES: Final[list[tuple[str, Race]]] = [
+    *product(("anycast", "sites"), [call_new_binding]),
+    *(("anycast", partial(return_with_ended_calls, absence_s=seconds)) for seconds in (1, 20)),
+    ("anycast", register_without_peer),
+    ("anycast", lose_ringing),
+]
+
+
+async def _run(race: Race, case: Case) -> None:
+    try:
+        await case.deployment.boot()
+        await race(case)
+    except Failure as failure:
+        case.problems.append(str(failure))
+    case.is_done = True
+
+
+def main() -> int:
+    machine, problems = Machine(), []
+    gc.disable()
+    for layout, race in RACES:
+        with simulate_layout(layout, machine, seed=0) as deployment:
+            case = Case(f"{layout}: {race}", deployment, (0, 1), meets_fault=False)
+            deployment.spawn(_run(race, case))
+            while not case.is_done:
+                machine.scheduler.run_until(machine.scheduler.now + 1)
+            problems += [f"{case.name}: {problem}" for problem in (*case.problems, *deployment.list_errors())]
+    print(*problems, sep="\n")
+    return int(bool(problems))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
