@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch
 from proxy.core.branch_states import PROCEEDING
+from proxy.dialog.header import read_state
+from proxy.dialog.states import DialogState
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerOwner
 
@@ -19,7 +22,7 @@ _RETRANSMISSION_DELAYS_S: Final = (0.5, 2.5)
 
 
 class RingingRecovery(TimerOwner):
-    """Retransmits a worker's INVITEs that have had only a 100."""
+    """Retransmits the INVITEs of a worker's tracked calls that have had only a 100."""
 
     def __init__(self, layer: TransactionLayer) -> None:
         self._layer = layer
@@ -39,6 +42,12 @@ class RingingRecovery(TimerOwner):
 
 
 def _awaits_ringing(branch: Branch) -> bool:
-    if branch.state != PROCEEDING or branch.ringing_since or branch.is_timed_out or branch.fork is None:
+    fork = branch.fork
+    if branch.state != PROCEEDING or branch.ringing_since or branch.is_timed_out or fork is None:
         return False
-    return not (branch.fork.cancelled or branch.fork.final_status)
+    if fork.cancelled or fork.final_status or fork.forwarding.listener == LISTENER_ID_FOR_OWN_REQUESTS:
+        return False
+    # The fork is outdated if a peer has continued the call during an earlier partition.
+    dialog = fork.forwarding.dialog
+    record = None if dialog is None else dialog.store.read_record(dialog.key)[0]
+    return record is not None and read_state(record) <= DialogState.EARLY

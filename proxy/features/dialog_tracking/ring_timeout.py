@@ -17,6 +17,7 @@ from proxy.core.fork import Fork
 from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import SHARING_TAG_INDEX
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import read_dialog_string
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.transaction.states import TransactionState
@@ -33,13 +34,14 @@ def must_wait_for_487_at_ring_timeout(dialog: Dialog) -> bool:
 
     A peer can receive the messages of a call that uses a virtual IP, that is, a call with a sharing
     tag. Any other call needs the proof only in a split brain. With anycast, a node needs it for
-    the calls that began on a peer.
+    every call that a peer knows, and so may have adopted.
     """
     store = dialog.store
     if store.peer_replication_state() == PEERS_IN_SYNC:
         return False
     if store.rules.is_anycast_cluster:
-        return dialog.record().node != store.rules.node_id
+        is_replicated = DialogReplicationTimestamps(store.table).is_call_known_to_peers(dialog.encoded_record)
+        return is_replicated or dialog.record().node != store.rules.node_id
     return bool(read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)) or store.is_split_brain()
 
 
