@@ -264,7 +264,10 @@ class ClustererProcess:
             self.next_tick_at = min(self.next_tick_at, max(now, self.replication_loop_pacer.next_tick_at))
         if self.sharing_tag_manager.ip_address_monitor_fd in ready_sockets or now >= self.next_sharing_tag_check_at:
             self._check_sharing_tags(now)
-        for message in self.mailbox.pop_messages(MAILBOX_BATCH_SIZE):
+        if messages := self.mailbox.pop_messages(MAILBOX_BATCH_SIZE):
+            # A worker that gets a datagram back because its node is down must already see that node as failed.
+            self.sharing_tag_manager.adopt_failed_peers()
+        for message in messages:
             self._on_message(message)
         self.bus.authenticate_peers(ready_sockets)
         if self.receive_frames(now, ready_sockets):

@@ -86,7 +86,7 @@ class SharingTagManager:
             if self._address_watcher.table.is_initial_netlink_dump_complete:
                 self._sync_tags_with_virtual_ips(self._address_watcher, now, wall_time)
         self._take_over_tags(now, wall_time)
-        self._adopt_failed_peers()
+        self.adopt_failed_peers()
         changed = self.publish_tag_states()
         if now >= self._next_deletion_cutoff_update_ms:
             self._next_deletion_cutoff_update_ms = now + _DELETION_CUTOFF_UPDATE_INTERVAL_MS
@@ -178,12 +178,10 @@ class SharingTagManager:
                     self._log.notice("sharing tag taken over", tag=name, node=active_node)
                     cluster.activate_sharing_tag(name, now, wall_time)
 
-    def _adopt_failed_peers(self) -> None:
+    def adopt_failed_peers(self) -> None:
         """Take over the duties of failed anycast peers, which no tag can follow, or return them."""
         cluster = self._clusters.get(self._config.cluster.id)
-        if cluster is None or is_looking_for_peers(cluster, self._last_tick_at):
-            return
-        if self._config.cluster.anycast:
+        if self._config.cluster.anycast and cluster and not is_looking_for_peers(cluster, self._last_tick_at):
             nodes = list_failed_peers(cluster) if find_successor(cluster) == cluster.settings.node else []
             if self._cluster_state.set_adopted_nodes(nodes):
                 self._log.notice("acting for failed nodes", nodes=" ".join(map(str, nodes)) or "none")

@@ -69,6 +69,7 @@ class SimulatedDeployment(Deployment):
         node = SimulatedNode(number, home, self, settings, build_policy())
         node.helpers = [TIMEKEEPER, NOTIFIER, *[CLUSTERER] * bool(cluster), *[STORAGE] * layout.has_shared_database]
         node.idle_s = 0.5  # NAT keepalives are skipped after a longer pause
+        node.connect_s = 0.7
         return node
 
     def transmit(self, party: Party, host: str, data: bytes) -> None:

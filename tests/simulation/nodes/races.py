@@ -53,6 +53,56 @@ async def return_with_ended_calls(case: Case, absence_s: float) -> None:
         raise Failure(f"an ended call was resumed: {invites}")
 
 
+async def return_to_adopted_calls(case: Case) -> None:
+    """A node returns while its peer has forks for its ringing calls. Neither may call voicemail after their end."""
+    calls = []
+    for place, is_answered in product((0, 1), (False, True)):
+        caller, phone = await case.phone(1), await case.phone(place)
+        calls.append((case.dial(caller, phone.user), await case.ringing(phone), is_answered))
+    await Sleep(1)
+    async with FAULTS["power cut"].inject(case.deployment):
+        for _, callee, _ in calls:
+            callee.agent.send_180_ringing(callee)
+        await Sleep(1)
+    for leg, callee, is_answered in calls:
+        if is_answered:
+            await case.answer(callee)
+        else:
+            leg.agent.cancel(leg)
+    await Sleep(25)
+    statuses = [leg.invite_final_status for leg, _, _ in calls]
+    if (voicemails := len(case.deployment.gateways["box"].incoming_calls)) or statuses != [487, 200] * 2:
+        raise Failure(f"{voicemails} calls went to voicemail, and the callers got {statuses}")
+
+
+async def cancel_behind_broken_link(case: Case) -> None:
+    """A call is cancelled through the peer of a node that is cut off, and whose ring timer still runs."""
+    deployment, phone = case.deployment, await case.phone(1)
+    leg = case.dial(case.carrier(1), phone.user)
+    await Sleep(1)
+    deployment.set_site_link(False)
+    deployment.route(1, deployment.serving[0])
+    leg.agent.cancel(leg)
+    await Sleep(35)
+    if leg.invite_final_status != 487 or deployment.gateways["box"].incoming_calls:
+        raise Failure("the cancelled call went on")
+
+
+async def reject_during_detection(case: Case) -> None:
+    """Callees reject a failed node's calls while the survivor is detecting the failure."""
+    deployment, phone, callees = case.deployment, await case.phone(0), []
+    for _ in range(20):
+        case.dial(case.carrier(1), phone.user)
+        callees.append(await case.ringing(phone))
+    await Sleep(1)
+    deployment.power_off(deployment.serving[1])
+    deployment.route(1, deployment.serving[0])
+    for callee in callees:
+        phone.send_final_response(callee, 486)
+        await Sleep(0.1)
+    await expect("all calls at voicemail", lambda: len(deployment.gateways["box"].incoming_calls) == len(callees))
+
+
 async def lose_ringing(case: Case) -> None:
     """The router sends the only 180 of a healthy node's call to a node that has just failed."""
     deployment, phone, events = case.deployment, await case.phone(1), []
@@ -71,6 +121,9 @@ RACES: Final[list[tuple[str, Race]]] = [
     *product(("anycast", "sites"), [call_new_binding]),
     *(("anycast", partial(return_with_ended_calls, absence_s=seconds)) for seconds in (1, 20)),
     ("anycast", register_without_peer),
+    ("anycast", return_to_adopted_calls),
+    ("anycast", cancel_behind_broken_link),
+    ("anycast", reject_during_detection),
     ("anycast", lose_ringing),
 ]
 

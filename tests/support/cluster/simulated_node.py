@@ -55,7 +55,6 @@ ROWS: Final = {
 IDLE_S: Final = 1.0  # real processes wake up more often, but only for work that can wait
 CLUSTERER_TIMER_S: Final = 0.5  # its timers fire this coarsely, which saves most of the CPU time
 CLUSTER_LATENCY_S: Final = 0.000_3
-RECONNECT_S: Final = 0.7  # until the peers have connected to a restarted node
 WAKE_UP_S: Final = 0.000_2
 MAX_REPLICATION_DELAY_S: Final = 0.02  # the clusterer's sleep under load
 SMALL_TABLES: Final = {
@@ -121,6 +120,7 @@ class SimulatedNode:
         self.workers = WORKERS[: settings["workers"]["udp"]]
         self.helpers = [TIMEKEEPER, CLUSTERER]  # without STORAGE, every user exists
         self.idle_s = IDLE_S
+        self.connect_s = 0.0  # from a start until the peers have connected
         self.http_requests: list[bytes] = []
         self.clock_offset_s = 0.0
         self.has_address = self.config.cluster.anycast
@@ -144,7 +144,7 @@ class SimulatedNode:
         self._wake_at: dict[str, float] = {}
         self._clusterer_events: set[int] = set()
         self._ring_position = 0
-        self._reconnect_s = self._connected_at = 0.0
+        self._connected_at = 0.0
         self.erase_disk()
         (directory / setup.CDR_FILE).unlink(missing_ok=True)
 
@@ -153,7 +153,7 @@ class SimulatedNode:
     def start(self) -> None:
         """Open the shared files and start all processes."""
         self._machine.node, self._machine.pid = self, next(self._next_pid)
-        self._connected_at, self._reconnect_s = self._machine.scheduler.now + self._reconnect_s, RECONNECT_S
+        self._connected_at = self._machine.scheduler.now + self.connect_s
         self.tables = open_shared_tables(self.config, self._create_log("supervisor"))
         if STORAGE not in self.helpers:
             self.tables.storage_status.write(STORAGE_STATUS)
