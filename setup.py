@@ -376,6 +376,7 @@ class BuildModules(build_ext):
             f"{name}.so",
             [source, "-Wl,--no-as-needed", f"{self.scratch}/empty.so"],
             *("-fPIC", "-g0", "-nostdlib", f"-Wl,-rpath,$ORIGIN/{place}"),
+            "-Wl,-z,noseparate-code,-z,now",  # two mappings instead of five, and each fork copies them all
             f"-Wl,--build-id=0x{self.source_hashes[name]}",
         )
 
