@@ -19,7 +19,7 @@ from typing import Final, Self
 PHONES_NAMESPACE: Final = "phones"
 PHONES_IP: Final = "10.77.0.1"  # address of the phones
 VIRTUAL_IP: Final = "10.77.0.10"
-_NETNS_DIRECTORY: Final = Path("/run/netns")
+NETNS_DIRECTORY: Final = Path("/run/netns")
 CLONE_NEWNET: Final = 0x40000000
 
 
@@ -102,12 +102,12 @@ class NamespaceNetwork:
     def enter_namespace(self, namespace: int | str) -> Iterator[None]:
         """Switch this thread to a namespace, so that the sockets it opens belong there."""
         with Path("/proc/thread-self/ns/net").open("rb") as original:
-            with (_NETNS_DIRECTORY / self.namespace_name(namespace)).open("rb") as target:
-                _enter_namespace(target.fileno())
+            with (NETNS_DIRECTORY / self.namespace_name(namespace)).open("rb") as target:
+                set_network_namespace(target.fileno())
             try:
                 yield
             finally:
-                _enter_namespace(original.fileno())
+                set_network_namespace(original.fileno())
 
 
 def run_ip_command(*arguments: str) -> None:
@@ -115,7 +115,7 @@ def run_ip_command(*arguments: str) -> None:
     subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True)
 
 
-def _enter_namespace(descriptor: int) -> None:
+def set_network_namespace(descriptor: int) -> None:
     """Move this thread into the network namespace that the file `descriptor` refers to. This uses
     ctypes because `os.setns` requires Python 3.12.
     """

@@ -20,6 +20,8 @@ import select
 import signal
 import subprocess
 import sys
+import tempfile
+import threading
 import time
 import traceback
 from collections.abc import Mapping, Sequence
@@ -31,6 +33,7 @@ from typing import Any, Self
 from setproctitle import setproctitle
 
 from loadtests.machine import processes, syscall_faults
+from loadtests.machine.namespaces import set_network_namespace
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import send_command
@@ -47,6 +50,7 @@ def main() -> None:
     Each response is one number: the PID of a program that was started, the exit status of one that
     was waited for, or 0 after loading a module.
     """
+    gc.disable()  # imports leave hardly any garbage
     use_pure_python_unless_fully_compiled()
     from workers.cli import command_line, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
@@ -65,12 +69,14 @@ def main() -> None:
     # setproctitle locates the title area once, from the initial environment
     setproctitle("warm start")
     gc.freeze()
+    gc.enable()
     for line in sys.stdin:
         request = json.loads(line)
         if "ended" in request:
             result = os.waitstatus_to_exitcode(os.waitpid(request["ended"], 0)[1])
         elif "load" in request:
             import_module(request["load"])
+            gc.freeze()
             result = 0
         elif (result := os.fork()) == 0:
             _run_in_child(request)
@@ -81,34 +87,45 @@ def _run_in_child(request: dict[str, Any]) -> None:
     """Run the requested program in this forked process. Never returns."""
     status = 1
     try:
-        log = os.open(request["log"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        null_fd = os.open(os.devnull, os.O_RDONLY)
-        for source_fd, target_fd in ((null_fd, 0), (log, 1), (log, 2)):
-            os.dup2(source_fd, target_fd)
-        os.closerange(3, max(log, null_fd) + 1)
+        _redirect_standard_streams(request["streams"])
+        os.sched_setaffinity(0, request["cpus"])
+        if request["network"] and not os.path.samefile(request["network"], "/proc/self/ns/net"):
+            with open(request["network"], "rb") as network:
+                set_network_namespace(network.fileno())
         if request["environment"] is not None:
             os.environ.clear()
             os.environ.update(request["environment"])
         _select_fault_target_processes(request["who"])
         status = _run_python_command(request["words"])
     except SystemExit as error:
-        status = error.code if isinstance(error.code, int) else 1
+        status = error.code if isinstance(error.code, int) else int(error.code is not None)
     except BaseException:  # noqa: BLE001 - the caller sees it by the status and in the log
         traceback.print_exc()
     finally:
+        with suppress(Exception):
+            sys.stdout.flush()
         os._exit(status)
 
 
+def _redirect_standard_streams(paths: list[str]) -> None:
+    """Open three files as standard input, output and error."""
+    for target_fd, path in enumerate(paths):
+        fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT if target_fd else os.O_RDONLY, 0o644)
+        os.dup2(fd, target_fd)
+        os.closerange(3, fd + 1)
+
+
 def _run_python_command(argv: list[str]) -> int:
-    """Run `python <argv>` inside this process. `-m workers`, the sipherd command, uses the modules
-    that are already loaded; anything else is run as a script.
-    """
+    """Run `python <argv>` inside this process: `-m workers` (the sipherd command), `-c CODE` or a script."""
     sys.orig_argv = [sys.executable, *argv]
     if argv[:2] == ["-m", "workers"]:
         from workers import cli
 
         sys.argv = ["sipherd", *argv[2:]]
         cli.main()
+    elif argv[0] == "-c":
+        sys.argv = ["-c", *argv[2:]]
+        exec(argv[1], {"__name__": "__main__"})
     else:
         sys.argv = argv
         runpy.run_path(argv[0], run_name="__main__")
@@ -182,17 +199,59 @@ class ForkServerClient:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._request_pipe, self._response_pipe = self._process.stdin, self._process.stdout
+        self._network = os.stat("/proc/thread-self/ns/net")
+        self._pipe_lock = threading.Lock()
+
+    def can_enter(self, network: Path) -> bool:
+        """Return True if programs can be started in the network namespace to which this file refers."""
+        return os.geteuid() == 0 or os.path.samestat(network.stat(), self._network)
 
     def start(
-        self, argv: Sequence[str], log: Path, environment: Mapping[str, str] | None = None, fault_target: str = ""
+        self,
+        argv: Sequence[str],
+        log: Path,
+        environment: Mapping[str, str] | None = None,
+        fault_target: str = "",
+        network: Path | None = None,
     ) -> ForkServerProcess:
         """Start Python with the arguments `argv` and its output going to `log`.
 
         By default the program inherits the environment. `fault_target` selects where injected
         system call faults apply: "itself" for the program, or "children" for the processes that it
-        starts.
+        starts. `network` is the file of a network namespace for the program.
         """
-        request = {"words": [*argv], "log": str(log), "environment": environment, "who": fault_target}
+        return self._fork(argv, [Path(os.devnull), log, log], network, environment, fault_target)
+
+    def run(
+        self, argv: Sequence[str], timeout_s: float | None = None, stdin_text: str = "", network: Path | None = None
+    ) -> subprocess.CompletedProcess[str]:
+        """Run Python with the arguments `argv`, and return its exit status and output."""
+        with tempfile.TemporaryDirectory() as directory:
+            stdin, stdout, stderr = streams = [Path(directory, name) for name in ("stdin", "stdout", "stderr")]
+            stdin.write_text(stdin_text)
+            process = self._fork(argv, streams, network)
+            try:
+                status = process.wait(timeout_s)
+            finally:
+                process.kill()
+            return subprocess.CompletedProcess(argv, status, stdout.read_text(), stderr.read_text())
+
+    def _fork(
+        self,
+        argv: Sequence[str],
+        streams: list[Path],
+        network: Path | None,
+        environment: Mapping[str, str] | None = None,
+        fault_target: str = "",
+    ) -> ForkServerProcess:
+        request = {
+            "words": [*argv],
+            "streams": [*map(str, streams)],
+            "cpus": [*os.sched_getaffinity(0)],
+            "network": network and str(network),
+            "environment": environment,
+            "who": fault_target,
+        }
         return ForkServerProcess(self, self.send_request(request))
 
     def preload_module(self, module: str) -> None:
@@ -201,9 +260,10 @@ class ForkServerClient:
 
     def send_request(self, request: Mapping[str, object]) -> int:
         """Send a request to the fork server and return its integer result."""
-        self._request_pipe.write(json.dumps(request).encode() + b"\n")
-        self._request_pipe.flush()
-        return int(self._response_pipe.readline())
+        with self._pipe_lock:
+            self._request_pipe.write(json.dumps(request).encode() + b"\n")
+            self._request_pipe.flush()
+            return int(self._response_pipe.readline())
 
     def close(self) -> None:
         """Stop the fork server. The programs it started should have exited already."""

@@ -7,7 +7,6 @@ Kamailio. If a test fails there too, the test is probably wrong.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
-from loadtests.nodes.warm_start import shared_fork_server
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from tests.e2e.baresip_runner import Baresip
 from tests.e2e.sipp_runner import Sipp
+from tests.support.servers.forked_starts import forked_starts
 
 HERE = Path(__file__).resolve().parent
 USE_KAMAILIO = os.environ.get("SIPHERD_E2E_SERVER") == "kamailio"
@@ -42,24 +41,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="package", autouse=True)
 def _warm_starts() -> Iterator[None]:
-    """Start servers through the fork server, except those in another network namespace."""
-    own_namespace, original_spawn = network_namespace_id(), Sipherd.spawn
-
-    def spawn(server: Sipherd) -> None:
-        program, *arguments = server.server_command_line()
-        if program == sys.executable and network_namespace_id() == own_namespace:
-            server.process = shared_fork_server().start(arguments, server.log_path)
-        else:
-            original_spawn(server)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Sipherd, "spawn", spawn)
+    with forked_starts():
         yield
-
-
-def network_namespace_id() -> str:
-    """Return the ID of this thread's network namespace."""
-    return os.readlink("/proc/thread-self/ns/net")
 
 
 def run_server(directory: Path, **options: object) -> Iterator[Server]:

@@ -1,28 +1,51 @@
-"""Runs a load test as a subprocess and returns its report."""
+"""Runs a load test in a child process and returns its report."""
 
 from __future__ import annotations
 
 import json
-import subprocess
+import multiprocessing
+import runpy
 import sys
-from typing import Any
+import tempfile
+import warnings
+from typing import IO, Any
 
-from loadtests.nodes.servers import PROJECT_ROOT, parse_last_json_line
+import pytest
+
+from loadtests.machine.namespaces import EXIT_NOT_PERMITTED
+from loadtests.nodes.servers import parse_last_json_line
+from tests.support.servers.forked_starts import forked_starts
 
 WAIT_TIMEOUT_S = 600  # a safety timeout, not a performance target
 
 
+def _run_as_main(module: str, arguments: list[str], output: IO[str]) -> None:
+    warnings.simplefilter("ignore")  # pytest has made them errors
+    sys.argv, sys.stdout = [module, *arguments], output
+    runpy.run_module(module, run_name="__main__", alter_sys=True)
+
+
+def run_unchecked(script: str, *options: object) -> tuple[int | None, str]:
+    """Run a load test and return its exit status and output. Skip the test if namespaces are not permitted."""
+    with forked_starts(), tempfile.TemporaryFile("w+") as output:
+        arguments = (f"loadtests.{script}", [*map(str, options)], output)
+        process = multiprocessing.get_context("fork").Process(target=_run_as_main, args=arguments)
+        process.start()
+        try:
+            process.join(WAIT_TIMEOUT_S)
+        finally:
+            process.kill()
+            process.join()
+        if process.exitcode == EXIT_NOT_PERMITTED:
+            pytest.skip("needs permission to create network namespaces")
+        output.seek(0)
+        return process.exitcode, output.read()
+
+
 def run(script: str, *options: object) -> dict[str, Any]:
     """Run a load test, assert that it passes, and return its report."""
-    result = subprocess.run(
-        [sys.executable, "-m", f"loadtests.{script}", *map(str, options)],
-        cwd=PROJECT_ROOT,
-        capture_output=True,
-        text=True,
-        timeout=WAIT_TIMEOUT_S,
-        check=False,
-    )
-    assert "{" in result.stdout, f"{script}: {result.stdout}\n{result.stderr[-4000:]}"
-    report: dict[str, Any] = parse_last_json_line(result.stdout)
-    assert result.returncode == 0, json.dumps(report, indent=1) + result.stderr[-2000:]
+    status, output = run_unchecked(script, *options)
+    assert "{" in output, f"{script}: {output}"
+    report: dict[str, Any] = parse_last_json_line(output)
+    assert status == 0, json.dumps(report, indent=1)
     return report
