@@ -7,7 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from loadtests.databases.subscribers import PASSWORD
+from loadtests.nodes.servers import PASSWORD
 from loadtests.nodes.setups.settings import SUBSCRIBER_NUMBER_PREFIX
 
 GeneratorOptions = tuple[object, ...]  # options of loadtests/phones/generator.c

@@ -17,7 +17,7 @@ from typing import Any, Final
 from loadtests.comparison.cases import E164_PREFIX, NATIONAL_PREFIX, BenchmarkCase
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.redis_server import RedisServer
-from loadtests.databases.subscribers import PASSWORD, run_subscriber_database
+from loadtests.databases.subscribers import run_subscriber_database
 from loadtests.machine import processes
 from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import find_free_port
@@ -27,6 +27,7 @@ from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import (
     DOMAIN,
     NO_LOAD_SHEDDING_TOML,
+    PASSWORD,
     PROJECT_ROOT,
     Kamailio,
     Server,

@@ -13,9 +13,7 @@ from pathlib import Path
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.small_disk import can_mount_filesystems, mount_size_limited_tmpfs
-from loadtests.nodes.servers import DOMAIN
-
-PASSWORD = "not-a-secret"
+from loadtests.nodes.servers import DOMAIN, PASSWORD
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,8 @@ from hashlib import md5
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from loadtests.databases.subscribers import PASSWORD
 from loadtests.nodes import worker_benchmark
+from loadtests.nodes.servers import PASSWORD
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX
 from loadtests.nodes.worker_benchmark import SDP, ValgrindInstructionCounter, WorkerBenchmark

@@ -23,6 +23,7 @@ from workers.control.client import send_command
 
 PROJECT_ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
+PASSWORD = "not-a-secret"  # of all generated subscribers
 NO_LOAD_SHEDDING_TOML = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
 _SHUTDOWN_DRAIN_S = 1  # do not wait for transactions left over from a run
 _ALL_PROCESSES_UP_LOG_TEXT = " running udp="

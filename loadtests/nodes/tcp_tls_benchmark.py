@@ -34,8 +34,10 @@ from proxy.shm.flows import FlowTable, FlowTables
 from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from workers.runtime.mailbox import IpcMailbox
 from workers.settings.certificates import TlsContexts
+from workers.settings.policy_script import load_policy
+from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.streams import StreamSettings, TlsSettings
-from workers.settings.value_types import Endpoint
+from workers.settings.value_types import Endpoint, SettingsSection
 from workers.streams import event_loop
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.worker_dispatch import WorkerDispatcher
@@ -208,7 +210,6 @@ def run_batches(benchmark: TcpTlsBenchmark, mode: str, batch_count: int) -> None
 
 def _count_instructions(operation: str, batch_size: int, batch_count: int) -> None:
     """Set up and run one benchmark operation, such as a TCP call, while Valgrind counts its instructions."""
-    gc.disable()  # as in every worker
     allocator.install_object_allocator()
     transport, _, mode = operation.partition("-")
     with tempfile.TemporaryDirectory() as name:
@@ -228,6 +229,10 @@ def main(batch_size: str, batch_count: str, *operations: str) -> int:
     """Run each benchmark operation in its own forked process for Valgrind to count its
     instructions, and print each process's PID.
     """
+    gc.disable()  # as in every worker
+    load_policy(DEFAULT_SCRIPT)  # imports the policy API once for all operations
+    for section in SettingsSection.__subclasses__():  # otherwise each operation builds the validators
+        section.model_rebuild()
     for operation in operations:
         pid = os.fork()
         if not pid:

@@ -31,9 +31,9 @@ from typing import Any
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.sql_server import USER
-from loadtests.databases.subscribers import PASSWORD, SubscriberDatabase, run_subscriber_database
+from loadtests.databases.subscribers import SubscriberDatabase, run_subscriber_database
 from loadtests.machine.small_disk import can_mount_filesystems, fill_disk, release_filled_disk_space
-from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
+from loadtests.nodes.servers import DOMAIN, PASSWORD, Sipherd, wait_until
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.reliability.guessing import PasswordGuesser
 from loadtests.results.command import build_option_parser

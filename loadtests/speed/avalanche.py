@@ -20,10 +20,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from loadtests.databases.subscribers import PASSWORD, create_sqlite_subscribers
+from loadtests.databases.subscribers import create_sqlite_subscribers
 from loadtests.machine import processes
 from loadtests.machine.ports import find_free_port
-from loadtests.nodes.servers import Sipherd, parse_last_json_line
+from loadtests.nodes.servers import PASSWORD, Sipherd, parse_last_json_line
 from loadtests.phones.load_generator import compile_load_generator
 from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline
 from loadtests.results.command import build_option_parser, run_load_test_and_print_report

@@ -28,9 +28,8 @@ from typing import Any, Final
 from sqlalchemy import insert
 
 from loadtests.databases.mariadb import MariaDb
-from loadtests.databases.subscribers import PASSWORD
 from loadtests.machine import processes
-from loadtests.nodes.servers import DOMAIN, PROJECT_ROOT, Kamailio, Server, Sipherd
+from loadtests.nodes.servers import DOMAIN, PASSWORD, PROJECT_ROOT, Kamailio, Server, Sipherd
 from loadtests.nodes.setups import settings
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import build_option_parser, run_load_test_and_print_report

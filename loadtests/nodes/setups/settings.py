@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from loadtests.databases.subscribers import PASSWORD
+from loadtests.nodes.servers import PASSWORD
 
 SETUPS_DIR: Final = Path(__file__).parent
 _TUTORIAL: Final = SETUPS_DIR.parents[2] / "docs" / "provider.md"

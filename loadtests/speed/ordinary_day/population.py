@@ -10,8 +10,7 @@ from typing import Final
 
 from loadtests.comparison.cases import E164_PREFIX
 from loadtests.comparison.rounds import LoadFailed
-from loadtests.databases.subscribers import PASSWORD
-from loadtests.nodes.servers import Server
+from loadtests.nodes.servers import PASSWORD, Server
 from loadtests.nodes.setups.settings import SUBSCRIBER_NUMBER_PREFIX
 from loadtests.phones.load_generator import compile_load_generator
 

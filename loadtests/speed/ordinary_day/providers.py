@@ -13,11 +13,10 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.databases.mariadb import MariaDb
-from loadtests.databases.subscribers import PASSWORD
 from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import find_free_port, unique_loopback_address
 from loadtests.nodes.rtpengine import Rtpengine
-from loadtests.nodes.servers import DOMAIN, Kamailio, Server, Sipherd
+from loadtests.nodes.servers import DOMAIN, PASSWORD, Kamailio, Server, Sipherd
 from loadtests.nodes.setups import settings
 from loadtests.speed.ordinary_day.population import Population, Traffic
 from proxy.storage.modes import WRITE_BACK
