@@ -71,7 +71,7 @@ LIGHT_OPT_FLAGS = [
     "-fthread-jumps",
 ]
 FULL_OPT_FLAGS = ["-O2"]
-FULL_OPT_MODULES = {"draft", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"}
+FULL_OPT_MODULES = {"bytes_builder", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"}
 COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]
 C_REWRITER = Path("setup_support/static_binding.py")
