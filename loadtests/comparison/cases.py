@@ -72,10 +72,10 @@ VOIP_PROVIDER_BENCHMARKS: Final = {
         "",
         "call",
         (*_CLOSED_LOOP_CALL_OPTIONS, *_SUBSCRIBER_GENERATOR_OPTIONS),
-        0.7,
+        0.5,
     ),
     "provider-carrier": BenchmarkCase(
-        "Provider: call to a carrier", "provider", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_CARRIER_CALL_OPTIONS), 0.7
+        "Provider: call to a carrier", "provider", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_CARRIER_CALL_OPTIONS), 0.5
     ),
     "hidden": BenchmarkCase(
         "Provider: topology hiding",
@@ -83,7 +83,7 @@ VOIP_PROVIDER_BENCHMARKS: Final = {
         "hiding",
         "call",
         (*_CLOSED_LOOP_CALL_OPTIONS, *_CARRIER_CALL_OPTIONS),
-        0.7,
+        0.5,
     ),
     "media": BenchmarkCase(
         "Provider: rtpengine, 300 CPS",
@@ -93,15 +93,15 @@ VOIP_PROVIDER_BENCHMARKS: Final = {
         (*_MEDIA_RELAY_OPTIONS, *_CARRIER_CALL_OPTIONS),
         0.9,
     ),
-    "trunk": BenchmarkCase("Trunk", "trunk", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.7),
+    "trunk": BenchmarkCase("Trunk", "trunk", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.5),
     "trunk-500": BenchmarkCase(
-        "Trunk, 500 CPS", "trunk", "", "call", (*_FIXED_RATE_GENERATOR_OPTIONS, *_PBX_CALL_OPTIONS), 0.9
+        "Trunk, 500 CPS", "trunk", "", "call", (*_FIXED_RATE_GENERATOR_OPTIONS, *_PBX_CALL_OPTIONS), 0.8
     ),
     "cluster": BenchmarkCase(
         "Trunk on two nodes", "trunk", "cluster", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.7
     ),
     "sql": BenchmarkCase(
-        "Call with an SQL query", "lookup", "sql", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.9
+        "Call with an SQL query", "lookup", "sql", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.5
     ),
     "http": BenchmarkCase(
         "Call with an HTTP request", "lookup", "http", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.9
@@ -121,7 +121,7 @@ VOIP_PROVIDER_BENCHMARKS: Final = {
     ),
     "plain": BenchmarkCase("Default policy: call", "plain", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.5),
     "plain-500": BenchmarkCase(
-        "Default policy: call, 500 CPS", "plain", "", "call", _FIXED_RATE_GENERATOR_OPTIONS, 0.9
+        "Default policy: call, 500 CPS", "plain", "", "call", _FIXED_RATE_GENERATOR_OPTIONS, 0.8
     ),
 }
 MINIMAL_CONFIG_CASES: Final = {

@@ -17,7 +17,7 @@ from proxy.sip.address import Address
 from proxy.sip.uri import parse_uri
 
 _DNS_REFRESH_S = 2.0  # the resolver's cache responds until the TTL has passed
-# A former address may still send calls while it holds our registration. Later it may belong to a stranger.
+# A former address may still send calls while it holds our registration. Later it may be reassigned.
 MIN_GRACE_PERIOD_S = 300
 _MAX_GRACE_PERIOD_S = 3_600
 _MAX_FORMER_ADDRESSES = 64  # per gateway
