@@ -220,6 +220,9 @@ class StorageProcess:
                 mirrored_table.on_reload()
             if self.sql_only_registrar is not None:
                 self.sql_only_registrar.apply_settings()
+            # The old preloader is a cycle that holds megabytes in a few objects. Python counts only objects, and
+            # would hardly ever collect it.
+            gc.collect()
 
         return commit_all
 

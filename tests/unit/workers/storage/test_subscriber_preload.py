@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import weakref
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -13,11 +14,13 @@ import pytest
 from proxy.features.auth.result_cache import RESULT_NOT_FOUND
 from proxy.features.auth.user_queries import AliasQuery, SubscriberQuery
 from proxy.limits.counters import AUTH_ACCEPTED
+from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from tests.support.storage.sqlite_database import NOW, empty_database
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster import ClusterSettings
 from workers.settings.sections import Config
 from workers.storage.database_set import DatabaseSet
+from workers.storage.process import StorageProcess
 from workers.storage.subscriber_preload import MIN_LOOKUPS_FOR_PRELOAD, SubscriberPreloader
 from workers.tables.users import build_query_cache
 
@@ -162,3 +165,12 @@ def test_standby_keeps_users_and_aliases_only_for_an_outage(node, monkeypatch):
         node.execute("DELETE FROM subscriber WHERE username = 'u0'")
         node.now += node.cache.max_age_while_db_down_s
     assert node.cache.get_result(AliasQuery(b"a", b"b").cache_key).encoded_rows == b"u1\0c"
+
+
+def test_reload_frees_the_old_preloader(context):
+    context.eventfds_of_change_readers = {CHANGE_LOG_READER_ID_FOR_STORAGE: -1}
+    process = StorageProcess(context)
+    old = weakref.ref(process.subscriber_preloader)
+    process.prepare_reload(context)()
+    process.database_set.close()
+    assert old() is None
