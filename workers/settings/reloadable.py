@@ -51,6 +51,10 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
     now = restart_only_settings(config)
     if config.control.api_token and old.get("control", {}).get("api_token"):
         del now["control"]["api_token"]  # it can be replaced, but the API cannot be started or stopped
+    for section, other in (("dialog", "location"), ("location", "dialog")):
+        old_tags = [old.get(name, {}).get("sharing_tag") for name in (section, other)]
+        if old_tags == ["", now[section]["sharing_tag"]] and not config.cluster.anycast:
+            del now[section]["sharing_tag"]  # the running version does not copy the tag from the other section
     tables = now.pop(SCRIPT_TABLES_SECTION_NAME)
     old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, tables)  # version 0.1.0 has no tables
     names = sorted(tables.keys() | old_tables.keys())
