@@ -22,8 +22,16 @@ from workers.system.pure_python import PurePythonImportFinder, is_compiled
 
 pytest.register_assert_rewrite("tests.support")  # detailed assertion messages there too
 
+from tests.support.sizes import sized  # noqa: E402 - after the registration
+
 # No deadlines, so that tests do not fail on a loaded machine.
-settings.register_profile("sipherd", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
+settings.register_profile(
+    "sipherd",
+    max_examples=sized(40, full=100),
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    print_blob=True,
+)
 settings.load_profile("sipherd")
 raise_open_file_limit()  # each worker that a test creates opens a dozen files
 gc.set_threshold(50_000)  # otherwise a tenth of the time is spent scanning live objects

@@ -6,8 +6,11 @@ from hypothesis import strategies as st
 
 from proxy.cluster.messages import FrameKind
 from tests.fuzz import cluster_targets, frames
+from tests.support.sizes import sized
 
-FUZZ_SETTINGS = settings(max_examples=500, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True)
+FUZZ_SETTINGS = settings(
+    max_examples=sized(150, full=500), deadline=None, suppress_health_check=list(HealthCheck), derandomize=True
+)
 
 
 @FUZZ_SETTINGS

@@ -10,9 +10,12 @@ from hypothesis import HealthCheck, given, settings
 from proxy.sip import address
 from tests.fuzz import corpus, targets
 from tests.support.pure_twin import load_pure
+from tests.support.sizes import sized
 
 NAMES = [*targets.COMPILED, "address"]
-FUZZ_SETTINGS = settings(max_examples=600, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True)
+FUZZ_SETTINGS = settings(
+    max_examples=sized(200, full=600), deadline=None, suppress_health_check=list(HealthCheck), derandomize=True
+)
 
 
 @pytest.fixture(scope="module")

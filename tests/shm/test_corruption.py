@@ -13,8 +13,9 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from tests.support.shm.processes import colliding_keys, run
+from tests.support.sizes import sized
 
-CASES = int(os.environ.get("SIPHERD_SHM_CORRUPTIONS", "500"))
+CASES = int(os.environ.get("SIPHERD_SHM_CORRUPTIONS", sized(200, full=500)))
 EXPECTED = {b"user%d@example.com" % n: b"record of %d " % n * (1 + n % 60) for n in range(300)}
 
 

@@ -21,8 +21,9 @@ from proxy.shm.compaction import compact_table
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from tests.support.shm.processes import child_processes, spawn, wait
+from tests.support.sizes import sized
 
-SECONDS = float(os.environ.get("SIPHERD_SHM_STORM", "5"))
+SECONDS = float(os.environ.get("SIPHERD_SHM_STORM", sized(3, full=5)))
 KEYS = [b"user%d@example.com" % number for number in range(40)]
 
 

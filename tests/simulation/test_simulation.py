@@ -1,4 +1,4 @@
-"""Simulates about 200 clusters under faults, and shows that the simulator detects bugs."""
+"""Simulates clusters under faults, and shows that the simulator detects bugs."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ import pytest
 from tests.simulation import faults
 from tests.simulation.mutations import MUTATIONS, safeguard_disabled
 from tests.simulation.simulation import Outcome, run, shrink
+from tests.support.sizes import sized
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS_PER_TEST = 30
-SEEDS = 210
+SEEDS = sized(150, full=210)
 # Number of seeds within which each disabled safeguard must cause a failure.
 MAX_SEEDS_TO_DETECT = 120
 TRACE = "from tests.simulation.simulation import run; print(run(7).trace_checksum)"

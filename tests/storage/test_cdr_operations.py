@@ -10,6 +10,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 from tests.storage.conftest import only_on
+from tests.support.sizes import sized
 from tests.support.storage.cdr_storage import CDR_OPERATIONS, CdrStorage
 from workers.cli.cdr_replay import replay_files
 from workers.runtime import cdr_journal
@@ -44,7 +45,7 @@ def site(tmp_path, url, engine):
 
 
 @pytest.mark.parametrize(
-    ("kind", "seed"), [("mariadb", 0), ("postgresql", 0), *(("sqlite", seed) for seed in range(8))]
+    ("kind", "seed"), [("mariadb", 0), ("postgresql", 0), *(("sqlite", seed) for seed in range(sized(3, full=8)))]
 )
 def test_each_call_is_billed_once_or_reported_missing(site, seed):
     for action in random.Random(seed).choices((Site.call, *CDR_OPERATIONS), k=40):

@@ -6,32 +6,32 @@ The simulation replaces the interpreter's clocks, so it runs in a process of its
 from __future__ import annotations
 
 import json
-import os
 import subprocess
-import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing
 
 import pytest
 
-from loadtests.nodes.servers import PROJECT_ROOT
+from loadtests.nodes.warm_start import ForkServerClient
 from loadtests.reliability.layouts.definitions import LAYOUTS
 from loadtests.reliability.layouts.table import PAGE, format_table
+from tests.support.sizes import sized
 
 
-def simulate(*arguments: str, before: str = "", module: str = "__main__") -> subprocess.CompletedProcess[str]:
-    """Run the simulation's command, after the Python statements in `before`."""
-    code = f"from tests.simulation.nodes.{module} import main\n{before}\nraise SystemExit(main())"
-    return subprocess.run(
-        [sys.executable, "-c", code, *arguments],
-        cwd=PROJECT_ROOT,
-        env=os.environ | {"PYTHONHASHSEED": "0"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+@pytest.fixture(scope="module")
+def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
+    """A function that runs the simulation's command, after the Python statements in `before`."""
+
+    def run(*arguments: str, before: str = "", module: str = "__main__") -> subprocess.CompletedProcess[str]:
+        fork_server.preload_module(name := f"tests.simulation.nodes.{module}")
+        return fork_server.run(["-c", f"from {name} import main\n{before}\nraise SystemExit(main())", *arguments])
+
+    with closing(ForkServerClient({"PYTHONHASHSEED": "0"})) as fork_server:
+        yield run
 
 
-@pytest.mark.parametrize("seeds", ["0-19", "20-99 --short"])
-def test_ledger_agrees_with_the_nodes(seeds):
+@pytest.mark.parametrize("seeds", [f"0-{sized(9, full=19)}", f"20-{sized(49, full=99)} --short"])
+def test_ledger_agrees_with_the_nodes(simulate, seeds):
     result = simulate(*seeds.split())
     assert result.returncode == 0, result.stdout + result.stderr
     totals = json.loads(result.stdout)
@@ -40,18 +40,18 @@ def test_ledger_agrees_with_the_nodes(seeds):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_every_feature_works_in_layout(layout):
+def test_every_feature_works_in_layout(simulate, layout):
     faults = ["power cut", "none"] if len(LAYOUTS[layout].places) > 1 else ["power cut"]
     result = simulate("--quick", "--layouts", layout, "--faults", *faults, module="layouts")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_outage_is_not_billed():
+def test_outage_is_not_billed(simulate):
     result = simulate("--quick", "--layouts=sites", "--scenarios=unseen-end", "--faults=blackout", module="layouts")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_calls_survive_races_with_replication():
+def test_calls_survive_races_with_replication(simulate):
     result = simulate(module="races")
     assert result.returncode == 0, result.stdout + result.stderr
 
@@ -60,7 +60,7 @@ def test_manual_has_current_feature_table():
     assert format_table() in PAGE.read_text(), "run python -m loadtests.reliability.layouts.table"
 
 
-def test_seed_gives_same_trace_regardless_of_earlier_seeds():
+def test_seed_gives_same_trace_regardless_of_earlier_seeds(simulate):
     alone, later = (simulate(*seeds, "--short", "--trace").stdout.splitlines()[:-1] for seeds in (["3"], ["0", "3"]))
     assert len(alone) > 50
     assert later[-len(alone) :] == alone
@@ -73,7 +73,7 @@ def test_seed_gives_same_trace_regardless_of_earlier_seeds():
         ("tests.simulation.nodes.network.Network.send_frame = lambda *_: None", "failed"),
     ],
 )
-def test_ledger_detects_a_broken_node(sabotage, violation):
+def test_ledger_detects_a_broken_node(simulate, sabotage, violation):
     before = f"import workers.timekeeper.dialogs, tests\n{sabotage}"
     result = simulate("0-1", "--short", "--faults=kill", "--layout=vip", before=before)
     assert result.returncode == 1, result.stderr

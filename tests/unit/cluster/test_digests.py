@@ -12,6 +12,7 @@ from proxy.cluster import digests
 from proxy.cluster.content_hashes import RecordContentHashTable
 from proxy.cluster.digests import CHECKSUM_BUCKET_COUNT, AntiEntropyDigests
 from proxy.shm.hash_functions import fnv1a, fnv1a_slice, mix64
+from tests.support.sizes import sized
 
 STAMPS = st.integers(0, 2**64 - 1)
 CHANGES = st.lists(st.tuples(st.integers(1, 2), st.sampled_from([b"a", b"b", b"c"]), STAMPS, STAMPS), max_size=30)
@@ -139,7 +140,7 @@ NAMES = st.builds(
 )
 
 
-@settings(max_examples=200)
+@settings(max_examples=sized(50, full=200))
 @given(st.lists(st.tuples(NAMES, st.sampled_from([0, 1, LAST])), max_size=120))
 def test_fingerprint_table_behaves_like_a_dict(changes):
     table, model = RecordContentHashTable(), {}

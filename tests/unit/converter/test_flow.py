@@ -14,6 +14,7 @@ from types import CodeType, SimpleNamespace
 import pytest
 
 from tests.support.convert.conversion import convert_text
+from tests.support.sizes import sized
 from workers.policy_kit import PolicyKit
 from workers.testing.fake_worker import Sent
 
@@ -181,7 +182,7 @@ def done(kit: PolicyKit, method: str, in_dialog: bool, user: int, names: str) ->
     return str(sent).removesuffix(":5060"), marks(sent), left, answered, status
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(sized(15, full=40)))
 def test_policy_behaves_like_its_script(tmp_path, seed):
     text, meaning = Author(seed).script()
     convert_text(tmp_path, 'loadmodule "kex.so"\n' * (seed % 2) + text)

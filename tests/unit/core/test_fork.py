@@ -27,6 +27,7 @@ from proxy.sip.scanner import hash_call_id
 from tests.support.calls.bench import register_target, request, with_policy, world
 from tests.support.calls.flow import Flow
 from tests.support.features.gateway_calls import callee_sends
+from tests.support.sizes import sized
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -77,7 +78,7 @@ def has_transaction(flow: Flow, name: str, method: str) -> bool:
     return any(flow.world.layer.find_client_transaction(one.branch, method) for one in requests)
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=150, deadline=None)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=sized(60, full=150), deadline=None)
 @given(
     steps=st.lists(step, max_size=14),
     queue=st.sampled_from([("1.0", "1.0", "1.0"), ("0.9", "0.5", "0.1"), ("0.9", "0.9", "0.1")]),

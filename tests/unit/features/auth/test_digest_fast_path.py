@@ -12,6 +12,7 @@ from proxy.limits import counters
 from proxy.routing.request import Request
 from proxy.sip.message import Message
 from tests.support.features.digest_auth import AuthWorld, Phone, challenges
+from tests.support.sizes import sized
 
 pytestmark = pytest.mark.compiled
 
@@ -98,7 +99,7 @@ def test_fast_path_computes_correct_digest(path_pair, offer):
         assert nc == 1 or verifier.hashes_computed_over_secrets == before, "the password is cached by then"
 
 
-@settings(max_examples=200)
+@settings(max_examples=sized(60, full=200))
 @given(at=st.integers(0, 400), byte=st.integers(1, 255), offer=st.integers(0, 1))
 def test_random_byte_change_gets_same_response_on_both_paths(tmp_path_factory, at, byte, offer):
     path_pair = PathPair(tmp_path_factory.mktemp("twins"))

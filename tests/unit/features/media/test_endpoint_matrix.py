@@ -1,12 +1,11 @@
 """Each call feature with each kind of endpoint in each role, against a real rtpengine.
 
 Every SDP passes the strict offer/answer checker, and the relay's own state must connect the right
-parties. Each profile takes each role of each feature; `SIPHERD_FULL_MATRIX=1` runs the full product.
+parties. Each profile takes each role of each feature; `SIPHERD_FULL=1` runs the full product.
 """
 
 from __future__ import annotations
 
-import os
 import shutil
 from inspect import signature
 from itertools import product
@@ -17,6 +16,7 @@ from loadtests.nodes.rtpengine import Rtpengine
 from tests.support.media.endpoint import PROTOCOLS
 from tests.support.media.offer_answer import streams_of
 from tests.support.media.office import Office
+from tests.support.sizes import IS_FULL_SIZE
 from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
 
 pytestmark = [
@@ -146,7 +146,7 @@ FEATURES = [
 def cells():
     for shift, feature in enumerate(FEATURES):
         roles = len({*USERS} & {*signature(feature).parameters})
-        if os.environ.get("SIPHERD_FULL_MATRIX"):
+        if IS_FULL_SIZE:
             rows = list(product([name + video for name in PROFILES for video in ("", "+video")], repeat=roles))
         else:  # half of a Latin square, with a different choice of video phones in each row
             squares = [

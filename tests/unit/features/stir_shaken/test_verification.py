@@ -36,6 +36,7 @@ from tests.support.features.stir_shaken import (
     identities,
     write_settings,
 )
+from tests.support.sizes import sized
 from workers.testing.policy_kit import PolicyKit
 
 VERIFY = "results.append(await request.verify_caller())"
@@ -142,7 +143,7 @@ def test_malformed_identity_fails(provider, case):
     assert verdict_on(provider, identity).status == status
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=sized(60, full=200), deadline=None)
 @given(st.integers(0, len(VALID)), st.integers(0, 8), st.binary(max_size=4))
 def test_parser_reports_any_damage_without_raising(position, length, insertion):
     value = VALID.encode()

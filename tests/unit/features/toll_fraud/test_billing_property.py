@@ -23,6 +23,7 @@ from tests.support.features.toll_fraud_agents import (
     Site,
     tutorial_policy,
 )
+from tests.support.sizes import sized
 
 POLICIES = (tutorial_policy(), RESIDENTIAL_POLICY, HIDING_POLICY)
 HOSTS = ("example.com", "example.com", "example.net", CARRIER, "evil.example", SERVER)
@@ -129,7 +130,7 @@ class RandomSequence:
         return calls.total()
 
 
-@pytest.mark.parametrize("first", range(0, 120, SEEDS_PER_TEST))
+@pytest.mark.parametrize("first", range(0, sized(60, full=120), SEEDS_PER_TEST))
 def test_carrier_calls_are_billed_to_the_party_that_caused_them(tmp_path, first):
     calls = 0
     for seed in range(first, first + SEEDS_PER_TEST):

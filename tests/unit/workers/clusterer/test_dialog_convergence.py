@@ -17,6 +17,7 @@ from proxy.dialog.sweep import DialogSweep
 from proxy.errors import PolicyAborted
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.cluster.dialog_node import ALL, KEY, Node
+from tests.support.sizes import sized
 
 NODES = 3
 ACTIONS = ("invite", "retransmit", "ring", "answer", "ack", "bye", "fail", "info", "end", "sweep")
@@ -112,7 +113,7 @@ class Calls:
                     node.replicate_all_from(other)
 
 
-@settings(max_examples=150, deadline=None, derandomize=True)
+@settings(max_examples=sized(60, full=150), deadline=None, derandomize=True)
 @given(st.integers(0, len(OPENING_STEPS)), STEPS)
 @example(8, [("bye", 1, 0), ("sweep", 0, 0)])  # a party's BYE on one node, dlg_end_dlg on another
 def test_all_nodes_converge_on_same_dialogs(opening_length, steps):
