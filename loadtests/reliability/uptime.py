@@ -4,11 +4,11 @@
 
 The calls and the checks are those of `loadtests.reliability.ledger` (requires root). Each call also awaits a task, and
 is signed with STIR/SHAKEN. The policy is reloaded every five minutes. The report has each process's
-private memory in MiB at the start, in the middle and at the end. The ledger's `--faults` follow, each for as long.
-Every call has new phones. A run with fewer than 20,000 calls therefore shows how the workers' bounded caches of
-addresses and recent calls fill, which looks like a leak.
+private memory in MiB at the start, after three quarters of the time and at the end. The ledger's `--faults` follow,
+each for as long. Every call has new phones, and the workers' bounded caches of addresses and recent calls fill during
+the first 18,000 calls. A shorter run therefore looks like a leak.
 
-Exit status: 1 if a check fails, a process was replaced or one has grown by 4 MiB in the second half.
+Exit status: 1 if a check fails, a process was replaced or one has grown by 4 MiB in the last quarter.
 """
 
 from __future__ import annotations
@@ -111,13 +111,13 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     memory = {
         f"node {node} {title.removeprefix('sipherd: ')}": [
             round(series[index].memory_by_process.get(title, 0) / MEGABYTE, 1)
-            for index in (0, len(series) // 2 - 1, -1)
+            for index in (0, len(series) * 3 // 4 - 1, -1)
         ]
         for node, series in samples.items()
         for title in series[-1].memory_by_process
     }
     restarts = sum(series[-1].metrics["sipherd:restarts"] for series in samples.values())
-    is_flat = all(end - middle < _MAX_GROWTH_MB for _, middle, end in memory.values())
+    is_flat = all(end - settled < _MAX_GROWTH_MB for _, settled, end in memory.values())
     return {**report, "restarts": restarts, "memory_mb": memory}, has_passed and is_flat and not restarts
 
 
