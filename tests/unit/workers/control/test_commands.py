@@ -179,6 +179,7 @@ def test_all_statistics_are_numbers(commands):
     assert len(groups) == len({*groups}), "statistics are listed by group"
 
 
+@pytest.mark.optimised
 def test_pkmem_statistics_report_process_memory(commands):
     """The supervisor's row refers to the test process."""
     mmap(-1, 1 << 26).close()
