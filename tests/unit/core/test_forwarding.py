@@ -93,7 +93,7 @@ def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
 def test_address_literal_cache_is_limited(tmp_path):
     forwarding = forwarding_state_of(world(tmp_path), request())
     cache = forwarding.worker.ip_literal_address_cache
-    cache.update(dict.fromkeys(range(65_535)))
+    cache.update(dict.fromkeys(range(4_095)))
     for user, size in ((b"a", 4_096), (b"b", 1), (b"c" * MAX_MEMOIZED_INPUT_BYTES, 1)):
         assert forwarding.resolve_target(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
         assert len(cache) == size

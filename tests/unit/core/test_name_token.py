@@ -31,7 +31,7 @@ def test_another_node_decrypts_any_bytes_for_same_call_only():
 
 def test_token_cache_is_limited():
     signer = BranchAndRouteSigner(b"sixteen bytes or more")
-    signer.decrypted_token_cache.update(dict.fromkeys(range(16_383)))
+    signer.decrypted_token_cache.update(dict.fromkeys(range(4_095)))
     for call_id, size in ((b"one", 4_096), (b"another", 1)):
         encrypt_header_values_for_route(signer, call_id, NAMES)
         assert len(signer.decrypted_token_cache) == size
