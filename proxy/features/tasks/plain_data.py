@@ -19,7 +19,7 @@ _MARSHALLED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
 _PLAIN_BASES: Final = (Enum, tuple, list, dict, set, frozenset, str, bytes, int, float)
 _VALUE_MODULES: Final = frozenset({"datetime", "decimal", "fractions", "ipaddress", "uuid", "zoneinfo"})
 # Pickle asks about the classes and functions with which values are rebuilt, too.
-_CONSTRUCTOR_TYPE_NAMES: Final = frozenset({"function", "builtin_function_or_method", "method"})
+_CONSTRUCTOR_TYPE_NAMES: Final = frozenset({"function", "builtin_function_or_method", "builtin_method", "method"})
 _ADVICE_BY_API_CLASS: Final = {
     "Request": "the values that the task needs, such as request.uri.user",
     "Uri": "str(uri) or uri.user",
