@@ -143,7 +143,8 @@ class ConnectionEventLoop(OpenConnections):
         for connection in connections:
             self._process_input(connection)
         self._queue_messages_from_workers()
-        self.timers.fire_due(self.now)
+        if now >= self.timers.next_wakeup_time():
+            self.timers.fire_due(now)
         self.flush()
         for listener in ready_listeners:
             self.accept_connections(listener)
@@ -165,9 +166,7 @@ class ConnectionEventLoop(OpenConnections):
         if self.pending_handshakes or not self.inbox.request_wakeup():
             timeout_s = 0.0
         else:
-            deadline = self.timers.next_deadline()
-            if deadline is not None:
-                timeout_s = min(timeout_s, max(deadline - time.monotonic(), 0.0))
+            timeout_s = min(timeout_s, max(self.timers.next_wakeup_time() - time.monotonic(), 0.0))
         events = wait_epoll(self.epoll_fd, timeout_s)
         self.inbox.cancel_wakeup_request()
         return events

@@ -19,6 +19,7 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.limits import counters
 from proxy.sip.address import address_from_sockaddr, address_with_transport, parse_address
 from proxy.sip.scanner import datagram_call_id_hash
+from proxy.transaction.timers import TimerOwner
 from tests.support.streams.loop_harness import REQUEST, RESPONSE, from_ring, harness
 from tests.support.workers.child_fixtures import is_readable
 from workers.streams.connection import STATE_CLOSED, ConnectionCallbacks, StreamConnection
@@ -545,6 +546,18 @@ def test_loop_with_pending_work_does_not_sleep(work: str) -> None:
         late.start()
         assert loop.wait_for_events(60.0) == []
         late.cancel(), caller.close()
+
+
+def test_idle_checks_of_many_connections_share_a_wakeup() -> None:
+    with harness() as server:
+        loop, started_at = server.loop, time.monotonic()
+        for delay_s in (0.0, 0.001):
+            loop.idle_check_timers.start(started_at + delay_s, TimerOwner(), 0)
+        loop.run_iteration([], started_at)
+        assert loop.wait_for_events(0.05) == []
+        assert time.monotonic() - started_at >= 0.05
+        loop.run_iteration([], started_at + 0.25)
+        assert not loop.idle_check_timers
 
 
 def test_idle_timeout_depends_on_the_connection_state() -> None:
