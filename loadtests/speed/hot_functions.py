@@ -27,10 +27,13 @@ _OUTPUT_FILE_HEADER_COMMENT = (
 # Each operation adds the functions that the earlier ones have not used.
 _PROFILED_OPERATIONS = (
     *("register", "call@2", "yealink", "digest", "tracked", "trunk", "provider-carrier"),
-    *("provider-phone", "media", "hidden", "tcp-call"),
+    *("provider-phone", "media", "hidden", "tcp-call", "tls-call"),
 )
 # Modules of which the profiled operations run only a part of what a real worker runs.
-_MODULES_WITH_ALL_FUNCTIONS_HOT = ("workers.udp.event_loop", "workers.udp.datagrams")
+_MODULES_WITH_ALL_FUNCTIONS_HOT = (
+    *("workers.udp.event_loop", "workers.udp.datagrams", "workers.udp.media", "proxy.sip.address"),
+    *("proxy.registrar.nat_pings", "proxy.dialog.routine_pings", "proxy.features.uac.fast_pings"),
+)
 _CallersBySymbol = dict[str, set[str]]  # the symbols that have called each symbol
 
 

@@ -4,7 +4,7 @@ from proxy.registrar.record cimport binding_count, is_binding_live, read_binding
 from proxy.shm.shared_cluster_state cimport SharedClusterState
 from proxy.shm.packed cimport get_u16, get_u32
 from proxy.shm.table cimport SharedHashTable
-from proxy.sip.address cimport Address, parse_address
+from proxy.sip.address cimport Address, parse_address, parse_ipv4_hostport
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte, slice_equals
 from proxy.sip.scanner cimport hash_call_id

@@ -22,9 +22,12 @@ cdef class Address:
 cdef dict _cache_by_text
 cdef dict _cache_by_sockaddr
 cdef list _recent_address_cache
+cdef bytearray _ipv4_sockaddr_buffer
 
 @cython.locals(address=Address, text=bytes, raw=bytes)
 cpdef Address parse_address(bytes host, int port)
+@cython.locals(raw="unsigned char *", address=Address, index=int, byte=int, number=int, start=int, offset=int)
+cpdef Address parse_ipv4_hostport(bytes hostport)
 @cython.locals(address=Address, slot="unsigned int", p="const unsigned char *", size=Py_ssize_t)
 cpdef Address address_from_sockaddr(bytes raw)
 cpdef Address address_with_transport(

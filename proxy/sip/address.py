@@ -18,7 +18,7 @@ _AF_INET = 2  # Linux AF_INET, AF_INET6
 _AF_INET6 = 10
 _TRANSPORT_AND_FLOW_ID_STRUCT = struct.Struct("<BQ")
 _SOCKADDR_IN_STRUCT = struct.Struct("=H6B8x")
-_EMPTY_SOCKADDR_IN = struct.pack("=H14x", _AF_INET)
+_ipv4_sockaddr_buffer = bytearray(struct.pack("=H14x", _AF_INET))
 _IPV6_GROUPS_STRUCT = struct.Struct("!8H")
 # With more peers than the caches hold, most addresses are converted again, and ipaddress is slow.
 _DECIMAL_TEXT_BY_OCTET = tuple(b"%d" % number for number in range(256))
@@ -123,16 +123,12 @@ def parse_address(host: bytes, port: int) -> Address:
     return address
 
 
-@cython.locals(  # type: ignore[untyped-decorator]
-    hostport=bytes, raw=bytearray, address=Address, index=cython.int, byte=cython.int, number=cython.int,
-    start=cython.int, offset=cython.int,
-)  # fmt: skip
 def parse_ipv4_hostport(hostport: bytes) -> Address | None:
     """Return the UDP address for a unicast `a.b.c.d:port` without leading zeros; None for any other text.
 
     It bypasses the caches, which cost more than they save for a caller that visits every registered phone in turn.
     """
-    raw, offset, start, number = bytearray(_EMPTY_SOCKADDR_IN), 4, 0, 0
+    raw, offset, start, number = _ipv4_sockaddr_buffer, 4, 0, 0
     for index in range(len(hostport)):
         byte = hostport[index]
         if ord("0") <= byte <= ord("9") and (number or index == start) and number <= 0xFFFF:
@@ -146,7 +142,7 @@ def parse_ipv4_hostport(hostport: bytes) -> Address | None:
         return None
     raw[2], raw[3] = number >> 8, number & 0xFF
     address = Address.__new__(Address)
-    address.host, address.port, address.sockaddr = hostport[: start - 1], number, bytes(raw)
+    address.host, address.port, address.sockaddr = hostport[: start - 1], number, bytes(raw[:16])
     address.is_v6, address.is_unicast, address.transport, address.flow = False, True, UDP, 0
     address.hostport = address.hostport_with_uri_params = hostport
     address.via_rport_received_params = b"=" + hostport[start:] + b";received=" + address.host

@@ -11,7 +11,7 @@ from proxy.dialog.routine_pings cimport (
     allocate_ping_cseq, build_ping, copy_with_next_round, find_leg_to_ping, is_pinged, read_party_contact,
     read_party_nat_address,
 )
-from proxy.sip.address cimport Address, parse_hostport_with_uri_params
+from proxy.sip.address cimport Address, parse_hostport_with_uri_params, parse_ipv4_hostport
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 from proxy.transaction.layer cimport Transaction, TransactionUser

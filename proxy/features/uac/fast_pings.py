@@ -38,7 +38,7 @@ from proxy.dialog.routine_pings import (
 from proxy.dialog.states import EndReason
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.counters import CLIENT_TRANSACTIONS_CREATED, DIALOG_PINGS
-from proxy.sip.address import Address, parse_hostport_with_uri_params
+from proxy.sip.address import Address, parse_hostport_with_uri_params, parse_ipv4_hostport
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
@@ -85,6 +85,9 @@ def _find_address(worker: WorkerContext, record: bytes, leg: int, to_caller: boo
         is_open = address is not None and address.flow and flows is not None and flows.is_open(address.flow)
         return address if is_open else None
     elif nat_address:
+        address = parse_ipv4_hostport(nat_address)  # thousands of phones would evict the gateways from the cache
+        if address is not None:
+            return address
         uri, listener = parse_uri(b"sip:" + nat_address), -1
     else:
         uri = parse_uri(contact)
