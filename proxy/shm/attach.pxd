@@ -7,7 +7,7 @@ from proxy.shm.table cimport SharedHashTable
 
 cdef uint32_t _SLOT_STATE_FREE
 cdef size_t _SLOT_NEXT_LINK_OFFSET, _SLOT_STATE_OFFSET, _SLOT_HASH_OFFSET, _CACHE_LINE_BYTES
-cdef size_t _PAGE_BYTES
+cdef size_t _PAGE_BYTES, _SLOT_ITEM_COUNT_OFFSET
 cdef int _SIZE_CLASS_COUNT, _FREE_LISTS_PER_SIZE_CLASS
 
 
