@@ -196,9 +196,10 @@ async def on_request(request):
 def local_setup(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
     """A server and two media relays on this machine."""
     (tmp_path / "policy.py").write_text(POLICY)
+    options = ("--delete-delay=1",)  # with 0, rtpengine 12.5 reports no statistics
     with (
-        Rtpengine(tmp_path) as one,
-        Rtpengine(tmp_path, SECOND_RELAY_HOST) as other,
+        Rtpengine(tmp_path, options=options) as one,
+        Rtpengine(tmp_path, SECOND_RELAY_HOST, options=options) as other,
         Sipherd(tmp_path, settings=relay_settings(one, other)) as server,
     ):
         yield server, [one, other]

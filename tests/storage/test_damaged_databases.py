@@ -143,6 +143,7 @@ def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone
             mixed = [100 + number, *[rng.choice(values) for _ in columns[1:]]]
             database.execute(f"INSERT INTO {table} VALUES ({marks})", mixed)
     database.commit()
+    database.close()
     calls_too = SETTINGS.format(mode="realtime", more="")
     node = make_node(f'urls = ["sqlite:///{path}"]\n{LONG_WRITE_TIMEOUT}', calls_too)
     (node.directory / "policy.py").write_text(POLICY)

@@ -6,7 +6,7 @@ import random
 from typing import Any
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import NullPool, create_engine
 
 from proxy.gateways.gateway import PROBE_ALWAYS, PROBE_NEVER, Gateway, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS, RouteTable
@@ -134,7 +134,7 @@ def test_every_column_affects_the_result(table: str, column: str) -> None:
 )
 def test_omitted_columns_get_opensips_defaults(table: str, columns: dict[str, str], expected: dict[str, Any]) -> None:
     schema = METADATA.tables[table]
-    with create_engine("sqlite://").begin() as connection:
+    with create_engine("sqlite://", poolclass=NullPool).begin() as connection:
         schema.create(connection)
         connection.execute(schema.insert().values(columns))
         (row,) = connection.execute(schema.select()).mappings()

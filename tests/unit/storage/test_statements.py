@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection, create_engine, select
+from sqlalchemy import Connection, NullPool, create_engine, select
 from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.dialects.postgresql.base import PGDialect
 from sqlalchemy.schema import CreateTable
@@ -43,7 +43,7 @@ ROWS = {
 
 @pytest.fixture
 def database() -> Iterator[Connection]:
-    with create_engine("sqlite://").connect() as connection:
+    with create_engine("sqlite://", poolclass=NullPool).connect() as connection:
         schema.METADATA.create_all(connection, [schema.location_table, schema.removed_contacts_table])
         yield connection
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.dialects import postgresql
 
 from proxy.errors import SipherdError
@@ -27,12 +27,12 @@ def url(tmp_path: Path) -> str:
 
 
 def row(url: str, columns: str = HASHES) -> list[str]:
-    with create_engine(url).connect() as connection:
+    with create_engine(url, poolclass=NullPool).connect() as connection:
         return list(connection.execute(text(f"SELECT {columns} FROM subscriber")).one())
 
 
 def change(url: str, statement: str) -> None:
-    with create_engine(url).begin() as connection:
+    with create_engine(url, poolclass=NullPool).begin() as connection:
         connection.execute(text(statement))
 
 
@@ -113,7 +113,7 @@ def test_trigger_is_not_created_when_column_is_missing(url: str) -> None:
 
 def test_check_ignores_custom_columns_and_reports_short_ones(url: str) -> None:
     change(url, "CREATE TABLE uri (own TEXT, username CHAR(9))")
-    with create_engine(url).connect() as connection:
+    with create_engine(url, poolclass=NullPool).connect() as connection:
         connection.dialect.name = "mysql"  # MySQL enforces declared column sizes
         (message,) = (problem for problem in setup._schema_problems(connection) if not problem.endswith("missing"))
     assert message == "column uri.username holds 9 characters but needs 64"
@@ -179,7 +179,7 @@ def test_removing_user_also_removes_aliases_and_uris(url: str) -> None:
     assert remove_user(url, "bob", "example.com")
     assert not remove_user(url, "bob", "example.com")
     assert list_subscribers(url) == ["bob@a.example", "ann@example.com"]
-    with create_engine(url).connect() as connection:
+    with create_engine(url, poolclass=NullPool).connect() as connection:
         for table in ("dbaliases", "uri"):
             left = connection.execute(text(f"SELECT username FROM {table} ORDER BY id")).scalars()
             assert list(left) == ["ann", "bob"]
@@ -191,7 +191,7 @@ def test_domain_matches_regardless_of_case_and_trailing_dot(url: str, written: s
     change(url, f"INSERT INTO subscriber (username, domain) VALUES ('bob', '{written}')")
     change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES ('bob', '{written}', 'b')")
     change(url, f"INSERT INTO dbaliases VALUES (NULL, 'bob', '{written}', 'ann', '{written}')")
-    with create_engine(url).connect() as connection:
+    with create_engine(url, poolclass=NullPool).connect() as connection:
         for kind in (QueryKind.SUBSCRIBER, QueryKind.READ_URI_TABLE, QueryKind.ALIASES):
             for domain, count in ((b"example.com", 1), (b"example_com", 0), (b"%", 0)):
                 query = BUILTIN_QUERIES[kind][1]([b"bob", domain])
