@@ -23,6 +23,7 @@ from proxy.transaction.timers import TimerOwner
 from tests.support.streams.loop_harness import REQUEST, RESPONSE, from_ring, harness
 from tests.support.workers.child_fixtures import is_readable
 from workers.streams.connection import STATE_CLOSED, ConnectionCallbacks, StreamConnection
+from workers.streams.open_connections import IDLE_CHECK_INTERVAL_S
 from workers.streams.socket_calls import wait_epoll
 
 BRANCHLESS = REQUEST.replace(b";branch=z9hG4bK%d", b"") % 9
@@ -551,8 +552,8 @@ def test_loop_with_pending_work_does_not_sleep(work: str) -> None:
 def test_idle_checks_of_many_connections_share_a_wakeup() -> None:
     with harness() as server:
         loop, started_at = server.loop, time.monotonic()
-        for delay_s in (0.0, 0.001):
-            loop.idle_check_timers.start(started_at + delay_s, TimerOwner(), 0)
+        for delay_s in (-0.001, 0.001):
+            loop.timers.start(started_at + delay_s - IDLE_CHECK_INTERVAL_S, IDLE_CHECK_INTERVAL_S, TimerOwner(), 0)
         loop.run_iteration([], started_at)
         assert loop.wait_for_events(0.05) == []
         assert time.monotonic() - started_at >= 0.05
