@@ -9,8 +9,10 @@ def install_object_allocator() -> None:
     """
 
 
-def set_high_load(is_high: bool) -> None:
-    """Do nothing in plain Python. The compiled version in allocator.pyx adapts the allocator to the load."""
+def set_huge_pages(is_enabled: bool) -> None:
+    """Do nothing in plain Python. The compiled version in allocator.pyx turns huge pages on or off
+    for newly allocated memory.
+    """
 
 
 def release_unused_pages() -> None:

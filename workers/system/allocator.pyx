@@ -7,9 +7,8 @@ datagram and dialog record on to malloc. Here the most recently freed blocks of 
 cache, so a new object usually gets memory that is still in the CPU's cache.
 
 Blocks of one size share a page, and 64 pages form a region. Under high load a region is one
-transparent huge page, so a growing number of transactions causes few page faults. At lower load the
-kernel converts a region once it is full, which saves TLB misses and costs no memory. A region counts
-against RLIMIT_DATA only while it is in use. Larger objects, and those that existed before
+transparent huge page, so a growing number of transactions causes few page faults. It counts against
+RLIMIT_DATA only while it is in use. Larger objects, and those that existed before
 `install_object_allocator`, stay with Python's allocator. The GIL protects all state.
 
 With Python's allocator, the benchmark's `provider-carrier` call costs 10 % more CPU time at full
@@ -68,14 +67,13 @@ cdef struct SizeClass:
     size_t cache_space  # in blocks
 
 cdef char *heap = NULL
-cdef bint is_under_high_load = False
+cdef bint uses_huge_pages = False  # for new regions
 cdef SizeClass size_classes[SIZE_CLASSES]
 cdef Page *pages_with_space[SIZE_CLASSES]
 cdef Page pages[MAX_REGIONS * REGION_PAGES]
 cdef unsigned short page_size_classes[MAX_REGIONS * REGION_PAGES]
 cdef uint64_t used_pages[MAX_REGIONS]  # a bit mask for each region
 cdef bint is_mapped[MAX_REGIONS]
-cdef bint allows_huge_page[MAX_REGIONS]
 cdef size_t first_open_region = 0  # all earlier regions are full
 cdef Py_ssize_t spare_region = -1  # an empty one that stays mapped, to avoid remapping in a loop
 cdef PyMemAllocatorEx python_object_allocator, python_memory_allocator
@@ -96,25 +94,18 @@ cdef Page *take_page(size_t size_class) noexcept:
     if not is_mapped[region]:
         if mprotect(heap + region * REGION_BYTES, REGION_BYTES, PROT_READ | PROT_WRITE):
             return NULL
-        is_mapped[region], allows_huge_page[region] = True, False
-        if is_under_high_load:
-            allow_huge_page(region)
+        if uses_huge_pages:
+            madvise(heap + region * REGION_BYTES, REGION_BYTES, MADV_HUGEPAGE)
+        is_mapped[region] = True
     if <Py_ssize_t>region == spare_region:
         spare_region = -1
     index = count_trailing_zeros(~used_pages[region])
     used_pages[region] |= 1ULL << index
-    if ~used_pages[region] == 0 and not allows_huge_page[region]:
-        allow_huge_page(region)
     index += region * REGION_PAGES
     page_size_classes[index] = size_class
     memset(&pages[index], 0, sizeof(Page))
     link_page(&pages[index], size_class)
     return &pages[index]
-
-
-cdef void allow_huge_page(size_t region) noexcept:
-    madvise(heap + region * REGION_BYTES, REGION_BYTES, MADV_HUGEPAGE)
-    allows_huge_page[region] = True
 
 
 cdef void release_page(size_t index) noexcept:
@@ -232,8 +223,7 @@ cdef void *allocate(void *context, size_t size) noexcept:
         return allocate_from_page(fallback, size_class)
     size_classes[size_class].cache = block.next
     size_classes[size_class].cache_space += 1
-    if is_under_high_load:  # otherwise the next block is seldom needed, and its TLB miss costs 2 %
-        prefetch(block.next)  # other processes have used the CPU's cache since the last batch
+    prefetch(block.next)  # other processes have used the CPU's cache since the last batch
     return block
 
 
@@ -314,14 +304,14 @@ def install_object_allocator():
     replace_allocator(PYMEM_DOMAIN_MEM, &python_memory_allocator)
 
 
-def set_high_load(bint is_high):
-    """Choose whether free blocks are prefetched and new regions start as huge pages.
+def set_huge_pages(bint is_enabled):
+    """Choose whether new regions are huge pages.
 
     One large page fault costs less than many small ones, but in a virtual machine it can stop the
     process for several milliseconds.
     """
-    global is_under_high_load
-    is_under_high_load = is_high
+    global uses_huge_pages
+    uses_huge_pages = is_enabled
 
 
 def release_unused_pages():
@@ -336,7 +326,6 @@ def release_unused_pages():
         if is_mapped[region] and ~used_pages[region]:
             start = heap + region * REGION_BYTES
             madvise(start, REGION_BYTES, MADV_NOHUGEPAGE)  # or the kernel would fill it again
-            allows_huge_page[region] = False
             for index in range(REGION_PAGES):
                 if index % group_pages == 0 and not used_pages[region] >> index & group_mask:
                     madvise(start + index * PAGE_BYTES, group_pages * PAGE_BYTES, MADV_DONTNEED)

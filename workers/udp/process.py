@@ -650,7 +650,7 @@ def tune_process_for_throughput(is_enabled: bool) -> None:
     """Tune this process for throughput if `is_enabled`, by using batch scheduling (SCHED_BATCH) and
     huge pages. Otherwise tune it for low latency, by turning both off.
     """
-    allocator.set_high_load(is_enabled)
+    allocator.set_huge_pages(is_enabled)
     if is_enabled:
         priority.use_batch_scheduling()
     else:

@@ -68,22 +68,6 @@ def test_scattered_survivors_of_a_flood_keep_only_their_own_pages():
     """)
 
 
-@pytest.mark.skipif(not Path("/sys/kernel/mm/transparent_hugepage").exists(), reason="the kernel has no huge pages")
-def test_full_regions_may_become_huge_pages_also_after_a_flood():
-    run_with_allocator(r"""
-        def advised_mb():
-            mappings = re.findall(r"(?ms)^Size:\s*(\d+).*?^VmFlags:(.*?)$", open("/proc/self/smaps").read())
-            return sum(int(size) for size, flags in mappings if " hg" in flags) // 1024
-
-        for _ in range(2):
-            assert advised_mb() < 4
-            objects = [b"%1000d" % number for number in range(20_000)]
-            assert advised_mb() >= 18
-            objects = objects[::1_000]
-            allocator.release_unused_pages()
-    """)
-
-
 def test_releasing_memory_keeps_live_objects_on_a_kernel_with_64_kb_pages(tmp_path):
     library = tmp_path / "large_pages.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("large_pages.c")], check=True)
