@@ -198,7 +198,8 @@ class Baresip:
         while (message := self._read_object(deadline)) is not None:
             if message.get("response") and message.get("token") == token:
                 # baresip 1.1 resumes a call, and then reports that there was no other call to put on hold.
-                assert message.get("ok") or name == "resume", f"baresip {name} {params}: {message}"
+                is_spurious_error = name == "resume" and message.get("data") == "Invalid argument"
+                assert message.get("ok") or is_spurious_error, f"baresip {name} {params}: {message}"
                 return re.sub(r"\x1b\[[0-9;]*m", "", message.get("data") or "")
             self.events.append(message)
         raise AssertionError(f"baresip did not respond to {name}:\n{self.output}")

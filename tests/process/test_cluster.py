@@ -246,7 +246,7 @@ def test_nodes_are_loaded_from_clusterer_table(pair, make_server, tmp_path):
         (3, 1, 3, "nonsense", 1, None),
         (4, 2, 9, "bin:127.0.0.9:1", 1, None),
     ]
-    with closing(sqlite3.connect(database)) as connection, connection:
+    with sqlite3.connect(database) as connection:
         connection.execute(
             "CREATE TABLE clusterer (id INTEGER PRIMARY KEY, cluster_id INT, node_id INT, url TEXT,"
             " state INT, no_ping_retries INT DEFAULT 3, priority INT DEFAULT 50, sip_addr TEXT,"
@@ -271,7 +271,7 @@ def test_nodes_are_loaded_from_clusterer_table(pair, make_server, tmp_path):
 
     wait_for(lambda: neighbours() == [(2, 2, "Up")])
 
-    with closing(sqlite3.connect(database)) as connection, connection:
+    with sqlite3.connect(database) as connection:
         connection.execute("UPDATE clusterer SET state = 0 WHERE node_id = 2")
     connection.close()
     assert other.ctl("clusterer_reload") == "OK"
