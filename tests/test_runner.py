@@ -48,7 +48,7 @@ def run_script_on_flaky_test(directory: Path, test_directory: str) -> subprocess
     (directory / test_directory).mkdir(parents=True)
     (directory / test_directory / "test_one.py").write_text(FLAKY)
     (directory / "conftest.py").write_text(CONFTEST)
-    (directory / "pytest.ini").touch()
+    (directory / "pytest.ini").write_text("[pytest]\naddopts = --disable-plugin-autoload")
     (directory / "tests/__init__.py").touch()
     shutil.copy(ROOT / "tests/outcome_log.py", directory / "tests")
     return subprocess.run(["bash", "test"], cwd=directory, capture_output=True, text=True, check=False)

@@ -17,6 +17,7 @@ from loadtests.speed.instructions import (
     run_profiler,
 )
 from proxy.constants import TCP
+from tests.support.sizes import IS_FULL_SIZE
 from workers.udp import event_loop
 
 # Instructions per operation: 2 % above the measured count, slightly more for calls. If a change
@@ -25,21 +26,24 @@ from workers.udp import event_loop
 INSTRUCTION_LIMITS = {
     "options": 13_690,
     "register": 22_580,
-    "restarted": 22_580,
     "digest": 33_680,
     "yealink": 34_250,
-    "zoiper": 33_570,
-    "call": 103_100,
     "call@2": 128_400,
-    "tracked": 156_600,
-    "hidden": 384_900,
     "between": 496_100,
-    "provider-phone": 300_000,
     "provider-carrier": 331_100,
-    "trunk": 283_000,
-    "tcp-refresh": 32_600,
     "tcp-call": 180_400,
 }
+if IS_FULL_SIZE:  # these mostly run the same code as those above
+    INSTRUCTION_LIMITS |= {
+        "restarted": 22_580,
+        "zoiper": 33_570,
+        "call": 103_100,
+        "tracked": 156_600,
+        "hidden": 384_900,
+        "provider-phone": 300_000,
+        "trunk": 283_000,
+        "tcp-refresh": 32_600,
+    }
 
 
 @pytest.fixture(scope="module")
