@@ -104,7 +104,7 @@ def test_node_backed_up_under_load_serves_from_a_new_directory(node, make_node, 
 
 
 def test_restore_into_a_cluster_brings_back_no_deleted_user(make_node, make_phone, tmp_path):
-    nodes, ports = [make_node(SQLITE) for _ in range(2)], [find_free_port() for _ in range(2)]
+    nodes, ports = [make_node(SQLITE) for _ in range(2)], [find_free_port(2) for _ in range(2)]
     keys = [generate_key_pair(node.directory / "cluster.key") for node in nodes]
     for own, peer in ((0, 1), (1, 0)):
         cluster = f'[cluster]\nbind = "tcp://127.0.0.1:{ports[own]}"\nkey_file = "cluster.key"\nprovisioned = true\n'
