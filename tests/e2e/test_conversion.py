@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sqlite3
 import sys
@@ -27,22 +28,30 @@ pytestmark = [
 ]
 
 
+@pytest.fixture(scope="module")
+def default_script(tmp_path_factory):
+    """Debian's script. As docs/migrate-kamailio.md says, the lines of Kamailio 6's `dlgs` module are deleted."""
+    path = tmp_path_factory.mktemp("kamailio") / SCRIPT.name
+    path.write_text(re.sub(r"(?m)^.*\bdlgs.*$", "", re.sub(r"if.*{\s*dlgs_init.*\s*}", "", SCRIPT.read_text())))
+    return path
+
+
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch):
     monkeypatch.setattr(comparison, "TIMER_B_WAIT_S", 0.1)
 
 
 @pytest.mark.parametrize("names", [(), PASSWORDS], ids=["open", "passwords"])
-def test_converted_default_script_behaves_like_kamailio(names, tmp_path, capsys):
-    status = run(SCRIPT, tmp_path, list(names), "kamailio")
+def test_converted_default_script_behaves_like_kamailio(default_script, names, tmp_path, capsys):
+    status = run(default_script, tmp_path, list(names), "kamailio")
     said = capsys.readouterr().out
     assert "10.77.0.2:5060 INVITE sip:bob@10.77.0.2:5060" in said
     assert status == 0, said
 
 
 @pytest.mark.parametrize("names", [(), ("WITH_NAT",), PASSWORDS], ids=["open", "nat", "passwords"])
-def test_converted_default_script_leaves_acks_to_the_core(names, tmp_path):
-    run(SCRIPT, tmp_path, list(names))
+def test_converted_default_script_leaves_acks_to_the_core(default_script, names, tmp_path):
+    run(default_script, tmp_path, list(names))
     assert "@sipherd.on_every_request\n" in (tmp_path / "routing.py").read_text()
 
 
@@ -69,12 +78,12 @@ request_route {{
 
 
 @pytest.mark.skipif(not is_installed("kamailio"), reason="needs kamailio-sqlite-modules")
-def test_converted_default_script_works_on_kamailios_database(tmp_path):
+def test_converted_default_script_works_on_kamailios_database(default_script, tmp_path):
     file, settings = tmp_path / "kamailio.db", tmp_path / "sipherd.toml"
     with closing(sqlite3.connect(file)) as database:
         fill_database(database, Case("users"))
         before = list(database.iterdump())
-    run(SCRIPT, tmp_path, [*PASSWORDS, "WITH_USRLOCDB", "WITH_ACCDB", f'DBURL="sqlite://{file}"'])
+    run(default_script, tmp_path, [*PASSWORDS, "WITH_USRLOCDB", "WITH_ACCDB", f'DBURL="sqlite://{file}"'])
     text = settings.read_text()
     settings.write_text(f'node.runtime_dir = "var"\n{text}')
     scenarios = [

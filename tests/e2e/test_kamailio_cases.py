@@ -9,7 +9,7 @@ import pytest
 from tests.support.convert.oracle.cases import load_cases
 from tests.support.convert.oracle.converted import compare_case, convert_case, format_steps, list_decisions
 from tests.support.convert.oracle.generator import compare_scripts, generate_script
-from tests.support.convert.oracle.original import is_installed, play_to_original
+from tests.support.convert.oracle.original import is_installed, is_kamailio_6, play_to_original
 
 CASES = load_cases()
 INSTALLED = [each for each in ("kamailio", "opensips") if is_installed(each)]
@@ -35,6 +35,8 @@ def test_conversion_behaves_like_the_original(case, original_results, tmp_path):
         return
     if case.program not in INSTALLED:
         pytest.skip(f"{case.program} or one of its modules is not installed")
+    if "not Kamailio 6" in case.marks and is_kamailio_6():
+        pytest.skip(f"Kamailio 6 differs: {case.marks['not Kamailio 6']}")
     expected = original_results[case.name]
     if isinstance(expected, str):
         pytest.fail(f"{case.program} fails: {expected}", pytrace=False)
@@ -52,6 +54,8 @@ def test_random_scripts_behave_like_the_original(program, tmp_path):
         pytest.skip(f"{program} or one of its modules is not installed")
     scripts = [generate_script(seed, program) for seed in range(15)]
     results = dict(enumerate(compare_scripts(scripts, program, tmp_path)))
+    if program == "kamailio" and is_kamailio_6():
+        del results[11]  # it adds a word to a number
     assert {n: each for n, each in results.items() if each[0] not in ("same", "reported")} == {}
     assert sum(verdict == "same" for verdict, _ in results.values()) > 5
 

@@ -31,6 +31,7 @@ OPTIONAL_MODULES = {
 }
 OPENSIPS_MODULES = """proto_udp signaling sl tm rr maxfwd usrloc registrar textops sipmsgops auth
 cfgutils""".split()  # noqa: SIM905
+MARKS = ("reported", "differs", "ignore", "not Kamailio 6")
 DATABASE_URL = "sqlite:///kamailio.db"
 IN_DIALOG = """\
     if (is_method("CANCEL")) { if (t_check_trans()) t_relay(); exit; }
@@ -51,7 +52,7 @@ class Case:
     main: list[str] = field(default_factory=list)
     routes: list[str] = field(default_factory=list)
     files: dict[str, str] = field(default_factory=dict)
-    marks: dict[str, str] = field(default_factory=dict)  # "reported", "differs" and "ignore"
+    marks: dict[str, str] = field(default_factory=dict)  # by a name in MARKS
 
     @property
     def program(self) -> str:
@@ -133,7 +134,7 @@ def _add_line(case: Case, line: str) -> None:
         case.files[name] = case.files.get(name, "") + text.strip() + "\n"
     elif sign == "!":
         name, _, text = rest.partition(":")
-        assert name in ("reported", "differs", "ignore"), line
+        assert name in MARKS, line
         case.marks[name] = text.strip()
     elif case.routes or _ROUTE.match(line):
         case.routes.append(line)

@@ -6,6 +6,7 @@ import re
 import shutil
 import socket
 import sqlite3
+import subprocess
 import sys
 import time
 from contextlib import closing
@@ -49,6 +50,11 @@ def is_installed(program: str) -> bool:
     """Return True if a server is available; Kamailio also needs its SQLite module."""
     has_modules = program == "opensips" or _find("usr/lib/*/kamailio/modules/db_sqlite.so")
     return bool(shutil.which(program) and has_modules)
+
+
+def is_kamailio_6() -> bool:
+    """Return True if the installed Kamailio is version 6. The converter follows 5.6 where they differ."""
+    return bool(shutil.which("kamailio")) and b"kamailio 6." in subprocess.check_output(["kamailio", "-v"])
 
 
 def _find(pattern: str) -> list[Path]:
