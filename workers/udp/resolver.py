@@ -357,12 +357,12 @@ class DnsResolver:
         channel.close()
 
     def _open_cares_channel(self) -> Any:
+        # Pass neither `lookups` nor `resolvconf_path`: pycares frees these strings before c-ares copies them.
         return pycares.Channel(
             timeout=self._query_timeout_s,
             tries=self._tries_per_query,
             servers=self._nameservers or None,
             sock_state_cb=self._on_socket_state_change,
-            lookups="b",
             udp_port=self._nameserver_port,
             tcp_port=self._nameserver_port,
         )

@@ -454,6 +454,7 @@ def test_new_nameservers_are_noticed_and_get_pending_queries(server, tmp_path, m
         """Return a channel for the test's file; pycares frees a custom path before c-ares opens it."""
         host, port = conf.read_text().split()[1].split(":") if conf.exists() else ("", "53")
         assert options["timeout"] == 20.0
+        assert options.keys().isdisjoint({"lookups", "resolvconf_path"}), "c-ares would read freed memory"
         options |= {"servers": [host], "udp_port": int(port)}
         return Channel(**options)
 
