@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections import Counter
@@ -66,9 +67,7 @@ def test_seeds_cover_every_fault_kind(outcomes):
 def test_same_seed_gives_same_trace():
     command = [sys.executable, "-c", TRACE]
     traces = {
-        subprocess.run(
-            command, cwd=ROOT, env={"PYTHONHASHSEED": hash_seed}, check=True, capture_output=True, text=True
-        ).stdout
+        subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": hash_seed})
         for hash_seed in ("1", "2")
     }
     assert len(traces) == 1
