@@ -155,6 +155,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     )
 
 
+@pytest.mark.optimised
 def test_worker_is_ready_after_storage_and_collects_garbage(harness, monkeypatch):
     context, steps = harness.context, []
     context.config = with_setting(context.config, "workers", "memory_mb", 16_000)
@@ -410,6 +411,7 @@ def test_old_policies_are_released_after_their_last_request(harness):
             calls.pop()
 
 
+@pytest.mark.optimised
 @pytest.mark.parametrize("fits_a_slice", [True, False])
 def test_old_policy_is_freed_although_garbage_refers_to_it(harness, tmp_path, fits_a_slice):
     worker, context = harness.worker, harness.context
