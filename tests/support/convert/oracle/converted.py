@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import sqlite3
-import weakref
 from pathlib import Path
 from typing import Any
 
@@ -74,19 +72,17 @@ def _build_kit(case: Case, directory: Path) -> PolicyKit:
     """Return a kit with the rows that a real server would load from the case's database."""
     if DATABASE_URL not in case.head:
         return PolicyKit(settings=directory / "sipherd.toml")
-    database = sqlite3.connect(":memory:", check_same_thread=False)  # any thread may finalise it
+    users = dict.fromkeys(("alice", "bob"), TEST_USER_PASSWORD) if "auth_db" in case.head else None
+    kit = PolicyKit(settings=directory / "sipherd.toml", users=users)
+    database = kit.database.connection
     fill_database(database, case)
     sets: dict[str, Any] = {}
     rows = database.execute("SELECT id, setid, destination, priority, attrs FROM dispatcher")
     for number, group, uri, priority, attrs in rows:
         made = sets.setdefault(f"dispatcher:{group}", {"members": {}, "keep_uri": True})
         made["members"][f"gw{number}"] = {"uri": uri, "priority": 99 - priority, "attrs": attrs}
-    users = dict.fromkeys(("alice", "bob"), TEST_USER_PASSWORD) if "auth_db" in case.head else None
-    kit = PolicyKit(settings=directory / "sipherd.toml", users=users)
     if sets:  # the kit's own argument for them would also enable dialog tracking
         FakeGateways(kit.world, sets, {})
-    kit.database.connection = database
-    weakref.finalize(kit.database, database.close)
     for group, ip, mask, port, tag in database.execute("SELECT grp, ip_addr, mask, port, tag FROM address"):
         kit.add_address(group, f"{ip}/{mask}", info=tag or "", port=port)
     for plan, match, replacement, attrs in database.execute(
