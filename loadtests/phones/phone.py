@@ -15,7 +15,8 @@ from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import Dialog, ReceivedSipMessage
 
 WAIT_TIMEOUT_S = 20.0  # generous, because the machine may be busy
-SAMPLE_AUDIO_SDP = wire.SAMPLE_AUDIO_SDP.replace("m=audio 9 RTP/AVP 0", "m=audio 23998 RTP/AVP 0 8")
+# Softphones and relays send RTP to this port, so it lies below the ports that tests allocate.
+SAMPLE_AUDIO_SDP = wire.SAMPLE_AUDIO_SDP.replace("m=audio 9 RTP/AVP 0", "m=audio 20998 RTP/AVP 0 8")
 _unique_id_counter = itertools.count(1)
 
 

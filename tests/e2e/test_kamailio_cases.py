@@ -54,8 +54,6 @@ def test_random_scripts_behave_like_the_original(program, tmp_path):
         pytest.skip(f"{program} or one of its modules is not installed")
     scripts = [generate_script(seed, program) for seed in range(15)]
     results = dict(enumerate(compare_scripts(scripts, program, tmp_path)))
-    if program == "kamailio" and is_kamailio_6():
-        del results[11]  # it adds a word to a number
     assert {n: each for n, each in results.items() if each[0] not in ("same", "reported")} == {}
     assert sum(verdict == "same" for verdict, _ in results.values()) > 5
 

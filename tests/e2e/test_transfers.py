@@ -68,7 +68,7 @@ def test_softphone_transfers_external_caller_with_audio(baresip, sipherd):
     expect_history(sipherd, "carol", "called, transferred by bob@example.com, talked for")
 
 
-NEW_PORT_REINVITE = "INVITE m=audio 23996 "
+NEW_PORT_REINVITE = "INVITE m=audio 20996 "
 STEPS = [
     ("carol", "before", "INVITE"),  # the transfer target is called
     ("carol", "after", "INVITE"),  # the transfer target has answered

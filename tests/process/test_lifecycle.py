@@ -154,7 +154,8 @@ def test_restart_keeps_registrations(server):
 def test_restart_after_sigkill_keeps_registrations(server):
     register(server, 20)
     for pid in [server.pid, *server.children().values()]:
-        os.kill(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):  # the kernel also kills the children of a dead supervisor
+            os.kill(pid, signal.SIGKILL)
     server.wait()
     server.start()
     assert registered(server) == 20

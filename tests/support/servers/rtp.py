@@ -28,7 +28,7 @@ class RtpEndpoint:
     @property
     def sdp(self) -> str:
         host, port = self.sock.getsockname()[:2]
-        text = SAMPLE_AUDIO_SDP.replace("23998", str(port))
+        text = SAMPLE_AUDIO_SDP.replace("20998", str(port))
         return text.replace("IP4 127.0.0.1", f"IP6 {host}") if ":" in host else text
 
     def set_remote_from_sdp(self, message: ReceivedSipMessage) -> None:

@@ -27,7 +27,8 @@ VALUES = """$rU $rd $fU $oU $rm $du $var(a) $var(s) $avp(x) $(avp(x)[1]) $hdr(X-
 $(rU{s.len}) $(rU{s.substr,1,2}) $(fU{s.toupper}) $(ru{uri.host}) $sht(t=>k)
 $tU $td $(tu{uri.user}) $(rU{re.subst,/0/1/g})""".split()  # noqa: SIM905
 NUMBERS = ("N", "$var(a)", "$sp", "$(rU{s.len})", "$(fU{s.len})")
-# Kamailio converts strings and null in arithmetic, which are errors in OpenSIPS.
+# Kamailio converts strings and null in arithmetic, which are errors in OpenSIPS. The strings in these operands
+# consist of digits, because Kamailio 5 and 6 disagree about the value of a word.
 OPERANDS = {
     "opensips": NUMBERS,
     "kamailio": (*NUMBERS, "$hdr(X-In)", "$(hdr(X-In){s.int})", "$(hdr(X-N){s.len})", "$avp(x)"),
@@ -36,13 +37,13 @@ URI_SUFFIXES = ("@192.0.2.50", "@192.0.2.50", ";npdi@192.0.2.50;user=phone")
 CONDITIONS = (
     *('is_method("INVITE")', 'method == "MESSAGE"', '$rU == "N00"', '$rU != "N00"', '$rU =~ "^N"'),
     *('uri =~ "^sip:N"', '$rd == "192.0.2.5N"', "$var(a) == N", "$var(a) > N", "$var(a) & 0x1"),
-    *("$var(a)", '$var(s) == "sN"', "$avp(x) == $null", '$avp(x) == "xN"', "defined $avp(x)"),
+    *("$var(a)", '$var(s) == "sN"', "$avp(x) == $null", '$avp(x) == "N0"', "defined $avp(x)"),
     *("isflagset(N)", 'is_present_hf("X-N")', '$hdr(X-In) == "N"', "$du == $null"),
     *('starts_with("$rU", "N")', "$sht(t=>k) == $null", "$(rU{s.len}) > 3"),
 )
 ANYWHERE = (
     *("$var(a) = N;", "$var(a) = $var(a) + 1;", '$var(s) = "sN";', '$var(s) = $var(s) + "N";'),
-    *('$avp(x) = "xN";', "$avp(x) = $null;", "setflag(N);", "resetflag(N);", "$sht(t=>k) = N;"),
+    *('$avp(x) = "N0";', "$avp(x) = $null;", "setflag(N);", "resetflag(N);", "$sht(t=>k) = N;"),
     *('append_hf("X-M: <V>\\r\\n");',) * 4,
     *('append_hf("X-N: M\\r\\n");', 'remove_hf("X-N");'),
 )
@@ -161,7 +162,7 @@ class ScriptGenerator:
             yield f"route({self.random.choice(self.callable)});"
             yield self.fill(('if ($rc == N) append_hf("X-M: rc\\r\\n");', "$var(a) = $rc;", "$var(z) = 0;"))
         elif form == "while" and kind != "reply":
-            yield self.fill(('while ($var(a) < N) { $var(a) = $var(a) + 1; $avp(x) = "xN"; }',))
+            yield self.fill(('while ($var(a) < N) { $var(a) = $var(a) + 1; $avp(x) = "N0"; }',))
         elif form == "switch" and depth and kind != "reply":
             yield "switch ($rU) {"
             for label in ('case "100":', 'case "200":', "default:"):
