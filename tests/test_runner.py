@@ -45,6 +45,7 @@ def run_script_on_flaky_test(directory: Path, test_directory: str) -> subprocess
     (directory / "test").write_text(script)
     (directory / ".ci").mkdir()
     (directory / ".ci/prepare").write_text(PREPARE.format(venv=sys.prefix))
+    shutil.copy(ROOT / ".ci/test-packages", directory / ".ci")
     (directory / test_directory).mkdir(parents=True)
     (directory / test_directory / "test_one.py").write_text(FLAKY)
     (directory / "conftest.py").write_text(CONFTEST)
@@ -73,6 +74,21 @@ def test_other_failure_is_final(tmp_path):
         "==> Tests that failed and were repeated: 0",
         "failed: pytest -q tests/shm; ",
     ]
+
+
+def packages_for(*arguments):
+    script = 'source .ci/test-packages; for kind in required optional unpacked; do packages_for $kind "$@"; done'
+    return set(subprocess.check_output(["bash", "-euc", script, "-", *arguments], cwd=ROOT, text=True).split())
+
+
+def test_only_the_packages_of_the_selected_tests_are_installed():
+    assert packages_for("-x", "tests/unit/sip") == set()
+    assert packages_for("./tests/e2e/test_status_page.py::test_any") == {"chromium", "iproute2"}
+
+
+def test_whole_suite_installs_every_package():
+    rows = re.findall(r"(?m)^(?:required|optional|unpacked) +\S+ +(.*)", (ROOT / ".ci/test-packages").read_text())
+    assert packages_for() == packages_for("-k", "anything") == set(" ".join(rows).split())
 
 
 def test_time_limit_is_armed(request):
