@@ -133,8 +133,9 @@ class ByeSender(DialogClient):
             return True  # it has confirmed no ping since the outage, and some gateways accept any BYE
         if record.end_reason in PING_END_REASONS or (is_unverified and record.end_reason in _CUT_OFF_REASONS):
             return bye_status in (STATUS_NO_SUCH_DIALOG, STATUS_TIMEOUT)
-        # Without a repeated 2xx, the ACK may only have bypassed dialog tracking, and the call was up without pings.
-        is_unacknowledged = record.end_reason == EndReason.SETUP_TIMEOUT and bool(record.last_seen)
+        # Unless the callee has repeated its 2xx, a phone's ACK may have bypassed us to get a free call without pings.
+        is_trusted = bool(record.last_seen) or record.is_gateway(leg, True)
+        is_unacknowledged = record.end_reason == EndReason.SETUP_TIMEOUT and is_trusted
         is_cut_off = is_unacknowledged or record.end_reason in _CUT_OFF_REASONS
         # A repeated BYE also gets 481 if only the response to the first was lost.
         return is_cut_off and bye_status == STATUS_NO_SUCH_DIALOG and not record.bye_retries

@@ -259,7 +259,7 @@ class InDialogSender(ByeSender):
     def on_ping_status(self, party: CallPartyReference, reason: EndReason, sent_epoch: int, status: int) -> None:
         """Handle the final status of a ping or a session refresh. See `_on_ping_result` for `sent_epoch`."""
         dialog = self.load_owned_dialog(party.dialog_key)
-        if dialog is None or not dialog.is_live:
+        if dialog is None:  # in an ended call, the response still counts as a sign of life
             return
         record, to_caller = dialog.record(), party.is_caller
         leg = record.find_callee(party.callee_tag) or Leg()
