@@ -3,7 +3,7 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.header cimport has_bridge_state, has_flag, read_invite_cseq, read_state
+from proxy.dialog.header cimport has_bridge_state, has_flag, read_invite_cseq, read_leg_answered_ms, read_state
 from proxy.dialog.legs cimport has_gateway_party
 from proxy.dialog.record cimport dialog_key
 from proxy.dialog.tracker cimport DialogTracker

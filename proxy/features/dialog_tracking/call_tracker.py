@@ -12,7 +12,7 @@ from proxy.core.cseq import copy_response_with_cseq
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_bridge_state, has_flag, read_invite_cseq, read_state
+from proxy.dialog.header import has_bridge_state, has_flag, read_invite_cseq, read_leg_answered_ms, read_state
 from proxy.dialog.legs import has_gateway_party
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
@@ -44,6 +44,7 @@ from proxy.features.dialog_tracking.stateless_responses import track_stateless_r
 from proxy.features.dialog_tracking.unreplicated import (
     apply_cseq_offset_stored_in_route,
     mark_answered_if_2xx_was_missed,
+    may_peer_have_seen_answer,
     recover_unreplicated_dialog,
 )
 from proxy.features.topology_hiding.glare import reject_conflicting_in_dialog_request
@@ -204,8 +205,9 @@ class CallTracker(ForkTracker):
         if dialog is None:
             return
         # Only a peer can have seen a 2xx that is not in the record. Otherwise the caller has made the ACK up.
-        is_proof = dialog.store.rules.replicated or not has_gateway_party(
-            dialog.encoded_record, dialog.callee_leg_offset
+        record, leg = dialog.encoded_record, dialog.callee_leg_offset
+        is_proof = not has_gateway_party(record, leg) or (
+            not read_leg_answered_ms(record, leg) and may_peer_have_seen_answer(dialog)
         )
         dialog.on_ack(is_proof and len(forwarding_state.dialog_id) > 0)
         # SDP answer

@@ -172,6 +172,15 @@ def _has_all_gateway_legs(call: Dialog) -> bool:
     return bool(record.gateways_tried) and not call.store.rules.replicated
 
 
+def may_peer_have_seen_answer(call: Dialog) -> bool:
+    """Return False if a call's 2xx would have come to this node, so that no ACK or BYE can prove one (rule R24)."""
+    store = call.store
+    if not store.rules.replicated:
+        return False
+    is_handled_here = call.record().owner_node == store.rules.node_id and not store.rules.is_anycast_cluster
+    return not is_handled_here or store.peer_replication_state() != PEERS_IN_SYNC
+
+
 def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None:
     """Mark a ringing call as answered because a re-INVITE or REFER has arrived in it.
 
