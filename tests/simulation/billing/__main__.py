@@ -19,10 +19,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
-from tests.simulation.billing.operations import OperatedSimulation
-from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
-from tests.simulation.billing.whole_nodes import WholeNodeSimulation
-from tests.support.cluster.simulated_machine import Machine
+from workers.system.pure_python import PurePythonImportFinder
 
 
 def main() -> int:
@@ -32,7 +29,21 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="print the faults, messages and CDRs")
     parser.add_argument("--operator", action="store_true", help="add restores, resizes, rotations and new node IDs")
     parser.add_argument("--whole-nodes", action="store_true", help="use two nodes with two workers each, over UDP")
-    options, failed = parser.parse_args(), 0
+    parser.add_argument("--failing-writes", action="store_true", help="let dialog writes fail, in plain Python")
+    options = parser.parse_args()
+    if options.failing_writes:
+        sys.meta_path.insert(0, PurePythonImportFinder())
+    return run_seeds(options)
+
+
+def run_seeds(options: argparse.Namespace) -> int:
+    # imported only now, when it is known whether the server runs as plain Python
+    from tests.simulation.billing.operations import OperatedSimulation
+    from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
+    from tests.simulation.billing.whole_nodes import WholeNodeSimulation
+    from tests.support.cluster.simulated_machine import Machine
+
+    failed = 0
     seeds = [seed for text in options.seeds for seed in range(int(text.split("-")[0]), int(text.split("-")[-1]) + 1)]
     combinations = [*product(*DIMENSIONS.values())] if options.product else []
     simulation: Callable[..., Simulation] = OperatedSimulation if options.operator else Simulation
@@ -45,6 +56,7 @@ def main() -> int:
             scenario = (
                 Scenario(seed, *combinations[seed % len(combinations)]) if combinations else Scenario.from_seed(seed)
             )
+            scenario = scenario._replace(has_failing_writes=options.failing_writes)
             run = simulation(scenario, Path(directory), options.trace)
             if violations := run.run():
                 print(f"{tuple(run.scenario)}: {'; '.join(violations)}", flush=True)

@@ -2,41 +2,73 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
+from tests.simulation.billing.billable import BillableLeg, Delivery
 from tests.simulation.billing.node import ALICE, CALL_LIMIT
 from tests.simulation.billing.party import Party
 
-TOLERANCE_S: Final = 1.0
+TOLERANCE_S: Final = 0.5
+
+Cdr = dict[str, Any]
 
 
-def _matches(cdr: dict[str, Any], leg: Leg) -> bool:
-    return cdr["answer"] is not None and leg.from_header.rpartition("=")[2] in (cdr["caller_tag"], cdr["callee_tag"])
+def _name(leg: Leg) -> str:
+    return f"{leg.agent.role}'s {leg.call_id[:20]}"
 
 
-def audit(trunks: list[Party], cdrs: list[dict[str, Any]], allowance_s: float) -> Iterator[str]:
-    """Yield each difference in seconds or payer, and each breach of the call limit. Alice pays for outgoing calls."""
-    tolerance_s, outgoing = TOLERANCE_S + allowance_s, []
-    legs = [leg for trunk in trunks for leg in trunk.legs if leg.invite_final_status == 200]
-    for leg in legs:
-        name, seconds = f"{leg.agent.role}'s {leg.call_id[:20]}", leg.ended_at - leg.final_response_at
-        tag = leg.from_header.rpartition("=")[2]
-        as_callee = [cdr for cdr in cdrs if _matches(cdr, leg) and cdr["callee_tag"] == tag]
+class Ledger:
+    """The answered legs of all trunks after a run. Alice pays for the outgoing ones."""
+
+    def __init__(self, trunks: list[Party], deliveries: list[Delivery]) -> None:
+        self._trunks = trunks
+        self._answered = [leg for trunk in trunks for leg in trunk.legs if leg.invite_final_status == 200]
+        self.legs = [BillableLeg(leg, deliveries) for leg in self._answered if leg.ended_at]
+
+    def audit(self, cdrs: list[Cdr]) -> Iterator[str]:
+        """Yield each missing or surplus CDR, each difference in seconds or payer, and each breach of the call limit."""
+        yield from (f"{_name(leg)} never ends" for leg in self._answered if not leg.ended_at)
+        for billable in self.legs:
+            yield from self._audit_leg(billable, self.find_cdrs(billable, cdrs))
+        yield from self._find_surplus([cdr for cdr in cdrs if cdr["answer"] is not None])
+        outgoing = [(each.answer, each.end.low - TOLERANCE_S) for each in self.legs if _is_charged(each)]
+        if any(sum(start <= time < end for start, end in outgoing) > CALL_LIMIT for time, _ in outgoing):
+            yield "the call limit is exceeded"
+
+    def find_cdrs(self, billable: BillableLeg, cdrs: list[Cdr]) -> list[Cdr]:
+        """Return the CDRs that bill a leg."""
+        tag, answered = billable.leg.local_tag, [cdr for cdr in cdrs if cdr["answer"] is not None]
+        if billable.is_callee:
+            return [cdr for cdr in answered if cdr["callee_tag"] == tag]
         # a late answer has the caller's tag too, but the caller never gets it
-        found = as_callee or [cdr for cdr in cdrs if _matches(cdr, leg) and cdr["reason"] != "SIP Race Condition"]
-        if not leg.ended_at:
-            yield f"{name} never ends"
-        elif len(found) != 1 or abs(found[0]["duration"] - seconds) > tolerance_s:
-            yield f"{name} lasts {seconds:.1f} s, but its CDRs say {[cdr['duration'] for cdr in found]}"
-        elif as_callee and leg.agent.role != "box":
-            outgoing.append((leg.final_response_at, leg.ended_at - tolerance_s))
-            if (found[0]["billed_to"], found[0]["gateways"].split()[-1:]) != (f"{ALICE}@{DOMAIN}", [leg.agent.role]):
-                yield f"{name} is billed to {found[0]['billed_to']} through {found[0]['gateways']}"
-    for cdr in cdrs:
-        is_to_trunk = cdr["destination"].startswith(tuple(f"{trunk.host}:" for trunk in trunks))
-        if is_to_trunk and cdr["duration"] > tolerance_s and not any(_matches(cdr, leg) for leg in legs):
-            yield f"no carrier knows the {cdr['duration']} s of {cdr['call_id']}"
-    if any(sum(start <= time < end for start, end in outgoing) > CALL_LIMIT for time, _ in outgoing):
-        yield "the call limit is exceeded"
+        return [cdr for cdr in answered if cdr["caller_tag"] == tag and cdr["reason"] != "SIP Race Condition"]
+
+    def _audit_leg(self, billable: BillableLeg, cdrs: list[Cdr]) -> Iterator[str]:
+        leg, (low, high) = billable.leg, billable.duration
+        if len(cdrs) != 1:
+            yield f"{_name(leg)} has {len(cdrs)} CDRs"
+            return
+        cdr = cdrs[0]
+        callee = next((each for each in self.legs if each.leg.local_tag == cdr["callee_tag"]), billable)
+        if not (callee.is_undisturbed and billable.is_undisturbed):
+            low, high = callee.duration  # a call between two gateways has one CDR, which follows the callee
+        if not low - TOLERANCE_S <= cdr["duration"] <= high + TOLERANCE_S:
+            yield f"{_name(leg)} lasts {low:.1f} to {high:.1f} s, but its CDR says {cdr['duration']}"
+        billing = cdr["billed_to"], cdr["gateways"].split()[-1:]
+        if _is_charged(billable) and billing != (f"{ALICE}@{DOMAIN}", [leg.agent.role]):
+            yield f"{_name(leg)} is billed to {cdr['billed_to']} through {cdr['gateways']}"
+
+    def _find_surplus(self, answered: list[Cdr]) -> Iterator[str]:
+        tags, hosts = {leg.local_tag for leg in self._answered}, tuple(f"{trunk.host}:" for trunk in self._trunks)
+        for cdr in answered:
+            if cdr["destination"].startswith(hosts) and cdr["callee_tag"] not in tags:
+                yield f"no carrier knows the {cdr['duration']} s of {cdr['call_id']}"
+        counts = Counter((cdr["call_id"], cdr["callee_tag"]) for cdr in answered)
+        yield from (f"{call_id} is billed {count} times" for (call_id, _), count in counts.items() if count > 1)
+
+
+def _is_charged(billable: BillableLeg) -> bool:
+    return billable.is_callee and billable.leg.agent.role != "box"

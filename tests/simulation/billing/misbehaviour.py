@@ -1,17 +1,6 @@
 """Phones and carriers that alter, misdirect, reject, delay, repeat or omit their messages.
 
-A CDR may differ from the carrier's bill by `ledger.TOLERANCE_S`. Only these faults add to that, in `allowance_s`:
-
-    Fault                                             Allowance  Reason
-    A phone forges a BYE, or is slow to respond to it     3.5 s  The server waits so long before it sends its own BYE
-    A carrier rejects a BYE                                 5 s  It bills until the next one
-    A carrier rejects a ping                               30 s  That hides a lost call until the next ping
-    A carrier delays its 2xx, a BYE, or a response    the delay  The server records the time of arrival
-    to a BYE or a ping
-    A carrier omits or misdirects one of the latter        62 s  The next ping, or its timeout, shows the end
-    A trunk loses the call (simulation.py)                 31 s  The CDR ends at the last ping that it responded to
-
-The carriers have at most three faults in a run. Those of the phones are unlimited, but their allowance counts once.
+The carriers have at most three faults in a run, and the phones any number. billable.py says how they may affect a CDR.
 """
 
 from __future__ import annotations
@@ -27,12 +16,9 @@ from tests.simulation.billing.party import Party
 
 ACCOMPLICE_IP: Final = "198.51.100.66"  # a host of the dishonest customer, which accepts every request
 PING_INTERVAL_S: Final = 30
-_TRANSACTION_TIMEOUT_S: Final = 32
 _PHONE_REJECTIONS: Final = (400, 401, 403, 404, 408, 480, 481, 486, 491, 500, 503, 603)
 _CARRIER_REJECTIONS: Final = (400, 403, 404, 500, 502, 503)
-_BYE_RESPONSE_WAIT_S: Final = 3.5
 _MAX_CARRIER_FAULTS: Final = 3
-_BYE_RETRY_S: Final = 5  # the longest wait for the server's next BYE after so few rejections
 
 Alteration = Callable[[str], str]
 
@@ -60,7 +46,8 @@ _CONTACT_ERRORS: Final[dict[str, Alteration]] = {
     "other Contact": _move_contact,
     "no Contact": _substitute(r"\nContact:.*", ""),
 }
-_POSING_FAULTS: Final = ("swapped tags", "poses as the carrier")  # the phone then gets its own request
+UNRECOGNISABLE_FAULTS: Final = ("dialled URI", "other host")  # with topology hiding, the URI identifies the call
+POSING_FAULTS: Final = ("swapped tags", "poses as the carrier")  # the phone then gets its own request
 _FORGERIES: Final[dict[str, Alteration]] = {
     "swapped tags": _swap_tags,
     "poses as the carrier": lambda text: _move_contact(_swap_tags(text)),
@@ -77,8 +64,6 @@ class Misbehaviour:
         self._random, self._culprits = rng, culprits
         self._carrier_faults_left = _MAX_CARRIER_FAULTS
         self._fault_by_message: dict[bytes, str] = {}  # so that a retransmission has the fault of its original
-        self.allowance_s = 0.0
-        self._has_phone_allowance = False
         self.on_fault: Callable[[str], object] = lambda _: None
 
     def strikes(self, party: Party, probability: float) -> bool:
@@ -95,8 +80,6 @@ class Misbehaviour:
         """Return the status with which a party rejects a valid request, or 0."""
         if not self.strikes(party, 0.4 if request.method == "BYE" else 0.05):
             return 0
-        if not party.is_phone:  # a rejected ping hides a lost call until the next one
-            self.allowance_s += {"BYE": _BYE_RETRY_S, "OPTIONS": PING_INTERVAL_S}.get(request.method, 0)
         return self._random.choice(_PHONE_REJECTIONS if party.is_phone else _CARRIER_REJECTIONS)
 
     def alter(self, party: Party, message: ReceivedSipMessage) -> list[tuple[float, bytes]]:
@@ -113,6 +96,10 @@ class Misbehaviour:
             return [(0.0, data)] * fault.startswith("repeated") + [(float(fault.split()[1]), data)]
         return [(0.0, (_ROUTING_ERRORS | _CONTACT_ERRORS | _FORGERIES)[fault](data.decode()).encode())]
 
+    def find_fault(self, message: ReceivedSipMessage) -> str:
+        """Return the fault that `alter` has chosen for a message; empty if it has none."""
+        return self._fault_by_message[message.data]
+
     def _choose_fault(self, party: Party, message: ReceivedSipMessage, is_in_dialog: bool) -> str:
         is_answer = message.status == 200 and message.method == "INVITE"
         delay_s = self._random.choice((0.1, 1, 7, 40) if party.is_phone else (0.1, 1, 7))
@@ -122,14 +109,4 @@ class Misbehaviour:
             faults += [*_CONTACT_ERRORS] * bool(message.get("contact")) + [*_FORGERIES] * is_in_dialog
         fault = self._random.choice(faults)
         self.on_fault(f"{party.user}: {fault}")
-        is_late_response = message.status and fault.startswith(("omitted", "delayed"))
-        if party.is_phone and message.method == "BYE" and (is_late_response or fault in _POSING_FAULTS):
-            self.allowance_s += 0 if self._has_phone_allowance else _BYE_RESPONSE_WAIT_S
-            self._has_phone_allowance = True
-        if not party.is_phone and (is_answer or message.method in ("BYE", "OPTIONS")):
-            if fault.startswith("delayed"):
-                self.allowance_s += delay_s
-            # With topology hiding, a request to another URI cannot be recognised. A ping then finds the end.
-            elif fault in ("omitted", "dialled URI", "other host"):
-                self.allowance_s += PING_INTERVAL_S + _TRANSACTION_TIMEOUT_S
         return fault

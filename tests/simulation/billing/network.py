@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from itertools import count
 from math import inf
+from random import Random
 from typing import Any, Final, NamedTuple
 
 from loadtests.phones.wire import ReceivedSipMessage
@@ -12,6 +13,8 @@ from loadtests.reliability.ledger.scheduler import Scheduler
 from proxy.constants import TRANSPORT_NAMES
 from proxy.dialog.states import EndReason
 from proxy.sip.address import Address, address_with_transport, parse_address
+from tests.simulation.billing.billable import Delivery
+from tests.simulation.billing.failing_writes import FailingWrites
 from tests.simulation.billing.misbehaviour import ACCOMPLICE_IP, Misbehaviour
 from tests.simulation.billing.node import Node, trunk_name
 from tests.simulation.billing.party import Party, build_response
@@ -19,6 +22,7 @@ from tests.simulation.billing.sites import DEAD_IP
 from workers.udp.stream_sender import on_request_send_failed
 
 LATENCY_S: Final = 0.004
+_TICK_S: Final = 0.05  # of a worker's loop
 _NAT_PORT: Final = 40_000
 
 
@@ -45,6 +49,7 @@ class Network(ABC):
         self.scheduler, self._misbehaviour, self._is_tracing = scheduler, misbehaviour, is_tracing
         self.parties: dict[str, Party] = {}  # by IP address
         self.problems: list[str] = []
+        self.deliveries: list[Delivery] = []
 
     def trace(self, text: str) -> None:
         """Print a line if tracing is on."""
@@ -63,10 +68,16 @@ class Network(ABC):
             self.problems.append(f"{party.role} {error} with {message.start_line}")
             return
         for delay_s, altered in self._misbehaviour.alter(party, message):
-            self.scheduler.call_later(LATENCY_S + delay_s, self._deliver_from_party, party, altered)
+            self.scheduler.call_later(LATENCY_S + delay_s, self._arrive, party, message, altered)
+
+    def _arrive(self, party: Party, original: ReceivedSipMessage, data: bytes) -> None:
+        fault = self._misbehaviour.find_fault(original)
+        self.deliveries.append(Delivery(self.scheduler.now, party, True, original, fault))
+        self._deliver_from_party(party, data)
 
     def _deliver_to_party(self, party: Party, message: ReceivedSipMessage) -> None:
         self._trace_message(f"{party.user} gets", message.data)
+        self.deliveries.append(Delivery(self.scheduler.now, party, False, message))
         if status := party.check_message(message):
             self.problems.append(f"{party.role} rejects {message.start_line} with {status}")
         elif not needs_response(message) or not (status := self._misbehaviour.reject(party, message)):
@@ -84,6 +95,10 @@ class Network(ABC):
     @abstractmethod
     def end_all_calls(self) -> None:
         """End every call, as an operator's command does."""
+
+    @abstractmethod
+    def fail_some_writes(self, rng: Random) -> None:
+        """Let a few of the following writes to the dialog table fail."""
 
     @abstractmethod
     def read_results(self) -> Results:
@@ -104,6 +119,21 @@ class WorkerNetwork(Network):
         for key, _ in self.node.list_dialogs():
             self.node.bridged_calls.end_call(key, EndReason.MI_TERMINATION)
         self.flush()
+
+    def fail_some_writes(self, rng: Random) -> None:
+        FailingWrites(self.node.dialog_table, rng, self._on_write_failed)
+
+    def _on_write_failed(self, error: str) -> None:
+        self.trace(f"* a write fails with {error}")
+        self.scheduler.call_later(_TICK_S, self._retry_writes)
+
+    def _retry_writes(self) -> None:
+        store = self.node.bridged_calls.dialog_tracker.store
+        self.node.set_time(self.scheduler.now)
+        store.retry_failed_commits(self.node.now)
+        self.flush()
+        if store.commit_retry_queue:
+            self.scheduler.call_later(_TICK_S, self._retry_writes)
 
     def read_results(self) -> Results:
         errors = [f"{event} {fields}" for level, event, fields in self.node.log.events if level == "error"]

@@ -134,9 +134,12 @@ class _Sweep(DialogExpirySweep):
 
     def __init__(self, node: Node) -> None:
         context: Any = SimpleNamespace(log=node.log, heartbeat_and_yield_cpu=lambda: None, inbox_eventfds=[])
-        file: Any = SimpleNamespace(open=lambda: None, has_recent_cdr=lambda _: False, append=self._append_cdrs)
+        file: Any = SimpleNamespace(open=lambda: None, has_recent_cdr=self._has_cdr, append=self._append_cdrs)
         super().__init__(context, node.bridged_calls.dialog_tracker, file)
         self._node = node
+
+    def _has_cdr(self, line: bytes) -> bool:
+        return orjson.loads(line) in self._node.cdrs
 
     def _append_cdrs(self, lines: list[bytes]) -> bool:
         self._node.cdrs += map(orjson.loads, lines)

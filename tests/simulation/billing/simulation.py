@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
 from loadtests.reliability.ledger.traffic import LANDLINE_PREFIX
-from tests.simulation.billing import ledger
+from tests.simulation.billing.ledger import Ledger
 from tests.simulation.billing.misbehaviour import PING_INTERVAL_S, Misbehaviour
 from tests.simulation.billing.network import Network, WorkerNetwork
 from tests.simulation.billing.node import ALICE, BOB, CALL_LIMIT, HIDING_CALLS, TRUNK_HOSTS, Node
@@ -60,6 +60,7 @@ class Scenario(NamedTuple):
     trunk_network: str
     ending: str
     trouble: str
+    has_failing_writes: bool = False
 
     @classmethod
     def from_seed(cls, seed: int) -> Scenario:
@@ -108,6 +109,8 @@ class Simulation:
     def run(self) -> list[str]:
         """Run the scenario and return its violations."""
         self.register()
+        if self.scenario.has_failing_writes:
+            self.network.fail_some_writes(random.Random(f"writes {self.scenario.seed}"))
         self.set_up_call()
         if self.scenario.feature != "cancelled" and len(self.list_connected_legs()) < 2:
             self.network.problems.append("the call is not connected")
@@ -215,7 +218,6 @@ class Simulation:
         elif ending == "phone vanishes" and self._has_pings and legs[0].agent.role == "phone":
             self._lose_call(legs[0], is_offline=True)
         elif ending == "trunk restarts" and self._has_pings:
-            self.misbehaviour.allowance_s += PING_INTERVAL_S + 1
             self._lose_call(legs[-1], is_offline=False)
         else:
             leg = legs[-1 if ending == "far BYE" else 0]
@@ -231,13 +233,18 @@ class Simulation:
 
     # -- the verdict ---------------------------------------------------------------------------------------------------
 
+    def _has_failed_setup(self) -> bool:
+        """Return True if the server has rejected a call or a transfer, as it may if a write has failed."""
+        rejections = (each for each in self.network.deliveries if not each.is_from_party and each.message.status >= 400)
+        return self.scenario.has_failing_writes and any(each.message.status in (486, 503) for each in rejections)
+
     def _audit(self) -> Iterator[str]:
         results = self.network.read_results()
         for cdr in results.cdrs:
             self.network.trace(f"CDR {cdr}")
-        yield from ledger.audit(self.trunks, results.cdrs, self.misbehaviour.allowance_s)
+        yield from Ledger(self.trunks, self.network.deliveries).audit(results.cdrs)
         yield from (f"error logged: {error}" for error in results.errors)
         if self.scenario.trouble not in CULPRITS:
-            yield from self.network.problems
+            yield from () if self._has_failed_setup() else self.network.problems
             if results.dialog_count:
                 yield f"{results.dialog_count} dialogs are left"

@@ -25,8 +25,8 @@ def choose_scenarios() -> Iterator[Scenario]:
 
 
 REGRESSION_SEEDS = (
-    *(382, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815),
-    *(12435, 13585, 14524, 15127, 16862),
+    *(382, 523, 564, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815),
+    *(12435, 13585, 14524, 15127, 16862, 50688),
 )
 SCENARIOS = [*choose_scenarios(), *map(Scenario.from_seed, REGRESSION_SEEDS)]
 PARTS = 6
@@ -39,9 +39,10 @@ def test_cdrs_agree_with_the_carriers(tmp_path: Path, part: int) -> None:
 
 
 def test_cdrs_of_whole_nodes_agree_with_the_carriers() -> None:
-    command = [sys.executable, "-m", "tests.simulation.billing", "7-9", "--whole-nodes"]  # it replaces system calls
+    # in a process of its own, because it replaces system calls
+    command = [sys.executable, "-m", "tests.simulation.billing", "0-9", "107", "--whole-nodes"]
     result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
-    assert result.stdout == "0 of 3 seeds failed\n", result.stderr
+    assert result.stdout == "0 of 11 seeds failed\n", result.stderr
 
 
 def test_seeds_cover_every_pair_of_values() -> None:
@@ -60,4 +61,4 @@ def test_seeds_cover_every_pair_of_values() -> None:
 def test_ledger_detects_a_broken_server(tmp_path, monkeypatch, method: str, feature: str, culprit: str) -> None:
     monkeypatch.setattr(f"proxy.features.uac.{method}", lambda *_: None)
     scenarios = (scenario._replace(feature=feature, trouble=culprit, ending="near BYE") for scenario in SCENARIOS)
-    assert any("its CDRs say" in "".join(Simulation(scenario, tmp_path).run()) for scenario in scenarios)
+    assert any("CDR" in "".join(Simulation(scenario, tmp_path).run()) for scenario in scenarios)

@@ -10,6 +10,7 @@ from typing import Final
 
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger import audit, setup
+from tests.simulation.billing.failing_writes import FailingWrites
 from tests.simulation.billing.misbehaviour import ACCOMPLICE_IP, Misbehaviour
 from tests.simulation.billing.network import LATENCY_S, Network, Results, needs_response, respond_as_accomplice
 from tests.simulation.billing.node import TRUNK_HOSTS, build_policy_source, describe_gateway_sets
@@ -63,13 +64,11 @@ class ClusterNetwork(Network):
             tracker.get_dialog(key).modify_record(partial(mark_dialog_for_termination, now=tracker.store.wall))
         self.scheduler.run_until(self.scheduler.now + 1)  # until the next sweep
 
+    def fail_some_writes(self, rng: Random) -> None:
+        FailingWrites(self.nodes[0].tables.dialogs, rng, lambda error: self.trace(f"* a write fails with {error}"))
+
     def read_results(self) -> Results:
         cdrs = audit.read_cdrs(node.directory / setup.CDR_FILE for node in self.nodes)
-        # A node takes an ACK as proof that its peer has seen the 2xx (rule R24). So a call that the caller only feigns
-        # has a CDR without seconds, beside that of the late answer.
-        late_tags = {cdr["callee_tag"] for cdr in cdrs if cdr["reason"] == "SIP Race Condition"}
-        feigned = [cdr for cdr in cdrs if cdr["callee_tag"] in late_tags and cdr["reason"] == "Downstream BYE"]
-        cdrs = [cdr for cdr in cdrs if cdr["duration"] or cdr not in feigned]
         errors = [error for node in self.nodes for error in node.errors]
         return Results(cdrs, errors, sum(node.count_dialogs() for node in self.nodes))
 
@@ -82,7 +81,8 @@ class WholeNodeSimulation(Simulation):
     def __init__(self, machine: Machine, scenario: Scenario, directory: Path, is_tracing: bool = False) -> None:
         self._machine = machine
         trouble = scenario.trouble if scenario.trouble in ("", *CULPRITS) else "both"
-        scenario = Scenario(scenario.seed, scenario.feature, scenario.hiding, *_SITE, *_SITE, scenario.ending, trouble)
+        scenario = scenario._replace(phone_transport=_SITE.transport, phone_network=_SITE.network, trouble=trouble)
+        scenario = scenario._replace(trunk_transport=_SITE.transport, trunk_network=_SITE.network)
         super().__init__(scenario, directory, is_tracing)
 
     def _choose_sites(self) -> dict[str, Site]:
