@@ -216,6 +216,8 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         p, &offsets, fork, branch, client
     ):
         return False
+    if offsets.contact and fork.forwarding.adds_record_route and may_have_rewritten_route(worker, data, branch):
+        return False
     if message is not None:
         complete_message(message, status, fork.forwarding.message, client.key)
         if status >= 200 and branch.is_gateway and fork.dialog_observer.may_be_late_answer(fork, message):
@@ -244,6 +246,12 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         else:
             fork.on_2xx(branch, status, message, worker.now)
     return True
+
+
+cdef inline bint may_have_rewritten_route(WorkerContext worker, bytes data, Branch branch) except -1:
+    """Return True if a response has a signed Record-Route entry, but none with our address (rewritten_routes.py)."""
+    cdef bytes own_route = worker.server_identity.record_route_prefix(branch.listener, branch.target.our_name)
+    return own_route not in data and b";k=" in data
 
 
 cdef inline void record_header_line(

@@ -32,6 +32,7 @@ from proxy.core.next_hop.flows import phone_address_after_reconnect
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.privacy import edits_to_remove_asserted_identity, has_privacy_header
 from proxy.core.response_context import ResponseContext
+from proxy.core.rewritten_routes import restore_record_route
 from proxy.core.targets import check_destination_allowed
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.bounds import MAX_BRANCHES, MAX_RESOLVED_TARGETS
@@ -43,7 +44,7 @@ from proxy.limits.counters import (
 )
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
-from proxy.sip.header_ids import CONTACT
+from proxy.sip.header_ids import CONTACT, RECORD_ROUTE
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_cancel, build_forwarded_response, build_response
 from proxy.transaction.layer import Transaction, TransactionUser
@@ -361,6 +362,9 @@ class Fork(ResponseContext):
             # earlier edits refer to the previous response's lines
             branch.response_header_edits = ()
             if status < 300 and client is not None and message.has(CONTACT):
+                own_route = self.worker.server_identity.record_route_prefix(client.listener, branch.target.our_name)
+                if not self.is_in_dialog and message.has(RECORD_ROUTE) and own_route not in message.data:
+                    message = restore_record_route(self.worker.branch_and_route_signer, message, own_route)
                 self.store_callee_nat_address(message, branch, client)
             if has_privacy_header(message):
                 privacy_edits = edits_to_remove_asserted_identity(self.worker, message, self.server_transaction.address)
@@ -461,6 +465,8 @@ class Fork(ResponseContext):
             return False
         branch.resolved_address_index += 1
         branch.response_deadline = float("inf")  # the previous address's timeout no longer applies
+        # The retry may wait for a media relay. Meanwhile the end of the old transaction must not detach the branch.
+        branch.client_transaction = None
         self.send_branch(branch, now)
         return True
 

@@ -263,8 +263,9 @@ class ServerRequest(PolicyRunner):
         if self.has_own_route:
             if forwarding.flow_tokens:
                 forwarding.rewrite_from_and_to_headers_in_dialog()
-            # This NOTIFY may create the subscription's dialog (RFC 6665 §4.3).
-            if self.method == "NOTIFY" and not forwarding.dialog_id:
+            # A NOTIFY may create the subscription's dialog (RFC 6665 §4.3). If either method lacks Record-Route,
+            # Asterisk's `rewrite_contact` makes this server the remote target.
+            if not forwarding.dialog_id and self.method in ("NOTIFY", "SUBSCRIBE"):
                 forwarding.adds_record_route = True
         else:
             for feature in self.worker.features.hooks_for_on_unsigned_route_header:

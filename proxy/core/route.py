@@ -9,6 +9,7 @@ import cython
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.local_names import ServerIdentity
+from proxy.core.rewritten_routes import is_position_of_own_route
 from proxy.core.signing.from_to_token import CALLER_CONTACT_TOKEN_PARAM
 from proxy.sip.header_ids import ROUTE
 from proxy.sip.headers import NameAddr, parse_routes
@@ -44,7 +45,13 @@ def remove_own_routes(forwarding_state: ForwardingState) -> bool:
     for route in routes[forwarding_state.own_route_count :]:
         uri = parse_uri(route.uri)
         # Path and Service-Route entries often have a user part, as in <sip:term@proxy;lr>.
-        if (uri.user and not uri.lr) or not identity.is_ours(uri):
+        if uri.user and not uri.lr:
+            break
+        if not identity.is_ours(uri) and not (
+            contains_text(uri.params, b"k=")
+            and is_position_of_own_route(forwarding_state, routes)
+            and _has_valid_route_signature(forwarding_state, uri)
+        ):
             break
         # All our Record-Route entries are signed. An unsigned one that only names a local domain
         # belongs to another proxy of that domain, such as an edge proxy.

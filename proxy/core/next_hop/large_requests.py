@@ -32,7 +32,8 @@ class TcpFallbackForLargeRequests:
         """Return the TCP address to try first for a large request, or None to use UDP."""
         if address.transport != UDP or message.to_tag or target.methods:
             return None
-        if parse_uri(target.next_hop or target.uri).transport or self._tcp_unavailable_until.get(address, 0.0) > now:
+        hop = target.next_hop or (b"sip:" + target.received if target.received else target.uri)
+        if parse_uri(hop).transport or self._tcp_unavailable_until.get(address, 0.0) > now:
             return None
         return address_with_transport(address, TCP)
 

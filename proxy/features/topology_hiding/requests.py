@@ -81,7 +81,12 @@ def restore_topology_in_request(
     direction, did = uri.param(b"th"), uri.param(b"did")
     if direction is None and party is not None:
         direction, did, tag_flag = party.party, party.dialog_id, FLAG_TRANSLATE_TAGS
-    if direction not in (DIRECTION_TO_CALLER, DIRECTION_TO_CALLEE) or not worker.server_identity.is_ours(uri):
+    if direction not in (DIRECTION_TO_CALLER, DIRECTION_TO_CALLEE):
+        return None
+    # Asterisk's `rewrite_contact` gives our Contact the source port of a connection that this server has opened.
+    if not worker.server_identity.is_ours(uri) and not (
+        uri.transport and worker.server_identity.serves_domain(uri.host)
+    ):
         return None
     from_callee = direction == DIRECTION_TO_CALLER
     match = _hiding_state_from_contact(worker, uri)
