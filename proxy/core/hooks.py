@@ -152,10 +152,10 @@ class Feature:
         return False
 
     def target_from_route_token(self, forwarding_state: ForwardingState) -> Target | None:
-        """Return the target of an initial request, if a token in this server's Route entry names it.
+        """Return the target of an initial request, if a token in our Route entry or the Request-URI names it.
 
         For example, a feature may have put a phone's flow token into a Path entry that now returns
-        as Route. Return None if the entry has no token of this feature.
+        as Route. Return None if the request has no token of this feature.
         """
         return None
 

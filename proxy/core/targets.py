@@ -57,11 +57,10 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
     own Route entry.
     """
     if not forwarding_state.message.to_tag:
-        if forwarding_state.flow_tokens:
-            for feature in forwarding_state.worker.features.hooks_for_target_from_route_token:
-                token_target = feature.target_from_route_token(forwarding_state)
-                if token_target is not None:
-                    return token_target
+        for feature in forwarding_state.worker.features.hooks_for_target_from_route_token:
+            token_target = feature.target_from_route_token(forwarding_state)
+            if token_target is not None:
+                return token_target
         if not forwarding_state.get_remaining_routes():
             return _out_of_dialog_target(
                 forwarding_state.worker, forwarding_state.message, forwarding_state.request_uri
@@ -125,9 +124,10 @@ def _set_leg_route(forwarding_state: ForwardingState, target: Target) -> None:
 
 
 def retarget_if_flow_closed(forwarding_state: ForwardingState, target: Target) -> None:
-    """If the target's connection has closed, switch to the current connection of the phone in To."""
+    """If the target's connection has closed, switch to the current one of its user, or of the user in To."""
     if not is_reachable(forwarding_state.worker, target):
-        switch_target_to_reconnected_flow(forwarding_state.worker, forwarding_state.message.to_uri, target)
+        aor = b"sip:" + target.aor if target.aor else forwarding_state.message.to_uri
+        switch_target_to_reconnected_flow(forwarding_state.worker, aor, target)
 
 
 def _own_host_name_from_route(forwarding_state: ForwardingState) -> bytes:

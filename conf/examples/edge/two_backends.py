@@ -9,8 +9,8 @@ async def forward(request: sipherd.Request) -> None:
     """Forward the phones' requests to a PBX, and a PBX's requests to its phones."""
     if request.gateway and "Route" in request.headers:  # the Path leads to the phone
         request.relay()
-    elif request.gateway:
-        request.reply(404, "No Path")
+    elif request.gateway:  # Asterisk often omits the Path
+        request.relay(request.lookup())
     elif request.has_route or not request.is_for_us:
         request.reply(403, "Relay Forbidden")
     else:

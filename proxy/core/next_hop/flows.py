@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import address_if_ip_literal
+from proxy.core.signing.binding_token import read_binding_token
 from proxy.registrar.lookup import Target, target_for
 from proxy.shm.flows import FlowTables
 from proxy.sip.address import Address, parse_hostport_with_uri_params
@@ -45,7 +46,8 @@ def switch_target_to_reconnected_flow(worker: WorkerContext, aor: bytes, target:
     """
     old_uri = parse_uri(target.uri)
     user, is_same_transport = old_uri.user, False
-    phones = worker.registrar.lookup_targets(parse_uri(aor), "", worker.wall)
+    token = read_binding_token(worker.branch_and_route_signer, aor)  # a PBX may put the registered Contact into To
+    phones = worker.registrar.lookup_targets(parse_uri(b"sip:" + token.aor if token else aor), "", worker.wall)
     for phone in filter_reachable_targets(worker, phones):
         uri = parse_uri(phone.uri)
         if uri.user == user and (uri.transport == old_uri.transport or not is_same_transport):

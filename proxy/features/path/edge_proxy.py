@@ -15,22 +15,27 @@ signature, because a forged value would make the flow token invalid.
 
 `socket` is the listener that the phone uses. It is needed for registrars that keep only the first
 of two Path entries.
+
+A request without the Path is routed by the token in its Request-URI (upstream_contacts.py).
 """
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from proxy.core.branch import STATUS_FLOW_FAILED
+from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
+from proxy.core.signing.binding_token import BINDING_TOKEN_PARAM, read_binding_token, remove_binding_token
 from proxy.core.signing.flow_token import build_flow_token, nat_address_from_flow_tokens
 from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
 from proxy.features.path.granted_bindings import copy_register_with_granted_expiry, copy_registrar_without_limits
+from proxy.features.path.upstream_contacts import RegisterFork, add_binding_tokens, find_binding
 from proxy.registrar.layout import TARGET_FROM_REGISTRATION_FLAG
 from proxy.registrar.lookup import Target, target_for
 from proxy.registrar.methods import ALL_METHODS_MASK
@@ -81,6 +86,7 @@ def add_path(forwarding_state: ForwardingState) -> None:
     if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
         params.append(b";ob")
     forwarding_state.path_flow_tokens = b"".join(dict.fromkeys(params))
+    add_binding_tokens(forwarding_state)
     if b"path" not in [option.lower() for option in message.values(SUPPORTED)]:
         forwarding_state.strips_path_from_response = True
         forwarding_state.header_changes().add(b"Supported", b"path")
@@ -88,7 +94,7 @@ def add_path(forwarding_state: ForwardingState) -> None:
 
 class EdgeProxy(Feature):
     """The edge proxy role (RFC 3327): it routes requests from the registrar to phones by this
-    server's Path entry, and keeps their NAT bindings open.
+    server's Path entry or binding token, and keeps their NAT bindings open.
     """
 
     def __init__(self) -> None:
@@ -96,30 +102,40 @@ class EdgeProxy(Feature):
         self._registrar: tuple[RegistrarRules, Registrar] | None = None
 
     def target_from_route_token(self, forwarding_state: ForwardingState) -> Target | None:
-        """Return the target for the phone that the flow token in this server's Path entry
-        identifies, using the phone's current connection.
+        """Return the phone that our Path entry or binding token identifies, with its current connection.
 
         Raises:
-            RequestRejected: With 430 Flow Failed (RFC 5626 §5.3), if the phone has no open
-                connection, or if the token is invalid and the Request-URI leads back to us.
+            RequestRejected: With 430 Flow Failed (RFC 5626 §5.3), if the phone has no open connection, or if the Path
+                is invalid and the Request-URI leads back to us. With 480, if there is neither a Path nor a binding.
         """
-        if _FLOW_TOKEN_PATH_PARAM not in forwarding_state.flow_tokens:
-            return None
-        target = _build_target_from_flow_token(forwarding_state)
-        if target.received == forwarding_state.source.hostport_with_uri_params:
-            return None  # the phone itself uses the Path as its route (RFC 5626 §5.3)
-        if forwarding_state.get_remaining_routes():
-            return _target_behind_proxy(target, forwarding_state.get_remaining_routes()[0])
-        if not target.received:
-            if forwarding_state.worker.server_identity.is_ours(parse_uri(target.uri)):
-                raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
-            return None
-        # like a local contact, so a large request does not try TCP
-        target.methods = ALL_METHODS_MASK
-        retarget_if_flow_closed(forwarding_state, target)
-        if not is_reachable(forwarding_state.worker, target):
-            raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
+        worker, uri = forwarding_state.worker, forwarding_state.request_uri
+        has_path = _FLOW_TOKEN_PATH_PARAM in forwarding_state.flow_tokens
+        token = read_binding_token(worker.branch_and_route_signer, uri) if BINDING_TOKEN_PARAM in uri else None
+        if token is None:
+            return _target_from_path(forwarding_state, uri, b"") if has_path else None
+        target = find_binding(worker, token, forwarding_state.message.method)
+        if has_path and (target is None or target.push_notification_data is None):
+            return _target_from_path(forwarding_state, remove_binding_token(uri), token.aor)
+        if target is None:
+            raise RequestRejected("Temporarily Unavailable", 480)
+        if forwarding_state.get_remaining_routes():  # the binding has its own copy of them
+            forwarding_state.own_route_count += len(forwarding_state.get_remaining_routes())
+            forwarding_state.replace_route(uri, [])
         return target
+
+    def select_contacts(self, request: Any, called_uri: bytes, contacts: list[Target]) -> list[Target]:
+        """Return only the binding that a URI's token names, because a PBX forks to each of a user's phones itself."""
+        if BINDING_TOKEN_PARAM not in called_uri:
+            return contacts
+        token = read_binding_token(request.worker.branch_and_route_signer, called_uri)
+        if token is None:
+            return contacts
+        target = find_binding(request.worker, token, request.method)
+        return [] if target is None else [target]
+
+    def create_fork(self, forwarding_state: ForwardingState) -> Fork | None:
+        """Return a `RegisterFork` for a REGISTER with our Path, and None for any other request."""
+        return RegisterFork() if forwarding_state.path_flow_tokens else None
 
     def on_fork_succeeded(self, forwarding_state: ForwardingState) -> None:
         """Store a binding that the registrar has accepted, so that it gets NAT keepalives."""
@@ -133,13 +149,32 @@ class EdgeProxy(Feature):
         local_address: Address = worker.server_identity.listeners[forwarding_state.listener]
         with suppress(BadMessage):  # the phone already has its 200
             response = parse(worker.transaction_layer.last_response(forwarding_state.message))
-            granted = copy_register_with_granted_expiry(forwarding_state.message, response)
+            granted = copy_register_with_granted_expiry(forwarding_state.message, response, worker.registrar.rules.push)
             self._registrar[1].save(
                 granted, forwarding_state.source, local_address.hostport_with_uri_params, worker.wall_ms
             )
 
 
-def _build_target_from_flow_token(forwarding_state: ForwardingState) -> Target:
+def _target_from_path(forwarding_state: ForwardingState, request_uri: bytes, aor: bytes) -> Target | None:
+    """Return the target for a request that follows our Path. `aor` is that of the phone, if it is known."""
+    target = _build_target_from_flow_token(forwarding_state, request_uri)
+    if target.received == forwarding_state.source.hostport_with_uri_params:
+        return None  # the phone itself uses the Path as its route (RFC 5626 §5.3)
+    if forwarding_state.get_remaining_routes():
+        return _target_behind_proxy(target, forwarding_state.get_remaining_routes()[0])
+    if not target.received:
+        if forwarding_state.worker.server_identity.is_ours(parse_uri(target.uri)):
+            raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
+        return None
+    # like a local contact, so a large request does not try TCP
+    target.methods, target.aor = ALL_METHODS_MASK, aor
+    retarget_if_flow_closed(forwarding_state, target)
+    if not is_reachable(forwarding_state.worker, target):
+        raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
+    return target
+
+
+def _build_target_from_flow_token(forwarding_state: ForwardingState, request_uri: bytes) -> Target:
     """Return the target for the phone that the flow token in this server's Path entry names.
 
     The target has the phone's Contact and real address. The listener that the phone uses becomes
@@ -147,7 +182,7 @@ def _build_target_from_flow_token(forwarding_state: ForwardingState) -> Target:
     `Target.received` is empty.
     """
     signer, tokens = forwarding_state.worker.branch_and_route_signer, forwarding_state.flow_tokens
-    for uri in (forwarding_state.request_uri, *_rebuild_contact_uris_from_path(forwarding_state)):
+    for uri in (request_uri, *_rebuild_contact_uris_from_path(request_uri, tokens)):
         with suppress(BadMessage):
             if nat_address := nat_address_from_flow_tokens(
                 signer, tokens, _FLOW_TOKEN_PATH_PARAM, _PATH_TOKEN_ENCRYPTION_CONTEXT, uri
@@ -159,7 +194,7 @@ def _build_target_from_flow_token(forwarding_state: ForwardingState) -> Target:
                 target = target_for(uri)
                 target.received = nat_address
                 return target
-    return target_for(forwarding_state.request_uri)
+    return target_for(request_uri)
 
 
 def _target_behind_proxy(phone: Target, route: bytes) -> Target:
@@ -176,19 +211,19 @@ def _target_behind_proxy(phone: Target, route: bytes) -> Target:
     return target
 
 
-def _rebuild_contact_uris_from_path(forwarding_state: ForwardingState) -> list[bytes]:
+def _rebuild_contact_uris_from_path(request_uri: bytes, tokens: bytes) -> list[bytes]:
     """Return the phone's possible Contact URIs, in case the registrar rewrote the Request-URI.
 
     This server's Path entry lists the host, port and transport of each registered Contact. For each
     of these Contacts, the result has a copy of the Request-URI with that host, port and transport.
     """
-    scheme, _, rest = forwarding_state.request_uri.partition(b":")
+    scheme, _, rest = request_uri.partition(b":")
     user, at_sign, rest = rest.rpartition(b"@")
     _, semicolon, params = rest.partition(b";")
     params = _TRANSPORT_PARAM_PATTERN.sub(b"", semicolon + params)
     return [
         scheme + b":" + user + at_sign + endpoint + params
-        for endpoint in _parse_hostports_in_path_param(forwarding_state.flow_tokens, _CONTACT_PATH_PARAM)
+        for endpoint in _parse_hostports_in_path_param(tokens, _CONTACT_PATH_PARAM)
     ]
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from proxy.errors import BadMessage
 from proxy.limits.bounds import MAX_EXPIRES_SECONDS
+from proxy.registrar.push import ContactWithPushParams, PushRules, parse_push_contact
 from proxy.registrar.registration import contact_reg_id
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import Registrar
@@ -44,6 +45,7 @@ def copy_registrar_without_limits(local_registrar: Registrar) -> Registrar:
         min_expires=0,
         max_expires=0,
         max_contacts=0,
+        short_expires="raise",
         cseq_delay=rules.cseq_delay,
         match_call_id=rules.match_call_id,
         replicated=rules.replicated,
@@ -60,7 +62,7 @@ def copy_registrar_without_limits(local_registrar: Registrar) -> Registrar:
     )
 
 
-def copy_register_with_granted_expiry(request: Message, response: Message) -> Message:
+def copy_register_with_granted_expiry(request: Message, response: Message, push: PushRules | None) -> Message:
     """Return a copy of a REGISTER in which each contact has the expiry that the registrar granted.
 
     The edge proxy saves this copy, so that its bindings last as long as those at the registrar.
@@ -75,8 +77,20 @@ def copy_register_with_granted_expiry(request: Message, response: Message) -> Me
         seconds = requested if contact.expires < 0 else contact.expires
         if seconds != 0 and not contact.is_wildcard and (granted := _granted_expiry_s(contact, response)) >= 0:
             seconds = granted
-        lines.append(b"Contact: " + _contact_with_expiry(contact, seconds))
+        parts = split_push_parameters(contact, push)
+        uri = contact.uri if parts.token else parts.contact
+        lines.append(b"Contact: " + _contact_with_expiry(contact, uri, seconds))
     return parse(b"\r\n".join([*lines, b"Content-Length: 0", b"", b""]))
+
+
+def split_push_parameters(contact: ContactValue, push: PushRules | None) -> ContactWithPushParams:
+    """Separate the push parameters from a Contact. The token is empty unless this server can wake the app."""
+    if push is None or b";pn-" not in contact.uri:
+        return ContactWithPushParams(contact.uri, b"", b"")
+    try:
+        return parse_push_contact(contact, MAX_EXPIRES_SECONDS, False, push)
+    except BadMessage:  # the registrar may support this push service (RFC 8599 §5.6.1.1)
+        return parse_push_contact(contact, 0, False, push)._replace(token=b"")
 
 
 def _granted_expiry_s(contact: ContactValue, response: Message) -> int:
@@ -105,13 +119,13 @@ def _expires_header(message: Message) -> int:
     return -1 if value is None else parse_expires(value)
 
 
-def _contact_with_expiry(contact: ContactValue, seconds: int) -> bytes:
+def _contact_with_expiry(contact: ContactValue, uri: bytes, seconds: int) -> bytes:
     """Build a Contact header value that expires in `seconds`, or has no expiry if `seconds` is -1.
-    The URI and the +sip.instance, reg-id and q parameters are copied from `contact`.
+    The +sip.instance, reg-id and q parameters are copied from `contact`.
     """
     if contact.is_wildcard:
         return b"*"
-    value = b"<%b>" % contact.uri
+    value = b"<%b>" % uri
     if contact.instance:
         value += b';+sip.instance="%b"' % contact.instance
     if contact_reg_id(contact):
