@@ -35,6 +35,12 @@ def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
     )
 
 
+def follows_registrations(gateway_set: GatewaySet) -> bool:
+    """Return True if a set, which must have members, consists of registrars and does not balance calls by load."""
+    first = gateway_set.members[0]
+    return first.keeps_request_uri and gateway_set.selection_strategy in (ORDER_AS_LISTED, ORDER_BY_WEIGHT)
+
+
 def sender_username(request: Message) -> bytes:
     """Return the user name of a request's sender, or empty bytes if there is none. It is taken from
     To in a REGISTER and from From otherwise. For an anonymous sender, P-Preferred-Identity,

@@ -6,7 +6,7 @@ from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.relay_future cimport RelayFuture
-from proxy.features.gateways.affinity cimport has_user_affinity
+from proxy.features.gateways.affinity cimport follows_registrations, has_user_affinity
 from proxy.features.gateways.channels cimport acquire_channel, release_channel
 from proxy.features.gateways.gateway_sets cimport FailoverTimeouts
 from proxy.features.gateways.gateway_sets cimport Gateways as InstalledGateways
@@ -16,7 +16,6 @@ from proxy.gateways.selection cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.gateways.health cimport postpone_next_probe_call
 from proxy.registrar.lookup cimport Target
-from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
@@ -39,6 +38,7 @@ cdef class GatewayFailover:
     cdef object post_dial_delay_timer
     cdef object result_converter
     cdef str load_balancer_resource
+    cdef bytes policy_key
     cdef readonly GatewayResult result
     cdef list tried_targets
     cdef bint was_awaited_by_policy, may_wait_for_channel_quota, has_failed_on_previous_worker
@@ -59,8 +59,10 @@ cdef class GatewayFailover:
     cdef _create_gateway_selector(self)
     @cython.locals(request=ProxyRequest, tried=list, gateway=Gateway)
     cdef AsyncOperation try_next_gateway(self)
-    @cython.locals(wall_ms="long long", table=GatewayTable, gateway=Gateway)
+    @cython.locals(wall_ms="long long", gateway=Gateway)
     cdef Gateway _select_gateway(self)
+    @cython.locals(request=ProxyRequest, members=GatewaySet, gateway=Gateway)
+    cdef Gateway _find_preferred_gateway(self)
     @cython.locals(gateways=InstalledGateways)
     cdef bint _acquire_channel(self, Gateway gateway, bint enforces_limits) except -1
     @cython.locals(request=ProxyRequest, forwarding=ForwardingState, target=Target, entry=list)

@@ -1,7 +1,7 @@
 """Gateway routing with failover: `relay_to` tries a set's gateways until one accepts.
 
 The next gateway is tried only after no response, or after 408, 500, 502, 503 or 504. A call that
-has rung or been cancelled does not fail over.
+has rung or been cancelled does not fail over, nor does one that a gateway has authenticated (backend_auth.py).
 """
 
 from __future__ import annotations
@@ -21,9 +21,11 @@ from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, RECORDED_MISSIN
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.rejection_sources import REJECTED_NO_GATEWAY
-from proxy.features.gateways.affinity import has_user_affinity, sender_username
+from proxy.features.gateways.affinity import follows_registrations, has_user_affinity, sender_username
+from proxy.features.gateways.backend_auth import on_backend_failure
 from proxy.features.gateways.channels import acquire_channel, is_channel_free, is_node_quota_exhausted, release_channel
 from proxy.features.gateways.gateway_sets import Gateways, find_routes, find_source_gateway
+from proxy.features.gateways.registrars import find_registrar, store_registrar
 from proxy.features.gateways.results import record_gateway_result
 from proxy.features.gateways.trunk_auth import TrunkAuthentication, can_retry_with_credentials, on_credentials_rejected
 from proxy.features.toll_fraud.protected import canonical_uri_host
@@ -122,7 +124,7 @@ def relay_to(
     """
     failover = GatewayFailover.__new__(GatewayFailover)
     failover.init_failover(request, max_attempts, failover_statuses, timeout, load_balancer_resource)
-    failover.gateway_set, failover.hash_key = gateway_set, key
+    failover.gateway_set, failover.policy_key = gateway_set, key.encode() if isinstance(key, str) else key or b""
     failover.response_timeout, failover.result_converter = response_timeout, convert_result
     return failover
 
@@ -135,7 +137,8 @@ class GatewayFailover:
     """
 
     gateway_set: str | Routes
-    hash_key: str | bytes | None
+    policy_key: bytes
+    hash_key: bytes | None
     response_timeout: float | None
     result_converter: GatewayResultConverter | None
 
@@ -211,7 +214,7 @@ class GatewayFailover:
         self.timeouts = gateways.get_timeouts(name)
         if self.response_timeout is None:
             self.response_timeout = self.timeouts.response_timeout
-        self.hash_key = self.hash_key or _default_hash_key(self.request, members)
+        self.hash_key = self.policy_key or _default_hash_key(self.request, members)
         self._create_gateway_selector()
 
     def _create_gateway_selector(self) -> None:
@@ -244,23 +247,27 @@ class GatewayFailover:
         return None
 
     def _select_gateway(self) -> Gateway | None:
-        """Return the next gateway in the set's order, or None if none is left.
-
-        A request that responds to a gateway's digest challenge goes to that gateway first.
-        """
-        wall_ms, table = self.request.worker.wall_ms, self.gateways.state_table
+        """Return the preferred gateway, then those in the set's order; None if none is left."""
+        wall_ms = self.request.worker.wall_ms
         if not self.selector.tried_gateways:
-            gateway = self.gateways.digest_retry_affinity.pop_challenging_gateway(
-                self.request.message.call_id, self.members
-            )
-            if (
-                gateway is not None
-                and not table.is_disabled(gateway.state_table_row)
-                and table.is_gateway_available(gateway.state_table_row, wall_ms)
-            ):
+            gateway = self._find_preferred_gateway()
+            if gateway is not None and self.gateways.state_table.is_gateway_available(gateway.state_table_row, wall_ms):
                 self.selector.tried_gateways.append(gateway)
                 return gateway
         return self.selector.next_gateway(wall_ms)
+
+    def _find_preferred_gateway(self) -> Gateway | None:
+        """Return the gateway that has challenged the request, or has a call or a registration that it depends on.
+
+        A disabled gateway keeps serving its calls and registrations, so that it can be drained.
+        """
+        request, members = self.request, self.members
+        gateway = self.gateways.digest_retry_affinity.pop_challenging_gateway(request.message.call_id, members)
+        if gateway is not None and not self.gateways.state_table.is_disabled(gateway.state_table_row):
+            return gateway
+        if len(members.members) < 2 or request.method == "REGISTER":
+            return None
+        return find_registrar(request, members, self.policy_key) if follows_registrations(members) else None
 
     def _should_wait_for_channel_quota(self) -> bool:
         return self.may_wait_for_channel_quota and is_node_quota_exhausted(
@@ -394,6 +401,7 @@ class GatewayFailover:
         if 200 <= outcome.status < 300:
             self._on_accepted(fork, gateway)
             return None
+        is_final = on_backend_failure(self.request, gateway, branch)
         result.status = fork.best_failure_status(self.first_branch_index)
         result.response = fork.best_failed_branch(self.first_branch_index).response
         if not self.has_failed_on_previous_worker:
@@ -401,7 +409,7 @@ class GatewayFailover:
         may_fail_over = (
             self.request.stored_invite_replay is not None
             or (self.post_dial_delay_timer is not None and self.post_dial_delay_timer.has_expired)
-            or (not branch.ringing_since and branch.status in self.failover_statuses)
+            or (not branch.ringing_since and not is_final and branch.status in self.failover_statuses)
         )
         return self.try_next_gateway() if may_fail_over else None
 
@@ -427,6 +435,8 @@ class GatewayFailover:
                 self._acquire_channel(accepting_gateway, False)
                 break
         self.result.gateway = accepting_gateway
+        if self.request.forwarding.path_flow_tokens:
+            store_registrar(self.request, accepting_gateway, self.hash_key or b"")
 
 
 def has_free_channel(request: ProxyRequest, gateway: Gateway, load_balancer_resource: str) -> bool:

@@ -1,0 +1,87 @@
+"""Remembers which PBX has accepted each registration at an edge proxy, so that calls follow the registrations.
+
+The hash of the user usually selects that PBX too. The two differ from the moment that a PBX is disabled, added or
+returns until the user's next REGISTER.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from proxy.core.privacy import claimed_caller_uri
+from proxy.core.proxy_request import ProxyRequest
+from proxy.errors import BadMessage, CorruptRecord, ShmError
+from proxy.features.gateways.gateway_sets import Gateways, find_source_gateway
+from proxy.gateways.gateway import Gateway, GatewaySet
+from proxy.registrar.binding import decode_bindings
+from proxy.registrar.commit import commit_bindings
+from proxy.registrar.layout import UPSTREAM_REGISTRAR_FIELD
+from proxy.sip.header_ids import REPLACES
+from proxy.sip.uri import Uri, parse_uri
+
+
+class _Registration(NamedTuple):
+    gateway: Gateway
+    hash_key: bytes  # by which its REGISTER was routed
+
+
+def store_registrar(request: ProxyRequest, gateway: Gateway, hash_key: bytes) -> None:
+    """Name the gateway that has accepted a REGISTER in our copy of its bindings. A refresh repeats a failed write."""
+    worker, message, value = request.worker, request.message, gateway.name_bytes + b"\n" + hash_key
+    registrar = worker.registrar
+    with suppress(BadMessage, CorruptRecord, ShmError):
+        aor = registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_uri))
+        record, cas_token = registrar.location_table.read_with_cas_token(aor)
+        bindings = decode_bindings(record) if record else []
+        own = [each for each in bindings if each.call_id == message.call_id and each.is_live(worker.wall)]
+        if all(each.optional_fields.get(UPSTREAM_REGISTRAR_FIELD) == value for each in own):
+            return
+        newest = max(each.replication_version for each in bindings)
+        version = registrar.record_version_clock.next_version(worker.wall_ms, newest)
+        for binding in own:
+            binding.optional_fields[UPSTREAM_REGISTRAR_FIELD], binding.replication_version = value, version
+        commit_bindings(registrar.location_table, aor, cas_token, bindings)
+
+
+def find_registrar(request: ProxyRequest, members: GatewaySet, policy_key: bytes) -> Gateway | None:
+    """Return the PBX at which the sender or the callee of a request is registered, or None.
+
+    The sender's PBX is preferred, except for a pickup and while either user is about to move to another PBX. If the
+    policy has passed a key, only registrations with the same key count.
+    """
+    caller = None if find_source_gateway(request) else claimed_caller_uri(request.message)
+    sender = _find_registration(request, caller, members, policy_key)
+    callee = _find_registration(request, request.uri, members, policy_key)
+    if callee is not None and (sender is None or sender.gateway is not callee.gateway):
+        is_moving = any(_is_about_to_move(request, each, members) for each in (sender, callee) if each)
+        if is_moving or caller is None or request.message.has(REPLACES):
+            return callee.gateway
+    return None if sender is None else sender.gateway
+
+
+def _find_registration(
+    request: ProxyRequest, user: Uri | None, members: GatewaySet, policy_key: bytes
+) -> _Registration | None:
+    """Return a user's latest registration, if it is at one of `members`."""
+    if user is None or not user.is_sip:
+        return None
+    registrar = request.worker.registrar
+    record = registrar.location_table.read(registrar.rules.domains.aor_key_for_uri(user))
+    try:
+        bindings = [each for each in decode_bindings(record) if each.is_live(request.worker.wall)] if record else []
+    except CorruptRecord:
+        return None
+    if not bindings:
+        return None
+    latest = max(bindings, key=lambda each: (each.modified_at, each.replication_version))
+    name, _, key = latest.optional_fields.get(UPSTREAM_REGISTRAR_FIELD, b"").partition(b"\n")
+    gateway = next((each for each in members.members if each.name_bytes == name), None)
+    return _Registration(gateway, key) if gateway is not None and policy_key in (b"", key) else None
+
+
+def _is_about_to_move(request: ProxyRequest, registration: _Registration, members: GatewaySet) -> bool:
+    """Return True if the next refresh of a registration will go to another PBX."""
+    worker = request.worker
+    selector = worker.features[Gateways].create_gateway_selector(members, worker, registration.hash_key or None, "")
+    return selector.next_gateway(worker.wall_ms) is not registration.gateway
