@@ -26,7 +26,6 @@ from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import (
     DOMAIN,
-    NO_LOAD_SHEDDING_TOML,
     PASSWORD,
     PROJECT_ROOT,
     Kamailio,
@@ -315,7 +314,7 @@ class SipherdDeployment(Deployment):
         text = node.config_path.read_text()
         text = replace_once(text, r"^\[node\]$", f'[node]\nruntime_dir = "{node.runtime_dir}"')
         text = text.replace("\n[dialog]\n", f"\n[dialog]\ncapacity = {DIALOG_CAPACITY}\n")
-        node.config_path.write_text(text + _TRANSACTION_LIMIT_TOML + NO_LOAD_SHEDDING_TOML)
+        node.config_path.write_text(text + _TRANSACTION_LIMIT_TOML)
         return node
 
 

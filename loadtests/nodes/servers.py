@@ -24,7 +24,6 @@ from workers.control.client import send_command
 PROJECT_ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
 PASSWORD = "not-a-secret"  # of all generated subscribers
-NO_LOAD_SHEDDING_TOML = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
 _SHUTDOWN_DRAIN_S = 1  # do not wait for transactions left over from a run
 _ALL_PROCESSES_UP_LOG_TEXT = " running udp="
 _ALL_PROCESSES_UP_TIMEOUT_S = 5.0  # counted from the first worker's response
@@ -68,6 +67,16 @@ def _build_options_request(name: str) -> bytes:
     ).encode()
 
 
+def pass_stored_fds(command: list[str], names_by_fd: Mapping[int, str]) -> list[str]:
+    """Wrap a command so that it gets inherited descriptors as from systemd's descriptor store (sd_listen_fds(3))."""
+    if not names_by_fd:
+        return command
+    fds = sorted(names_by_fd)
+    variables = f"LISTEN_PID=$$ LISTEN_FDS={len(fds)} LISTEN_FDNAMES={':'.join(names_by_fd[fd] for fd in fds)}"
+    redirections = " ".join(f"{position}<&{fd}" for position, fd in enumerate(fds, 3))
+    return ["bash", "-c", f'{variables} exec "$@" {redirections}', "bash", *command]
+
+
 class Server:
     """Context manager that starts and stops a SIP server process."""
 
@@ -84,6 +93,7 @@ class Server:
         self.tcp_port = 0  # TCP port, with TLS on the next one; 0 for UDP only
         self.log_path = directory / f"{self.name}.log"
         self.process: subprocess.Popen[bytes] | None = None
+        self.stored_fds: dict[int, str] = {}  # with their names; passed at each start, as systemd does
 
     @property
     def pid(self) -> int:
@@ -116,7 +126,8 @@ class Server:
         environment = dict(os.environ, PYTHONPATH=str(self.source_root))
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                self.server_command_line(),
+                pass_stored_fds(self.server_command_line(), self.stored_fds),
+                pass_fds=tuple(self.stored_fds),
                 cwd=self.source_root,
                 env=environment,
                 stdin=subprocess.DEVNULL,
@@ -195,14 +206,11 @@ class Sipherd(Server):
         udp_worker_count: int = 2,
         capacity: int = 10_000,
         settings: str = "",
-        sheds_load: bool = False,
         stream_listen_addresses: dict[str, list[str]] | None = None,
     ) -> None:
         super().__init__(directory, port, ipv6)
         # addresses by transport, as in [listen]
         self.stream_listen_addresses = stream_listen_addresses or {}
-        # load shedding; off by default, or a busy machine would reject test calls
-        self.sheds_load = sheds_load
         self.udp_worker_count = udp_worker_count
         self.config_path = directory / "sipherd.toml"
         self.runtime_dir = directory / "var"
@@ -221,7 +229,7 @@ class Sipherd(Server):
             f"[workers]\nudp = {self.udp_worker_count}\n"
             f"drain_seconds = {_SHUTDOWN_DRAIN_S}\n"
             f"[location]\ncapacity = {capacity}\n"
-        ) + ("" if self.sheds_load else NO_LOAD_SHEDDING_TOML)
+        )
 
     def server_command_line(self) -> list[str]:
         return [sys.executable, "-m", "workers", "run", "-c", str(self.config_path)]

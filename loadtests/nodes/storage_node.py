@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML
 from loadtests.nodes.warm_start import PreloadedServer
 from workers.control.client import send_command
 
@@ -23,7 +22,7 @@ class StorageNode(PreloadedServer):
             "[workers]\nudp = 2\ndrain_seconds = 1\ninbox_bytes = 262144\n"
             "[location]\ncapacity = 2000\n"
             f"[registrar]\nexpires_jitter = 0\n[storage]\n{storage}\n"
-            f"{extra_settings}\n{NO_LOAD_SHEDDING_TOML}"
+            f"{extra_settings}\n"
         )
 
     def read_statistic(self, name: str) -> int:

@@ -46,7 +46,7 @@ def _create_server_with_users(args: argparse.Namespace, directory: Path) -> Siph
     url = create_sqlite_subscribers(directory / "users.db", args.phones)
     capacity = int(args.phones * 1.25) + 1_000
     settings = _SERVER_CONFIG_TEMPLATE.format(url=url, mode=args.mode, room=capacity)
-    return Sipherd(directory, capacity=capacity, settings=settings, udp_worker_count=args.workers, sheds_load=True)
+    return Sipherd(directory, capacity=capacity, settings=settings, udp_worker_count=args.workers)
 
 
 def _run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path) -> dict[str, Any]:

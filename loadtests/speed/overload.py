@@ -136,7 +136,7 @@ def create_server(directory: Path, policy_cpu_time_us: int) -> Sipherd:
         script = directory / "burn.py"
         script.write_text(_CPU_BURN_POLICY.format(seconds=policy_cpu_time_us / 1e6))
         settings = f"[routing]\nscript = {json.dumps(str(script))}\n"
-    return Sipherd(directory, capacity=20_000, settings=settings, sheds_load=True)
+    return Sipherd(directory, capacity=20_000, settings=settings)
 
 
 def _measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict[str, float]:

@@ -299,7 +299,7 @@ SHED_OTHER_REQUESTS: Final = declare_counter("sipherd:shed_others")
 SHED_REGISTER_REFRESHES: Final = declare_counter("sipherd:shed_refreshes")
 """Registration refreshes rejected or dropped because of overload."""
 SHED_AFTER_LONG_QUEUEING: Final = declare_counter("sipherd:shed_late")
-"""New requests dropped because they were queued for longer than `[overload] stale_ms`."""
+"""New requests dropped because they were older than `[overload] stale_ms`, or their queue was nearly full."""
 SHED_BY_KERNEL_FILTER: Final = declare_counter("sipherd:shed_unread")
 """REGISTER requests dropped by the kernel socket filter because of overload."""
 SHED_WITH_503: Final = declare_counter("sipherd:shed_answered")

@@ -4,6 +4,8 @@ The controller measures the standing queue delay. This is the age of the oldest 
 only in loop iterations that could not empty the queue. A queue that one iteration empties was only
 a burst or a scheduling delay.
 
+`BacklogMonitor` reports that delay only during a sustained overload.
+
 When the minimum delay over 0.1 s stays above the target, a PI controller modelled on PIE (RFC 8033)
 adjusts `shed_fraction`, the fraction of new work to shed. The least important requests are shed
 first. Messages of existing dialogs and transactions are never shed.
@@ -181,6 +183,11 @@ class LoadShedder:
             self.shed_if_received_before_ns = now_ns - int(
                 _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s * 1e9
             )
+
+    def drop_queued_requests(self, now_ns: int) -> None:
+        """Drop all new requests of the current iteration without a response, to make room in a queue."""
+        self.is_shedding = True
+        self.shed_if_received_before_ns = self.drop_if_received_before_ns = now_ns
 
     def flag_message_if_queued_too_long(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.

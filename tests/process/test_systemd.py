@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.nodes.servers import pass_stored_fds
 from tests.support.servers.process_harness import HERE, SETTINGS, SOURCES, Server, ask_pid, wait_for
 
 UNIT = SOURCES / "conf" / "sipherd.service"
@@ -114,19 +115,10 @@ def restart(server: Server, manager: Manager) -> None:
     """Restart the server as systemd does, passing the stored sockets from descriptor 3 on."""
     ((name, fds),) = manager.stored_fds.items()
     manager.received.clear()
-    code = (
-        "import os, sys\n"
-        f"fds = {fds}\n"
-        "high = [os.dup2(fd, 500 + n) for n, fd in enumerate(fds)]\n"
-        "[os.dup2(fd, 3 + n) for n, fd in enumerate(high)]\n"
-        "os.environ['LISTEN_PID'] = str(os.getpid())\n"
-        f"os.environ['LISTEN_FDS'] = '{len(fds)}'\n"
-        f"os.environ['LISTEN_FDNAMES'] = ':'.join(['{name}'] * {len(fds)})\n"
-        "os.execv(sys.executable, [sys.executable, *sys.argv[1:]])\n"
-    )
+    command = [sys.executable, str(HERE / "echo_server.py"), str(server.config_path), "echo"]
     with server.log_path.open("ab") as log:
         server.process = subprocess.Popen(
-            [sys.executable, "-c", code, str(HERE / "echo_server.py"), str(server.config_path), "echo"],
+            pass_stored_fds(command, dict.fromkeys(fds, name)),
             stderr=log,
             pass_fds=fds,
             env={**os.environ, "PYTHONPATH": str(SOURCES)},

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork, NamespacesNotPermitted, run_ip_command
-from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML
 from loadtests.phones.phone import Phone, make_two_calls
 from loadtests.phones.wire import ReceivedSipMessage
 from tests.support.servers.process_harness import SOURCES, wait_for
@@ -57,7 +56,7 @@ def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
 @pytest.fixture
 def network(tmp_path: Path) -> Iterator[TwoNetworks]:
     """Two networks with a running server between them."""
-    (tmp_path / "s.toml").write_text(SETTINGS + NO_LOAD_SHEDDING_TOML)
+    (tmp_path / "s.toml").write_text(SETTINGS)
     command = [sys.executable, "-m", "workers", "run", "-c", str(tmp_path / "s.toml")]
     try:
         with TwoNetworks() as two_networks, (tmp_path / "log").open("wb") as log:

@@ -122,12 +122,12 @@ class OverloadSettings(SettingsSection):
     """Overload control; see docs/limits.md#overload-control."""
 
     target_ms: Annotated[Milliseconds, Field(ge=1, le=1_000), RELOADABLE] = 5
-    """Queue delay above which a worker starts to reject new requests. A lower value also rejects
-    short bursts; a higher one delays all messages.
-    """
+    """Queue delay that a worker maintains during a sustained overload, by rejecting new requests."""
 
     stale_ms: Annotated[Milliseconds, Field(ge=50, le=32_000), RELOADABLE] = 500
-    """New requests that were queued for longer are dropped, because the sender has already retransmitted them."""
+    """While a backlog persists, new requests that were queued for longer are dropped, because the sender has already
+    retransmitted them.
+    """
 
     answers_per_second: Annotated[WholeNumber, Field(ge=0, le=1_000_000), RELOADABLE] = 10_000
     """Maximum number of overload 503 responses per second and worker. Further requests are dropped

@@ -144,8 +144,15 @@ class DatagramSocket(BatchSocket):
 
     def kernel_drop_count(self) -> int:
         """Return the number of datagrams the kernel dropped because the receive buffer was full."""
-        values = self._socket.getsockopt(socket.SOL_SOCKET, SO_MEMINFO, SO_MEMINFO_STRUCT.size)
-        return int(SO_MEMINFO_STRUCT.unpack(values)[-1])
+        return self._read_meminfo()[-1]
+
+    def receive_buffer_fill(self) -> float:
+        """Return the used fraction of the receive buffer."""
+        used_bytes, size_bytes, *_ = self._read_meminfo()
+        return used_bytes / size_bytes
+
+    def _read_meminfo(self) -> tuple[int, ...]:
+        return SO_MEMINFO_STRUCT.unpack(self._socket.getsockopt(socket.SOL_SOCKET, SO_MEMINFO, SO_MEMINFO_STRUCT.size))
 
     def send(self, outbox: list[OutgoingDatagram], failed_entries: list[OutgoingDatagram]) -> None:
         """Send each outbox entry; append those that fail permanently to `failed_entries`."""

@@ -109,7 +109,9 @@ cdef enum:
     TIMESTAMP_BYTES = 64  # buffer for the kernel's receive timestamp
     SO_TIMESTAMPNS = 35  # asm-generic/socket.h
     SO_MEMINFO = 55  # asm-generic/socket.h
-    MEMINFO_DROPS = 8  # linux/sock_diag.h, SK_MEMINFO_DROPS
+    MEMINFO_RMEM_ALLOC = 0  # linux/sock_diag.h
+    MEMINFO_RCVBUF = 1
+    MEMINFO_DROPS = 8
     MEMINFO_VALUES = 9
     INET6 = 10  # AF_INET6 of linux/socket.h
 
@@ -365,11 +367,19 @@ cdef class DatagramSocket(BatchSocket):
 
     def kernel_drop_count(self):
         """Return the number of datagrams the kernel dropped because the receive buffer was full."""
+        return self._read_meminfo()[MEMINFO_DROPS]
+
+    def receive_buffer_fill(self):
+        """Return the used fraction of the receive buffer."""
+        values = self._read_meminfo()
+        return values[MEMINFO_RMEM_ALLOC] / values[MEMINFO_RCVBUF]
+
+    def _read_meminfo(self):
         cdef uint32_t values[MEMINFO_VALUES]
         cdef socklen_t size = sizeof(values)
         if getsockopt(self.fd, SOL_SOCKET, SO_MEMINFO, values, &size) < 0:
             raise OSError(errno, os.strerror(errno))
-        return values[MEMINFO_DROPS]
+        return values
 
     cpdef send(self, list outbox, list failed_entries):
         """Send (data, address, listener, transaction) entries, keeping each call's order.

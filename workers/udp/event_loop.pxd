@@ -1,5 +1,4 @@
 cimport cython
-from proxy.limits.overload cimport LoadShedder
 from proxy.core.proxy_core cimport ProxyCore
 from proxy.core.context cimport WorkerContext
 from proxy.shm.flood_guard cimport FloodGuard
@@ -19,7 +18,7 @@ cdef int SEND_ERRORS, SENT_DATAGRAMS, DATAGRAMS_DROPPED_AFTER_WORKER_STALL, EVEN
 cdef int _MAX_DATAGRAMS_PER_BATCH, _EVENT_COUNT_IF_NOT_POLLED, TRANSPORT_ERROR_STIMULUS
 cdef double _TIMER_SLACK_S, _SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S, _TIMEOUT_CALLBACK_INTERVAL_S
 cdef double _PERIODIC_TASK_INTERVAL_S
-cdef double _DISCARD_QUEUE_AFTER_STALL_S
+cdef double _DISCARD_QUEUE_AFTER_STALL_S, _MIN_STALL_S, _TIMER_DELAY_AFTER_STALL_S
 cdef double _EPOLL_INTERVAL_UNDER_LOAD_S, _MAX_PROCESSING_TIME_BEFORE_SEND_S, _HEARTBEAT_INTERVAL_S
 cdef Py_ssize_t _MIN_DATAGRAMS_PER_BATCH
 
@@ -47,7 +46,9 @@ cdef class WorkerEventLoop:
     cdef double next_once_per_second_run_at
     cdef public double last_iteration_at
     cdef double sockets_emptied_at
-    cdef public double serving_since
+    cdef readonly object backlog_monitor
+    cdef bint is_monitoring_backlog
+    cdef double timers_resume_at
     cdef readonly TrafficStats traffic_stats
     cdef readonly long long queue_delay_ns
     cdef readonly long long oldest_backlog_wait_ns
@@ -83,7 +84,7 @@ cdef class WorkerEventLoop:
     cdef _record_queue_delay(self, long long waited_ns, bint is_full)
     @cython.locals(previous=double, cpu_s=double)
     cdef _adapt_batch_size(self, bint is_full)
-    @cython.locals(shedder=LoadShedder, delay_s=double, backlog_delay_s=double)
+    @cython.locals(delay_s=double)
     cdef _report_queue_delay(self, long long now_ns)
     @cython.locals(wall_ns="long long")
     cdef long long _update_clocks(self) except? 0
@@ -93,6 +94,7 @@ cdef class WorkerEventLoop:
     ) except -1
     @cython.locals(count=Py_ssize_t)
     cdef _discard_stale_datagrams(self, double stalled_s)
+    cdef _on_stall(self, double stalled_s)
     cpdef run_timers(self, double now)
     @cython.locals(layer=TransactionLayer, acks=list, outbox=list)
     cpdef send_queued_messages(self)

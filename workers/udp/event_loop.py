@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES, TRANSPORT_NAMES
 from proxy.core.proxy_core import ProxyCore
+from proxy.limits.backlog import BacklogMonitor
 from proxy.limits.counters import (
     DATAGRAMS_DROPPED_AFTER_WORKER_STALL,
     DATAGRAMS_FROM_OTHER_WORKERS,
@@ -51,7 +52,9 @@ _MAX_PROCESSING_TIME_BEFORE_SEND_S = 0.002  # seconds of work after which respon
 HEARTBEAT_INTERVAL_S = 0.1  # maximum sleep between heartbeats while the worker is busy
 _HEARTBEAT_INTERVAL_S = HEARTBEAT_INTERVAL_S  # a C constant for compiled code
 # after a stall this long, queued datagrams are considered stale
-_DISCARD_QUEUE_AFTER_STALL_S = 2.0
+_DISCARD_QUEUE_AFTER_STALL_S = 2.5
+_MIN_STALL_S = 0.75  # longer than the sleep of an idle worker
+_TIMER_DELAY_AFTER_STALL_S = 0.2
 _PERIODIC_TASK_INTERVAL_S = 1.0
 # seconds to let NAT keepalive responses accumulate, saving wake-ups
 _SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S = 0.002
@@ -113,7 +116,9 @@ class WorkerEventLoop:
         self.next_once_per_second_run_at = 0.0
         self.last_iteration_at = 0.0  # start of the last iteration; 0 if no stale data can be queued
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
-        self.serving_since = 0.0
+        self.backlog_monitor = BacklogMonitor(self.worker.load_shedder, self.read_queue_fill)
+        self.is_monitoring_backlog = False
+        self.timers_resume_at = 0.0
         self.traffic_stats = TrafficStats(self.counters)
         self.queue_delay_ns = 0  # queueing time of the oldest datagram in this iteration
         self.oldest_backlog_wait_ns = 0  # that delay, for queues that were not emptied
@@ -157,8 +162,8 @@ class WorkerEventLoop:
         """
         received_ns = self._update_clocks()
         stalled_s = self.worker.now - self.last_iteration_at
-        if stalled_s > _DISCARD_QUEUE_AFTER_STALL_S and self.last_iteration_at > 0:
-            self._discard_stale_datagrams(stalled_s)
+        if stalled_s > _MIN_STALL_S and self.last_iteration_at > 0:
+            self._on_stall(stalled_s)
         if self.sockets_emptied_at <= 0:
             self.sockets_emptied_at = self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
         self.last_iteration_at = self.worker.now
@@ -191,7 +196,8 @@ class WorkerEventLoop:
         if batch:
             self.traffic_stats.count_received(batch)
             self.proxy_core.receive_batch(batch)
-        self.run_timers(self.worker.now)
+        if self.worker.now >= self.timers_resume_at:
+            self.run_timers(self.worker.now)
         if self.deferred_callbacks:
             self._run_callbacks(self.deferred_callbacks)
         self.waker_for_table_change_readers.wake_readers()
@@ -298,12 +304,15 @@ class WorkerEventLoop:
 
     def _report_queue_delay(self, now_ns: int) -> None:
         """Tell overload control how long messages are currently waiting in this worker's queues."""
-        shedder = self.worker.load_shedder
-        delay_s, backlog_delay_s = (self.queue_delay_ns / 1e9, self.oldest_backlog_wait_ns / 1e9)
-        if backlog_delay_s > 0:  # a queue that built up during the start is no sign of overload
-            backlog_delay_s = min(backlog_delay_s, self.worker.now - self.serving_since)
-        shedder.observe_queue_delay(delay_s, backlog_delay_s, self.worker.now)
-        shedder.update_max_queueing_age(delay_s, backlog_delay_s, now_ns)
+        delay_s = self.oldest_backlog_wait_ns / 1e9
+        if self.is_monitoring_backlog or delay_s > self.worker.load_shedder.target_queue_delay_s:
+            self.is_monitoring_backlog = self.backlog_monitor.observe(delay_s, self.worker.now, now_ns)
+
+    def read_queue_fill(self) -> float:
+        """Return the used fraction of the fullest queue: a socket's receive buffer, or the inbox."""
+        fills = [sock.receive_buffer_fill() for sock in self.sockets_being_read]
+        fills.append(self.ipc_inbox.used_bytes / self.ipc_inbox.capacity_bytes)
+        return max(fills)
 
     def _read_other_worker_sockets(self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]) -> int:
         """Read datagrams from the sockets of another worker, namely the next one in the sequence of workers.
@@ -318,6 +327,18 @@ class WorkerEventLoop:
         self.readable_other_worker_sockets = []
         self.counters.add(DATAGRAMS_READ_FOR_OTHER_WORKER, count)
         return count
+
+    def _on_stall(self, stalled_s: float) -> None:
+        """Delay the timers after the worker has not run for a while.
+
+        Otherwise a timeout would fail a call whose response is still queued, or comes from a process that was
+        stopped too.
+        """
+        if self.timers_resume_at <= self.last_iteration_at:  # a series of stalls must not stop the timers
+            self.timers_resume_at = self.worker.now + _TIMER_DELAY_AFTER_STALL_S
+        self.backlog_monitor.on_pause(min(stalled_s, _DISCARD_QUEUE_AFTER_STALL_S), self.worker.now)
+        if stalled_s > _DISCARD_QUEUE_AFTER_STALL_S:
+            self._discard_stale_datagrams(stalled_s)
 
     def _discard_stale_datagrams(self, stalled_s: float) -> None:
         """Discard the datagrams that were queued while this process was not running.

@@ -38,6 +38,7 @@ _HEARTBEAT_INTERVAL_MS: Final = 100
 SHUTDOWN_RESPONSE_WAIT_S: Final = 3.0
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
 _RETRY_AFTER_RANGE_S: Final = (5, 15)  # seconds; by then another node has the address, or this one is back
+_TYPICAL_RESTART_S: Final = 1.0  # requests have piled up for this long when a worker starts
 TIMESPEC_STRUCT: Final = struct.Struct("qq")
 _COMMANDS_THAT_START_DRAINING: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES})
 
@@ -132,7 +133,7 @@ class WorkerLifecycle:
     def _start_serving(self) -> None:
         """Start reading this worker's sockets and enter the serving phase."""
         self._set_sockets_to_read(self.event_loop.sockets)
-        self.event_loop.serving_since = time.monotonic()
+        self.event_loop.backlog_monitor.on_pause(_TYPICAL_RESTART_S, time.monotonic())
         # a restart: the loop discards datagrams that have been queued too long
         if self.process_context.predecessor_last_heartbeat_at:
             waited_s = max((_oldest_datagram_age_s(socket.fd) for socket in self.event_loop.sockets), default=0.0)

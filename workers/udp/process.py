@@ -22,6 +22,7 @@ from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.errors import ConfigError
+from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.required_tables import DatabaseReadinessGate
 from proxy.features.b2bua.other_sites import OPERATIONS
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -72,7 +73,7 @@ from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.nat_pinger import NatPinger
 from workers.udp.neighbours import SocketWorkStealer
 from workers.udp.old_policies import OldPolicyCollector
-from workers.udp.overload import OverloadLogger, random_salt_for_load_shedding
+from workers.udp.overload import LostRequestWatch, OverloadLogger, random_salt_for_load_shedding
 from workers.udp.policy_versions import PolicyVersions
 from workers.udp.request_recovery import RequestRecoveryAfterCrash
 from workers.udp.resolver import DnsResolver, SocketStateCallback
@@ -161,11 +162,11 @@ class UdpWorker:
         components, with their periodic tasks.
         """
         self._schedule_once_per_second_tasks()
-        self._setup_overload_control()
         self._setup_dialog_tasks()
         self._setup_media_relays()
         self._setup_phone_reachability()
         self._setup_storage()
+        self._setup_overload_control()
         self._setup_policy_tasks()
         self._apply_config_revision(revision)
         self._setup_gateways()
@@ -208,6 +209,10 @@ class UdpWorker:
             shedder, lambda: loop.sockets_being_read, loop.counters, process_context.log
         )
         loop.timeout_check_callbacks.append(socket_filter.update_filters)
+        auth = self.worker_context.features.get(Authentication)
+        if auth is not None and auth.challenge_watch is not None:
+            watch = LostRequestWatch(process_context.tables, auth.challenge_watch.on_requests_lost)
+            loop.once_per_second_tasks.append(watch.tick)
 
     def _setup_media_relays(self) -> None:
         """Set up the media relay sockets and updater; requires dialog tracking."""

@@ -23,7 +23,7 @@ from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.nodes.rtpengine import Rtpengine
-from loadtests.nodes.servers import DOMAIN, NO_LOAD_SHEDDING_TOML, PROJECT_ROOT, Sipherd, wait_until
+from loadtests.nodes.servers import DOMAIN, PROJECT_ROOT, Sipherd, wait_until
 from loadtests.reliability.browsers.chromium import Chromium
 
 EXAMPLE, CLIENTS_DIR = PROJECT_ROOT / "conf/examples/webrtc", PROJECT_ROOT / "build/browsers"
@@ -142,7 +142,7 @@ class Office:
         config = config.replace('"tls.', '"server.').replace("/var/lib/sipherd", str(self.server.runtime_dir))
         config = config.replace("/var/lib/rtpengine", str(self.directory)).replace("127.0.0.1:2223", self.relay.address)
         self.server.host = SERVER
-        self.server.config_path.write_text(config + "[workers]\nudp = 2\ndrain_seconds = 0\n" + NO_LOAD_SHEDDING_TOML)
+        self.server.config_path.write_text(config + "[workers]\nudp = 2\ndrain_seconds = 0\n")
         self._run_db_command("create")
 
     def _run_db_command(self, *arguments: str) -> None:

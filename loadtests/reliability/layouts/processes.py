@@ -16,7 +16,7 @@ from typing import Final
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, NamespaceNetwork, node_static_address
 from loadtests.nodes.api_client import ApiClient, build_control_section_toml
-from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, Sipherd
+from loadtests.nodes.servers import Sipherd
 from loadtests.phones.push_service import FakePushService
 from loadtests.reliability.layouts.definitions import Layout, build_policy, format_toml, merge_settings
 from loadtests.reliability.layouts.deployment import PHONE_IPS, START_TIMEOUT_S, Deployment, Failure, expect
@@ -100,9 +100,7 @@ class ProcessDeployment(Deployment):
         settings = merge_settings(self.layout.build_settings(number, node.directory, database_url), _SMALL_TABLES, push)
         if "cluster" in settings:
             settings["cluster"]["peer_keys"] = {x: peer.public_key for x, peer in self.nodes.items() if x != number}
-        node.config_path.write_text(
-            format_toml(settings) + build_control_section_toml(_API_PORT) + NO_LOAD_SHEDDING_TOML
-        )
+        node.config_path.write_text(format_toml(settings) + build_control_section_toml(_API_PORT))
         (node.directory / "routing.py").write_text(build_policy())
         if number == 1 or not self.layout.has_shared_database:
             create_tables(database_url)

@@ -12,7 +12,7 @@ from typing import Final
 from loadtests.machine import processes
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
-from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, ServerFailed, Sipherd, wait_until
+from loadtests.nodes.servers import ServerFailed, Sipherd, wait_until
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP
 from workers.clusterer.keys import generate_key_pair
@@ -40,7 +40,7 @@ class HighAvailabilityNode(Sipherd):
     def configure(self, peer: HighAvailabilityNode) -> None:
         """Write the configuration and the policy, and create the database."""
         text = setup.build_config(self.node_number, self.directory, peer.cluster_public_key)
-        self.config_path.write_text(f"{text}[workers]\nudp = 2\n{NO_LOAD_SHEDDING_TOML}")
+        self.config_path.write_text(f"{text}[workers]\nudp = 2\n")
         (self.directory / "routing.py").write_text(setup.build_policy())
         create_tables(self.database_url)
 

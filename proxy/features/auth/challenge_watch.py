@@ -92,6 +92,10 @@ class ChallengeWatch(TimerOwner):
         """Stop watching a source whose credentials any worker has rejected."""
         self._open_challenges.pop(source, None)
 
+    def on_requests_lost(self) -> None:
+        """Stop watching all sources, because their credentials may be among requests that the node did not process."""
+        self._open_challenges.clear()
+
     def on_timer(self, timer: int, now: float) -> None:
         """Forget the challenges whose nonce has been used, and report those that are overdue."""
         self._is_timer_running = False

@@ -12,7 +12,7 @@ from typing import Self
 
 import workers
 from loadtests.machine.processes import is_process_alive as is_alive  # noqa: F401
-from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, wait_for
+from loadtests.nodes.servers import wait_for
 from loadtests.nodes.warm_start import (
     START_TIMEOUT_S,  # noqa: F401
     WAIT_TIMEOUT_S,
@@ -83,7 +83,7 @@ def ask_pid(client: socket.socket, command: bytes = b"pid") -> int:
 
 
 # Load shedding is off; otherwise a request that waits half a second on a busy machine is dropped.
-SETTINGS = f"""
+SETTINGS = """
 [node]
 runtime_dir = "var"
 [listen]
@@ -97,7 +97,7 @@ grace_seconds = 5
 inbox_bytes = 262144
 [location]
 capacity = 1000
-{NO_LOAD_SHEDDING_TOML}[log]
+[log]
 level = "debug"
 """
 # Short timeouts, for tests in which a worker hangs or ignores the request to stop.

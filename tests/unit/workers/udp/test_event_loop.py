@@ -217,6 +217,10 @@ class DelayedSocket(BackloggedSocket):
         self.last_batch_queue_delay_ns = last_batch_queue_delay_ns
         self.count = count
         self.reads = 0
+        self.fill = 0.0
+
+    def receive_buffer_fill(self) -> float:
+        return self.fill
 
     def receive(self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH) -> int:
         self.reads += 1
@@ -287,7 +291,7 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
         assert (loop.run_iteration(), loop.batch_size) == (False, limit)
 
 
-def test_standing_queue_activates_load_shedder(loop, world):
+def test_backlog_drops_requests_at_once_only_if_a_queue_is_nearly_full(loop, world):
     shedder = world.worker.load_shedder
     loop.sockets_being_read.append(DelayedSocket(40_000_000, BATCH - 1))  # type: ignore[arg-type]
     assert not loop.run_iteration()
@@ -296,13 +300,27 @@ def test_standing_queue_activates_load_shedder(loop, world):
     loop.sockets_being_read += [DelayedSocket(30_000_000), DelayedSocket(20_000_000)]  # type: ignore[list-item]
     assert loop.run_iteration()
     assert (loop.queue_delay_ns, loop.oldest_backlog_wait_ns) == (40_000_000, 30_000_000)
-    assert shedder.is_shedding
-    assert shedder.drop_if_received_before_ns == 0
+    for loop.sockets_being_read[-1].fill, drops in ((0.7, False), (0.8, True), (0.7, False)):
+        loop.run_iteration()
+        assert shedder.is_shedding == shedder.is_message_too_old_for_503 == drops
 
 
-def test_lateness_is_judged_by_receive_timestamp(loop, world):
+def test_timers_wait_after_a_stall_but_not_for_ever(loop, monkeypatch):
+    checked_at: list[float] = []
+    loop.timeout_check_callbacks.append(checked_at.append)
+    for now in (10.0, 12.0, 12.1, 12.3, 14.0, 16.0):
+        monkeypatch.setattr(time, "monotonic", lambda now=now: now)
+        loop.run_iteration()
+    assert checked_at == [10.0, 12.3, 16.0]
+
+
+def test_lateness_is_judged_by_receive_timestamp(loop, world, monkeypatch):
     shedder = world.worker.load_shedder
-    loop.sockets_being_read.append(DelayedSocket(600_000_000, 1))  # type: ignore[arg-type]
+    loop.sockets_being_read.append(DelayedSocket(600_000_000))  # type: ignore[arg-type]
+    loop.run_iteration()
+    assert not shedder.is_shedding
+    later = time.monotonic() + 0.6
+    monkeypatch.setattr(time, "monotonic", lambda: later)
     loop.run_iteration()
     assert shedder.is_shedding
     assert shedder.is_message_too_old_for_503
@@ -312,7 +330,7 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
     loop.run_iteration()
     assert loop.counters.get(counter_ids.DATAGRAMS_FROM_OTHER_WORKERS) == 2
     assert 900_000_000 <= loop.queue_delay_ns <= time.time_ns() - came_ns
-    assert (shedder.is_message_too_old_for_503, loop.oldest_backlog_wait_ns) == (True, 0)
+    assert (shedder.is_message_too_old_for_503, loop.oldest_backlog_wait_ns) == (False, 0)
     for _ in range(BATCH):
         loop.ipc_inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
     loop.run_iteration()
