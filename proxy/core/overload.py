@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import make_proxy_request
+from proxy.dialog.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
 from proxy.errors import BadMessage
-from proxy.limits import causes, overload
+from proxy.limits import overload
 from proxy.limits.counters import (
     SHED_AFTER_LONG_QUEUEING,
     SHED_INVITES,
@@ -69,7 +70,7 @@ def reject_if_overloaded(worker: WorkerContext, message: Message, source: Addres
     if verdict == VERDICT_REJECT:
         worker.counters.add(SHED_WITH_503, 1)
         request = make_proxy_request(worker, message, source, listener)
-        request.failure_cause = causes.OVERLOAD
+        request.rejected_by = REJECTED_BY_OVERLOAD_CONTROL
         request.reject(503, retry_after_header(shedder, request_hash))
     return True
 

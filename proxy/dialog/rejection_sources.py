@@ -22,6 +22,7 @@ REJECTED_BAD_REQUEST: Final = b"request"
 REJECTED_INTERNAL_ERROR: Final = b"fault"
 REJECTED_BY_POLICY: Final = b"policy"
 REJECTED_FORBIDDEN_TARGET: Final = b"forbidden target"
+REJECTED_AT_SHUTDOWN: Final = b"shutdown"
 # appears only in the history, because it does not end a call
 REJECTED_FORBIDDEN_REFER: Final = b"forbidden REFER"
 
@@ -46,6 +47,7 @@ REJECTION_SOURCES: Final = (
         REJECTED_INTERNAL_ERROR,
         REJECTED_BY_POLICY,
         REJECTED_FORBIDDEN_TARGET,
+        REJECTED_AT_SHUTDOWN,
     ),
 )
 # all other rejections come from this server

@@ -277,3 +277,9 @@ SUSPENDED_USER: Final = _declare(
     "the user is suspended",
     "Set `suspended` to false with the provisioning API, if that is intended.",
 )
+SHUTDOWN: Final = _declare(
+    b"shutdown",
+    "the node or its listening address was shutting down",
+    "Give the sender another address to try, for example with DNS SRV records.",
+)
+NO_SUCH_CALL: Final = _declare(b"no_such_call", "the call to pick up, retrieve or replace has ended")

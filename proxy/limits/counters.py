@@ -505,7 +505,7 @@ REJECTIONS_FOR_USER_MISMATCH: Final = declare_counter("sipherd:refusals_other_us
 REJECTIONS_FOR_DATABASE_FAILURE: Final = declare_counter("sipherd:refusals_database")
 """Out-of-dialog requests rejected because the database was unavailable."""
 REJECTIONS_FOR_OVERLOAD: Final = declare_counter("sipherd:refusals_overload")
-"""Out-of-dialog requests rejected because of too many transactions or dialogs."""
+"""Out-of-dialog requests rejected because of overload, or too many transactions or dialogs."""
 REJECTIONS_FOR_BAD_REQUEST: Final = declare_counter("sipherd:refusals_request")
 """Out-of-dialog requests rejected because they violate SIP, such as Max-Forwards 0."""
 REJECTIONS_FOR_POLICY_ERROR: Final = declare_counter("sipherd:refusals_fault")
@@ -589,6 +589,10 @@ REJECTIONS_NOT_ANNOUNCED: Final = declare_counter("sipherd:rejections_not_announ
 """Wrong passwords that came too fast to tell the other workers, which may also report them as `no_credentials`."""
 UNCONFIRMED_BINDINGS: Final = declare_counter("sipherd:unconfirmed_bindings")
 """With anycast or `homes`: new bindings whose 200 was sent before all reachable peers had acknowledged them."""
+DROPPED_DURING_SHUTDOWN: Final = declare_counter("sipherd:dropped_stopping")
+"""New requests that arrived at the end of a shutdown, and were left to their retransmission."""
+REFUSALS_AT_SHUTDOWN: Final = declare_counter("sipherd:refusals_shutdown")
+"""Out-of-dialog requests rejected because the node or a listener was shutting down."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

@@ -55,7 +55,7 @@ class WorkerCommand(enum.IntEnum):
     SERVE = 2
     DRAIN = 3  # other workers read the sockets; finish the active calls
     DRAIN_WITHOUT_NEW_MESSAGES = 4  # like DRAIN, but no more messages are passed to it
-    REJECT_NEW_REQUESTS = 5  # keep reading but reject new work, because the server is stopping
+    REJECT_NEW_REQUESTS = 5  # the server is stopping; see workers/udp/shutdown.py
     EXIT = 6  # process the inbox and exit
 
 

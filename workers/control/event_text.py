@@ -13,6 +13,7 @@ from proxy.dialog.default_cause import default_cause
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.rejection_sources import (
     REJECTED_AS_WRONG_USER,
+    REJECTED_AT_SHUTDOWN,
     REJECTED_BAD_REQUEST,
     REJECTED_BY_AUTHENTICATION,
     REJECTED_BY_CALL_LIMIT,
@@ -49,6 +50,7 @@ _TEMPLATE_BY_REJECTION_SOURCE: Final = {
     REJECTED_AS_WRONG_USER: "rejected locally: the address belongs to another user",
     REJECTED_DATABASE_FAILURE: "rejected locally: no database was available for authentication",
     REJECTED_BY_OVERLOAD_CONTROL: "rejected locally: the server was overloaded",
+    REJECTED_AT_SHUTDOWN: "rejected locally: the server was shutting down",
     REJECTED_MEDIA_RELAY_FAILURE: "rejected locally: no media relay accepted the call",
     REJECTED_BAD_REQUEST: "rejected locally as an invalid request: {said}",
     REJECTED_INTERNAL_ERROR: "rejected locally: error in the policy, see the log",

@@ -343,7 +343,7 @@ class RollingWorkerRestart:
     # -- shutdown ----------------------------------------------------------------------------------
 
     def reject_new_requests(self, now: float) -> None:
-        """Begin the server's shutdown by making all workers reject new SIP requests.
+        """Begin the server's shutdown by making all workers finish their requests.
 
         If new workers are already taking over from old ones, that hand-over is completed first. New
         workers that are still starting are abandoned.

@@ -8,7 +8,6 @@ remain, and exits when told to. The commands are defined in proxy/shm/worker_tab
 from __future__ import annotations
 
 import os
-import random
 import select
 import socket
 import struct
@@ -19,15 +18,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 from proxy.features.new_bindings.replication_wait import NewBindingWait
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
-from proxy.limits.counters import REJECTED_DURING_SHUTDOWN
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.transaction.states import TransactionState
 from workers.system.descriptors import EPOLLEXCLUSIVE
 from workers.udp.draining import DrainingCallRegistry
+from workers.udp.shutdown import (
+    must_senders_fail_over,
+    wrap_policy_to_drop_new_requests,
+    wrap_policy_to_reject_new_requests,
+)
 
 if TYPE_CHECKING:
     from proxy.api.request import Policy
-    from proxy.shm.process_table import Counters
     from workers.runtime.child import ChildProcessContext
     from workers.udp.counter_publisher import WorkerCounterPublisher
     from workers.udp.dispatch import DrainingWorker
@@ -37,7 +39,6 @@ _HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
 SHUTDOWN_RESPONSE_WAIT_S: Final = 3.0
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
-_RETRY_AFTER_RANGE_S: Final = (5, 15)  # seconds; by then another node has the address, or this one is back
 _TYPICAL_RESTART_S: Final = 1.0  # requests have piled up for this long when a worker starts
 TIMESPEC_STRUCT: Final = struct.Struct("qq")
 _COMMANDS_THAT_START_DRAINING: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES})
@@ -69,7 +70,8 @@ class WorkerLifecycle:
         self.current_supervisor_command = WorkerCommand.INITIALIZE
         self.seen_worker_table_version = -1
         # times of the shutdown command and the last final INVITE response
-        self.rejecting_requests_since = self.last_final_invite_response_at = 0.0
+        self.stopping_since = self.last_final_invite_response_at = 0.0
+        self.must_senders_fail_over = False  # during the shutdown
         self.pending_invite_count = 0  # INVITEs without a final response
         # called when rejecting starts or stops
         self.on_request_rejection_change = on_request_rejection_change
@@ -116,12 +118,15 @@ class WorkerLifecycle:
                 self._start_serving()
             if command in _COMMANDS_THAT_START_DRAINING and previous not in _COMMANDS_THAT_START_DRAINING:
                 self._drain()
-            elif command is WorkerCommand.REJECT_NEW_REQUESTS:
-                self.rejecting_requests_since = self.worker.now
-                self.on_request_rejection_change()
+        if self.worker_table.is_stopping:
+            if not self.stopping_since:
+                self.stopping_since = self.worker.now
+                self.must_senders_fail_over = must_senders_fail_over(self.process_context)
+            self.on_request_rejection_change()
         if version != self.seen_worker_table_version:
             self.on_worker_table_change()
         if command is WorkerCommand.EXIT:
+            self._set_sockets_to_read([])  # systemd keeps the queued datagrams for the next server
             return False
         if self.current_supervisor_command is not WorkerCommand.SERVE:
             self._report_drain_progress()
@@ -219,7 +224,7 @@ class WorkerLifecycle:
         delayed = worker.features.get(DelayedRegisterResponses) or worker.features.get(NewBindingWait)
         delayed_count = 0 if delayed is None else len(delayed.queue)
         counts_transactions = (
-            not self.worker_table.is_stopping or worker.now - self.rejecting_requests_since < SHUTDOWN_RESPONSE_WAIT_S
+            not self.worker_table.is_stopping or worker.now - self.stopping_since < SHUTDOWN_RESPONSE_WAIT_S
         )
         return (
             worker.pending_policy_operations.count
@@ -234,6 +239,8 @@ class WorkerLifecycle:
         worker, layer = self.worker, self.worker.transaction_layer
         if not self.worker_table.is_stopping:
             return bool(len(layer.server_transactions) + len(layer.client_transactions))
+        if worker.now - self.stopping_since >= SHUTDOWN_RESPONSE_WAIT_S + SHUTDOWN_ACK_WAIT_S:
+            return False  # on a busy node, some call has always just been answered
         open_invites = [
             transaction
             for transaction in layer.server_transactions.list_by_method("INVITE")
@@ -248,14 +255,17 @@ class WorkerLifecycle:
         )
 
     def wrap_policy_for_draining(self, policy: Policy) -> Policy:
-        """Return `policy`, wrapped to reject new requests with 503 if this worker is about to exit.
+        """Return `policy`, wrapped to reject or drop new requests if this worker is about to exit.
 
-        During a server shutdown, new requests are rejected on all listeners. A worker that is being
-        replaced (draining) rejects them only on the listeners that it has not handed to a new
-        worker. In all other cases `policy` is returned unchanged.
+        A stopping server whose senders have no other address serves them for as long as it waits for responses. A
+        worker that is being replaced (draining) rejects requests on the listeners that no new worker has.
         """
-        if self.current_supervisor_command is WorkerCommand.REJECT_NEW_REQUESTS:
+        command = self.current_supervisor_command
+        if self.must_senders_fail_over:
             return wrap_policy_to_reject_new_requests(policy, None, self.worker.counters)
+        has_waited = self.worker.now - self.stopping_since >= SHUTDOWN_RESPONSE_WAIT_S
+        if command is WorkerCommand.EXIT or (command is WorkerCommand.REJECT_NEW_REQUESTS and has_waited):
+            return wrap_policy_to_drop_new_requests(policy, self.worker.counters)
         if self.current_supervisor_command in _COMMANDS_THAT_START_DRAINING and self.event_loop.sockets_being_read:
             closing = frozenset(item.listener for item in self.event_loop.sockets_being_read)
             return wrap_policy_to_reject_new_requests(policy, closing, self.worker.counters)
@@ -270,19 +280,3 @@ def _oldest_datagram_age_s(fd: int) -> float:
             seconds, nanoseconds = TIMESPEC_STRUCT.unpack(timespec)
             return max(time.time() - float(seconds + nanoseconds / 1e9), 0.0)
     return 0.0
-
-
-def wrap_policy_to_reject_new_requests(policy: Policy, listeners: frozenset[int] | None, counters: Counters) -> Policy:
-    """Return a policy that rejects out-of-dialog requests with 503 and passes the rest to `policy`.
-
-    Only requests that arrive on one of `listeners` are rejected. None means all listeners.
-    """
-
-    async def decide(request: Any) -> None:
-        if request.in_dialog or (listeners is not None and request.listener not in listeners):
-            await policy(request)
-            return
-        counters.add(REJECTED_DURING_SHUTDOWN, 1)
-        request.reply(503, headers=b"Retry-After: %d\r\n" % random.randint(*_RETRY_AFTER_RANGE_S))
-
-    return decide

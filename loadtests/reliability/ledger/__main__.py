@@ -7,7 +7,8 @@ Two real servers run the set-up of docs/provider.md in network namespaces (requi
 and carriers place local, incoming, outgoing, cancelled, unanswered, topology-hidden and transferred
 calls. At the end, what they saw is compared with both nodes' CDRs, dialogs and call counts.
 
-Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (worker crashes), drain
+Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (worker crashes), pause
+(all processes stop for two seconds), restart (without a failover), reload (many in a row), drain
 (graceful shutdown), wipe (erased disk), isolate (standby disconnected), split (split brain) and
 spool (unwritable CDR file). A call may fail only in a split brain, or if it changed in the last
 moment before its node was cut off. The report lists those calls as "excused": they do not fail the
@@ -39,12 +40,15 @@ from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraffic
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
-_DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
+_DEFAULT_FAULTS: Final = "calm,move,workers,pause,restart,reload,kill,isolate,drain,spool,wipe,split"
 INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], None]]] = {
     "calm": ActiveStandbyPair.run_without_fault,
     "move": ActiveStandbyPair.inject_virtual_ip_move,
     "kill": ActiveStandbyPair.inject_power_loss,
     "workers": ActiveStandbyPair.inject_worker_crashes,
+    "pause": ActiveStandbyPair.inject_pause,
+    "restart": ActiveStandbyPair.inject_restart,
+    "reload": ActiveStandbyPair.inject_reloads,
     "drain": ActiveStandbyPair.inject_graceful_shutdown,
     "spool": ActiveStandbyPair.inject_unwritable_cdr_file,
     "wipe": ActiveStandbyPair.inject_disk_wipe,

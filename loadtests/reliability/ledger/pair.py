@@ -17,8 +17,10 @@ from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP
 from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
+from workers.control.reload import reload_server
 from workers.storage.setup import create_tables
 
+_PAUSE_S: Final = 2.0
 _ROUTER_IP: Final = "192.0.2.1"
 _NODE_STATE_CHANGE_TIMEOUT_S: Final = 60.0
 
@@ -235,6 +237,26 @@ class ActiveStandbyPair:
         self.active_node.stop(_NODE_STATE_CHANGE_TIMEOUT_S)
         time.sleep(seconds)
         self._boot(self.active_node)
+
+    def inject_pause(self, seconds: float) -> None:
+        """Stop all processes of the active server for a moment."""
+        self.active_node.suspend_all_processes()
+        time.sleep(_PAUSE_S)
+        self.active_node.resume_all_processes()
+        time.sleep(seconds)
+
+    def inject_restart(self, seconds: float) -> None:
+        """Restart the active server. It keeps the virtual IP, unless keepalived moves it."""
+        self.active_node.stop(_NODE_STATE_CHANGE_TIMEOUT_S)
+        self.active_node.spawn()
+        time.sleep(seconds)
+
+    def inject_reloads(self, seconds: float) -> None:
+        """Reload the active server again and again."""
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            if reasons := reload_server(self.active_node.runtime_dir).refused:
+                raise ServerFailed(f"the reload was rejected: {reasons}")
 
     def inject_disk_wipe(self, seconds: float) -> None:
         """Erase the standby's disk, as if it had been replaced."""

@@ -16,7 +16,7 @@ from typing import Protocol
 from proxy.constants import reason_phrase
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
-from proxy.limits import causes
+from proxy.dialog.rejection_sources import REJECTED_DATABASE_FAILURE
 from proxy.limits.counters import DATABASE_WAIT_QUEUE_OVERFLOWS, DATABASE_WAIT_TIMEOUTS, RESPONSES_DELAYED_FOR_DATABASE
 from proxy.registrar.binding import decode_bindings
 from proxy.registrar.record import binding_count
@@ -139,14 +139,14 @@ class DelayedRegisterResponses(Feature):
         if position <= self.rejected_writes.complete_from_ring_position:
             self._reply_503(request)
         elif hash_aor_and_version(result.aor, version) in self.rejected_writes.rejected_change_hashes:
-            request.failure_cause = causes.DATABASE
+            request.rejected_by = REJECTED_DATABASE_FAILURE
             request.send_response(500, reason_phrase(500), b"", b"")
         else:
             return False
         return True
 
     def _reply_503(self, request: ServerRequest) -> None:
-        request.failure_cause = causes.DATABASE
+        request.rejected_by = REJECTED_DATABASE_FAILURE
         request.send_response(503, reason_phrase(503), self.retry_after_header, b"")
 
 

@@ -16,8 +16,8 @@ from proxy.constants import reason_phrase
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
+from proxy.dialog.rejection_sources import REJECTED_BAD_REQUEST, REJECTED_DATABASE_FAILURE
 from proxy.errors import BadMessage, ShmError
-from proxy.limits import causes
 from proxy.limits.counters import DATABASE_WAIT_TIMEOUTS
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.record import binding_count
@@ -47,6 +47,8 @@ class _PendingRegisterSave:
         request, result = self.request, operation.result
         if result and result.status == 0 and result.rows:
             status, reason, headers = result.rows[0]
+            if int(status) >= 300:
+                request.rejected_by = REJECTED_BAD_REQUEST
             request.send_response(int(status), reason, headers, b"")
         else:
             self.location_client.reply_unavailable(request)
@@ -176,7 +178,7 @@ class SqlOnlyLocationClient(Feature):
     def reply_unavailable(self, request: ServerRequest) -> None:
         """Reply 503 because the database is slow or down."""
         self.worker.counters.add(DATABASE_WAIT_TIMEOUTS, 1)
-        request.failure_cause = causes.DATABASE
+        request.rejected_by = REJECTED_DATABASE_FAILURE
         request.send_response(503, reason_phrase(503), self.retry_after_header, b"")
 
 

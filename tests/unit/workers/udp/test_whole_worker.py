@@ -50,8 +50,9 @@ from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamListenersAndQueues
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.garbage import CycleCollector
-from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S, wrap_policy_to_reject_new_requests
+from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S
 from workers.udp.process import UdpWorker, run
+from workers.udp.shutdown import wrap_policy_to_reject_new_requests
 from workers.udp.socket_filter import attach_socket_filter, build_shedding_filter
 
 BYE = (
@@ -444,17 +445,12 @@ def test_old_policy_is_freed_although_garbage_refers_to_it(harness, tmp_path, fi
     assert processes.run(action) == 0
 
 
-def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
+def test_stopping_worker_serves_then_drops_new_requests_and_reports_when_empty(harness):
     harness.command(WorkerCommand.SERVE)
     assert harness.send()
     harness.worker_table.set_stopping()
     assert harness.command(WorkerCommand.REJECT_NEW_REQUESTS)
-    (response,) = harness.send()
-    assert response.status == 503
-    assert 5 <= int(response.named(b"Retry-After")[0]) <= 15
-    (response,) = harness.send(BYE)
-    assert response.status == 404, "the policy still handles in-dialog requests"
-    assert harness.count(counter_ids.REJECTED_DURING_SHUTDOWN) == 1
+    assert [response.status for response in harness.send()] == [200]
     assert harness.worker_table.lifecycle_phase(0) is WorkerPhase.EMPTY
     worker, phases = harness.worker.worker_context, []
     harness.worker.transaction_layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
@@ -465,6 +461,8 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     assert phases == [WorkerPhase.DRAINING, WorkerPhase.DRAINING, WorkerPhase.EMPTY], (
         "the worker drains while the call rings"
     )
+    assert (harness.send(), harness.count(counter_ids.DROPPED_DURING_SHUTDOWN)) == ([], 1)
+    assert [response.status for response in harness.send(BYE)] == [404], "the policy handles in-dialog requests"
     assert not harness.command(WorkerCommand.EXIT)
 
 
