@@ -591,7 +591,7 @@ UNCONFIRMED_BINDINGS: Final = declare_counter("sipherd:unconfirmed_bindings")
 """With anycast or `homes`: new bindings whose 200 was sent before all reachable peers had acknowledged them."""
 DROPPED_DURING_SHUTDOWN: Final = declare_counter("sipherd:dropped_stopping")
 """New requests that arrived at the end of a shutdown, and were left to their retransmission."""
-REFUSALS_AT_SHUTDOWN: Final = declare_counter("sipherd:refusals_shutdown")
+REJECTIONS_AT_SHUTDOWN: Final = declare_counter("sipherd:refusals_shutdown")
 """Out-of-dialog requests rejected because the node or a listener was shutting down."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)

@@ -118,17 +118,15 @@ class WorkerEventLoop:
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
         self.backlog_monitor = BacklogMonitor(self.worker.load_shedder, self.read_queue_fill)
         self.is_monitoring_backlog = False
-        self.timers_resume_at = 0.0
         self.traffic_stats = TrafficStats(self.counters)
         self.queue_delay_ns = 0  # queueing time of the oldest datagram in this iteration
         self.oldest_backlog_wait_ns = 0  # that delay, for queues that were not emptied
         self.last_received_at = 0.0  # time of the last received message
-        self.last_timers_run_at = 0.0  # time when timers were last run
+        self.last_timers_run_at = self.timers_resume_at = 0.0
         self.max_next_sleep_s = _HEARTBEAT_INTERVAL_S  # reset after each sleep
         self.stream_sender: StreamSender | None = None  # None if only UDP is configured
         self.pending_keepalive_response_count = 0  # NAT keepalive responses not yet processed by the pinger
         self.may_wait_for_more_keepalive_responses = False  # only such responses arrived, and more will follow
-        # set while draining: publishes calls before sending
         self.call_id_publisher_while_draining: DrainingCallRegistry | None = None
         self.has_unread_datagrams = False  # the last iteration left datagrams in a socket
         self.next_epoll_under_load_at = 0.0

@@ -104,6 +104,19 @@ class Faults:
         yield self._uniform(0.2, 1.5)
         yield from self._restart(self.active)
 
+    def pause(self) -> Steps:
+        """All processes of the active server stop for a moment, and the traffic stays with it."""
+        self._network.trace(f"* node {self.active.number} pauses")
+        self.active.paused_until = self._network.scheduler.now + self._uniform(0.5, 2)
+        yield 2 + SYNC_S
+
+    def restart(self) -> Steps:
+        """The active server is restarted cleanly, and the traffic stays with it."""
+        self._network.trace(f"* node {self.active.number} stops")
+        self.active.stop()
+        yield self._uniform(0.5, 2)
+        yield from self._restart(self.active)
+
     # -- Nodes -------------------------------------------------------------------------------------
 
     def move(self) -> Steps:
@@ -244,6 +257,6 @@ FAULTS: Final[dict[str, Callable[[Faults], Steps]]] = {
         *(Faults.worker, Faults.helper, Faults.crash, Faults.move, Faults.bounce, Faults.kill),
         *(Faults.drain, Faults.reboot, Faults.wipe, Faults.restore, Faults.clock),
         *(Faults.link, Faults.isolate, Faults.unplug, Faults.split),
-        *(Faults.stranded, Faults.flap),
+        *(Faults.stranded, Faults.flap, Faults.pause, Faults.restart),
     )
 }

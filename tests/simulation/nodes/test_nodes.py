@@ -30,7 +30,14 @@ def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
         yield run
 
 
-@pytest.mark.parametrize("seeds", [f"0-{sized(9, full=19)}", f"20-{sized(49, full=99)} --short"])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        f"0-{sized(9, full=19)}",
+        f"20-{sized(49, full=99)} --short",
+        f"0-{sized(5, full=49)} --short --faults=pause,restart",
+    ],
+)
 def test_ledger_agrees_with_the_nodes(simulate, seeds):
     result = simulate(*seeds.split())
     assert result.returncode == 0, result.stdout + result.stderr

@@ -120,6 +120,7 @@ class SimulatedNode:
         self.workers = WORKERS[: settings["workers"]["udp"]]
         self.helpers = [TIMEKEEPER, CLUSTERER]  # without STORAGE, every user exists
         self.idle_s = IDLE_S
+        self.paused_until = 0.0  # no process runs before this time of the scheduler
         self.connect_s = 0.0  # from a start until the peers have connected
         self.http_requests: list[bytes] = []
         self.clock_offset_s = 0.0
@@ -346,6 +347,9 @@ class SimulatedNode:
         if self._wake_at.get(role) != time:
             return
         del self._wake_at[role]
+        if time < self.paused_until:
+            self._wake(role, self.paused_until - time + WAKE_UP_S)
+            return
         self._machine.node, self._machine.pid = self, self.pids[role]
         process = self._processes[role]
         if role == CLUSTERER:
@@ -368,6 +372,8 @@ class SimulatedNode:
 
     def _run_worker(self, role: str, worker: UdpWorker) -> float:
         """Run one iteration of a worker, and return how long it may sleep."""
+        if self._machine.scheduler.now > self.paused_until + 2 * WAKE_UP_S:
+            worker.loop.last_iteration_at = self._machine.monotonic()  # the long idle sleep is no stall
         try:
             has_more = worker.loop.run_iteration()
         except Crash:

@@ -339,7 +339,7 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
     )
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
     lifecycle.worker, lifecycle.worker_table = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
-    (lifecycle.rejecting_requests_since, lifecycle.last_final_invite_response_at, lifecycle.pending_invite_count) = (
+    (lifecycle.stopping_since, lifecycle.last_final_invite_response_at, lifecycle.pending_invite_count) = (
         100.0,
         0.0,
         0,
@@ -384,13 +384,15 @@ def test_answered_calls_are_no_unfinished_work():
 def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     lifecycle, invites = stopping([TransactionState.PROCEEDING])
     assert not lifecycle.expects_acks_or_retransmissions()
-    lifecycle.worker.now, lifecycle.worker_table.is_stopping = 200.0, False
+    lifecycle.worker.now, lifecycle.worker_table.is_stopping = 103.5, False
     assert lifecycle.count_unfinished_requests() == 1, "a draining worker waits for as long as the call rings"
     lifecycle.worker_table.is_stopping = True
     invites[0].state = state
     assert lifecycle.expects_acks_or_retransmissions()
     assert lifecycle.count_unfinished_requests() == 0
-    lifecycle.worker.now += SHUTDOWN_ACK_WAIT_S
+    lifecycle.worker.now += SHUTDOWN_ACK_WAIT_S / 2
+    assert not lifecycle.expects_acks_or_retransmissions(), "late answers do not prolong the shutdown"
+    lifecycle.worker.now = lifecycle.stopping_since = 103.5 + SHUTDOWN_ACK_WAIT_S
     assert not lifecycle.expects_acks_or_retransmissions()
 
 

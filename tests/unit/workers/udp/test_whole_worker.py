@@ -622,9 +622,9 @@ def test_replacement_worker_counts_drops_since_crash(harness):
 
 
 @pytest.mark.parametrize(("order", "reads"), [(WorkerCommand.REJECT_NEW_REQUESTS, 1), (WorkerCommand.EXIT, 0)])
-def test_worker_started_during_shutdown_rejects_or_reads_nothing(harness, order, reads):
+def test_worker_started_during_shutdown_serves_or_reads_nothing(harness, order, reads):
     harness.command(order)
-    assert [response.status for response in harness.send()] == [503] * reads
+    assert [response.status for response in harness.send()] == [200] * reads
 
 
 def test_draining_worker_rejects_only_on_removed_listeners(harness):
