@@ -21,6 +21,7 @@ cdef class FloodGuard:
     cdef int emergency_call_checks_this_ms, emergency_calls_this_second
     cdef public uint64_t now_ms
 
+    cpdef bint drops_message(self, uint64_t source, bytes message) except *
     @cython.locals(verdict=int)
     cpdef bint should_drop(self, uint64_t source) except *
     cpdef bint consume_emergency_call_check_budget(self) except *

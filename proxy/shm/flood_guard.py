@@ -1,4 +1,4 @@
-"""Flood protection: drop datagrams from banned sources before copying or parsing them."""
+"""Flood protection: drop messages from banned sources before copying or parsing them."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from proxy.shm.process_table import Counters
 _VERDICT_BIT_OVER_RATE_LIMIT = flood_sources.VERDICT_SOURCE_OVER_LIMIT
 _VERDICT_BIT_SOURCE_BANNED = flood_sources.VERDICT_SOURCE_BANNED
 _VERDICT_BIT_TABLE_ENTRY_EVICTED = flood_sources.VERDICT_FLAG_TABLE_ENTRY_EVICTED
+_BYTES_SCANNED_FOR_EMERGENCY_CALL = 2_048
 _MAX_EMERGENCY_CALL_CHECKS_PER_MS = 4
 _MAX_EMERGENCY_CALLS_PER_S = 50  # per worker: enough for a few calls, but not for a flood
 
 
 class FloodGuard:
-    """A worker's filter that drops datagrams from source addresses banned for flooding.
+    """The filter of a worker or streams process that drops messages from banned source addresses.
 
-    It counts datagrams in the shared source table. The worker sets `now_ms` in every loop
+    It counts messages in the shared source table. The process sets `now_ms` in every loop
     iteration. `dropped_datagrams_counter_id` and `evicted_sources_counter_id` are the statistics
     counters for dropped datagrams and evicted sources.
 
@@ -49,6 +50,17 @@ class FloodGuard:
         # counts for the current millisecond and second
         self.emergency_call_checks_this_ms = self.emergency_calls_this_second = 0
         self.now_ms = 0
+
+    def drops_message(self, source: int, message: bytes) -> bool:
+        """Count a message from `source`; return True if it must be dropped. Responses are exempt and not counted."""
+        if message.startswith(b"SIP/2.0") or not self.should_drop(source):
+            return False
+        if self.consume_emergency_call_check_budget() and self.is_allowed_emergency_call(
+            message[:_BYTES_SCANNED_FOR_EMERGENCY_CALL]
+        ):
+            return False
+        self.count_drop()
+        return True
 
     def should_drop(self, source: int) -> bool:
         """Count a datagram from `source`; return True if the source is banned."""

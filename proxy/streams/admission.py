@@ -35,7 +35,8 @@ class ConnectionAdmission:
         self.open_connection_count = 0
         self.pending_handshake_count = 0
         self.connection_count_by_source: dict[int, int] = {}
-        self.banned_sources: frozenset[int] = frozenset()  # sources banned by the flood guard
+        # how many more connections each banned source may open
+        self.allowance_by_banned_source: dict[int, int] = {}
 
     def is_full(self) -> bool:
         """Return True if the limit on open connections has been reached."""
@@ -46,9 +47,11 @@ class ConnectionAdmission:
         return self.pending_handshake_count >= self.limits.max_pending_handshakes
 
     def try_admit(self, source: int) -> bool:
-        """Count a new connection; return False if its source is banned or at its limit."""
-        if source in self.banned_sources:
-            return False
+        """Count a new connection; return False if its source is at one of its limits."""
+        if source in self.allowance_by_banned_source:
+            if not self.allowance_by_banned_source[source]:
+                return False
+            self.allowance_by_banned_source[source] -= 1
         count = self.connection_count_by_source.get(source, 0)
         if count >= self.limits.max_connections_per_source and not self.limits.is_source_exempt(source):
             return False

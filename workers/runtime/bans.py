@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from proxy.limits import counters as counter_ids
-from proxy.limits.source_keys import TrustedNetworks, format_source_key, parse_source_key
+from proxy.limits.source_keys import Network, TrustedNetworks, format_source_key, parse_source_key
 from proxy.script_tables.table import KeyValueTableContext, ScriptTable
+from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.process_table import Counters
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.logs import Log
+from workers.settings.routing_rules import build_emergency_matcher
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANS_TABLE_NAME
 
@@ -25,7 +28,7 @@ _WRONG_PASSWORD_COUNT_KEY_PREFIX: Final = "wrong"
 class SourceBanManager:
     """Bans source IP addresses that exceed a limit or that the routing policy asks to ban.
 
-    A ban for exceeding the datagram rate applies only on this node. All other bans apply to the
+    A ban for exceeding the request rate applies only on this node. All other bans apply to the
     whole cluster. They are stored in the replicated table `shared`, which also counts the wrong
     passwords per address.
     """
@@ -49,7 +52,7 @@ class SourceBanManager:
         self._max_wrong_passwords = wrong_passwords
 
     def on_rate_exceeded(self, source: int, now_ms: int) -> None:
-        """Ban a source that exceeded the datagram rate limit, unless it is trusted."""
+        """Ban a source that exceeded the request rate limit, unless it is trusted."""
         if source in self._trusted_networks:
             return
         elapsed_s = max(now_ms % self._flood_source_table.sampling_interval_ms, 1) / 1_000
@@ -105,7 +108,9 @@ class SourceBanManager:
         return True
 
 
-def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager | None:
+def create_ban_manager(
+    process_context: ChildProcessContext, also_trusted: Iterable[Network] = ()
+) -> SourceBanManager | None:
     """Create the object through which this process bans source addresses. Return None if flood protection is off."""
     settings, sources = process_context.config.flood, process_context.tables.flood_sources
     if sources is None:
@@ -114,7 +119,7 @@ def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager
     table_context = KeyValueTableContext(process_context.config.node.id, HybridClock(), wall_ms, counters)
     return SourceBanManager(
         sources,
-        TrustedNetworks(settings.trusted),
+        TrustedNetworks((*settings.trusted, *also_trusted)),
         settings.remove_latency,
         counters,
         process_context.log,
@@ -125,4 +130,21 @@ def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager
             table_context,
         ),
         settings.wrong_passwords,
+    )
+
+
+def create_flood_guard(process_context: ChildProcessContext, bans: SourceBanManager | None) -> FloodGuard | None:
+    """Create the flood guard, or return None if `[flood]` does not enable it."""
+    sources = process_context.tables.flood_sources
+    if sources is None or bans is None:
+        return None
+    counters = process_context.tables.process_table.counters(process_context.process_table_row)
+    is_emergency = build_emergency_matcher(process_context.config).matches_datagram
+    return FloodGuard(
+        sources,
+        counters,
+        counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
+        counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
+        bans.on_rate_exceeded,
+        is_emergency,
     )

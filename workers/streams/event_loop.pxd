@@ -1,5 +1,6 @@
 cimport cython
 
+from proxy.shm.flood_guard cimport FloodGuard
 from proxy.shm.inbox cimport InterProcessQueue
 from proxy.sip.scanner cimport datagram_call_id_hash
 from proxy.streams.header_scan cimport (
@@ -38,6 +39,7 @@ cdef class ConnectionEventLoop(OpenConnections):
     cdef readonly int wake_fd
     cdef readonly dict listeners
     cdef public ConnectionHandshaker connection_handshaker
+    cdef public FloodGuard flood_guard
     cdef readonly list pending_writes
     cdef readonly object pending_handshakes
     cdef readonly bint is_accepting

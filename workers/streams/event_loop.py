@@ -39,6 +39,7 @@ from workers.streams.socket_calls import accept_connection, connect_error, recei
 from workers.system.descriptors import EPOLLEXCLUSIVE
 
 if TYPE_CHECKING:
+    from proxy.shm.flood_guard import FloodGuard
     from proxy.shm.flows import FlowTable
     from proxy.shm.process_table import Counters
     from proxy.streams.header_scan import HeaderScanner
@@ -62,6 +63,7 @@ _MAX_EVENTS_PER_ITERATION: Final = 256  # worker messages, and events, processed
 _ACCEPTS_PER_ITERATION: Final = 16
 _FIRST_MESSAGE_TIMEOUT_S: Final = 32.0  # idle timeout before the first message
 _PARTIAL_MESSAGE_TIMEOUT_S: Final = 4.0  # timeout for completing a partial message
+_BANNED_GRACE_S: Final = 1.0  # time for a banned source to send an emergency call on a new connection
 _HANDSHAKE_TIMEOUT_S: Final = 10.0  # handshake timeout
 
 
@@ -87,6 +89,7 @@ class ConnectionEventLoop(OpenConnections):
         self.wake_fd = mailbox.eventfd
         self.listeners = {listener.fd: listener for listener in listeners}
         self.connection_handshaker = connection_handshaker
+        self.flood_guard: FloodGuard | None = None
         self.pending_writes: list[StreamConnection] = []  # connections with queued output
         # connections with handshake data to process
         self.pending_handshakes: deque[StreamConnection] = deque()
@@ -123,6 +126,8 @@ class ConnectionEventLoop(OpenConnections):
         """
         self.now = now
         self.wall_ns = time.time_ns()
+        if self.flood_guard is not None:
+            self.flood_guard.now_ms = int(now * 1_000)
         other_fds: list[int] = []
         ready_listeners: list[StreamListener] = []
         connections: list[StreamConnection] = []
@@ -293,6 +298,9 @@ class ConnectionEventLoop(OpenConnections):
 
     def _on_message(self, connection: StreamConnection, message: bytes) -> None:
         """Reply to a CRLF or STUN keepalive, or dispatch a complete SIP message to a worker."""
+        if self.flood_guard is not None and self.flood_guard.drops_message(connection.peer_ip_key_for_limits, message):
+            connection.has_received_message = True
+            return
         if message is KEEPALIVE_PING:
             self.counters.add(counter_ids.CONNECTION_PINGS_SENT, 1)
             self._queue_outgoing_message(connection, CRLF_KEEPALIVE_PONG)
@@ -539,6 +547,12 @@ class ConnectionEventLoop(OpenConnections):
                 self.close(connection, "handshake timeout")
             return
         self._close_if_idle(connection, now)
+
+    def close_if_without_call(self, connection: StreamConnection) -> None:
+        """Close a banned source's connection, unless it carries a call or is so new that it may yet start one."""
+        is_new = not connection.has_received_message and self.now - connection.last_received_at < _BANNED_GRACE_S
+        if not (is_new or self.may_peer_expect_more_data(connection) or connection.has_established_call(self.now)):
+            self.close(connection, "banned")
 
     def _close_if_idle(self, connection: StreamConnection, now: float) -> None:
         """Close a connection that has been unused for too long, or else schedule its next check."""

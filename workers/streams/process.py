@@ -14,6 +14,7 @@ from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from proxy.limits.source_keys import TrustedNetworks
+from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flows import (
     STREAMS_PROCESS_STATE_ACCEPTING,
     STREAMS_PROCESS_STATE_DRAINING,
@@ -21,6 +22,7 @@ from proxy.shm.flows import (
 )
 from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S
+from workers.runtime.bans import create_ban_manager, create_flood_guard
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.settings.certificates import TlsContexts
 from workers.settings.sections import Config
@@ -36,6 +38,7 @@ HEARTBEAT_INTERVAL_S = 0.1
 # net allocations between GC runs; freed objects leave no cycles
 _ALLOCATIONS_BETWEEN_GC_RUNS = 50_000
 _BAN_CHECK_INTERVAL_S = 1.0
+_CONNECTIONS_PER_BAN_CHECK = 4  # a banned source needs a connection for an emergency call
 _CERT_CHECK_INTERVAL_S = 5.0  # a process of a previous version sees renewed certificates only this way
 _IDLE_GRACE_AFTER_MAX_EXPIRES_S = 60.0  # grace beyond the longest registration, for late refreshes
 _MAX_PENDING_REQUEST_BYTES = 8 << 20
@@ -75,6 +78,7 @@ class StreamTransportProcess:
             process_context.tables.process_table.counters(process_context.process_table_row),
             process_context.log,
         )
+        self.loop.flood_guard = _create_flood_guard(process_context)
         self.tls_file_metadata = stat_tls_files(process_context.config)
         process_context.reload_prepare_callback = self.prepare_reload
 
@@ -115,18 +119,16 @@ class StreamTransportProcess:
         self.ticket_key = key
 
     def enforce_bans(self) -> None:
-        """Close the connections of sources that the flood guard has banned, and reject new ones."""
+        """Close the connections of sources that the flood guard has banned, and limit new ones."""
         sources, loop = self.process_context.tables.flood_sources, self.loop
         if sources is None:
             return
         now_ms = int(1_000 * loop.now)
-        banned = frozenset(source for source, _ in sources.list_bans(now_ms))
-        previously_banned = loop.connection_limiter.banned_sources
-        loop.connection_limiter.banned_sources = banned
-        if banned - previously_banned:
-            for connection in list(loop.connections.values()):
-                if connection.peer_ip_key_for_limits in banned:
-                    loop.close(connection, "banned")
+        banned = {source: _CONNECTIONS_PER_BAN_CHECK for source, _ in sources.list_bans(now_ms)}
+        loop.connection_limiter.allowance_by_banned_source = banned
+        if banned.keys() & loop.connection_limiter.connection_count_by_source.keys():
+            for connection in [each for each in loop.connections.values() if each.peer_ip_key_for_limits in banned]:
+                loop.close_if_without_call(connection)
 
     def update_cert_days_left(self) -> int:
         """Update the gauge of days until the first certificate expires, and return that number."""
@@ -151,8 +153,10 @@ class StreamTransportProcess:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
         handshaker = self.build_connection_handshaker(process_context)
         limits = build_stream_limits(process_context.config)
+        flood_guard = _create_flood_guard(process_context)
 
         def commit() -> None:
+            self.loop.flood_guard = flood_guard
             self.loop.connection_handshaker = handshaker
             self.loop.connection_limiter.limits = limits
             self.tls_file_metadata = stat_tls_files(process_context.config)
@@ -182,6 +186,12 @@ class StreamTransportProcess:
             if not loop.run_until(loop.now + HEARTBEAT_INTERVAL_S):
                 self.flow_table.set_owner_process_state(STREAMS_PROCESS_STATE_STOPPED)
                 return 0
+
+
+def _create_flood_guard(process_context: ChildProcessContext) -> FloodGuard | None:
+    # A proxy that does not report its clients' addresses must not be banned for their sum.
+    bans = create_ban_manager(process_context, also_trusted=process_context.config.streams.proxies)
+    return create_flood_guard(process_context, bans)
 
 
 def stat_tls_files(config: Config) -> tuple[tuple[int, ...], ...]:

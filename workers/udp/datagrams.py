@@ -28,8 +28,6 @@ MAX_DATAGRAMS_PER_READ: Final = 64
 OVERLOADED_AFTER_FULL_BATCH_COUNT: Final = 3
 MAX_DATAGRAM_BYTES: Final = 65_536
 MAX_DATAGRAMS_DISCARDED_AT_ONCE: Final = 65_536
-# bytes of a banned source's datagram checked for an emergency call
-BYTES_SCANNED_FOR_EMERGENCY_CALL: Final = 2_048
 SEND_TIMEOUT_MS: Final = 20
 SO_TIMESTAMPNS: Final = 35  # asm-generic/socket.h
 SO_MEMINFO: Final = 55
@@ -41,14 +39,7 @@ _HARMLESS_RECEIVE_ERRORS: Final = (BlockingIOError, InterruptedError, Connection
 
 def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -> bool:
     """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
-    if data.startswith(b"SIP/2.0") or not guard.should_drop(source_key_from_sockaddr(sockaddr)):
-        return False
-    if guard.consume_emergency_call_check_budget() and guard.is_allowed_emergency_call(
-        data[:BYTES_SCANNED_FOR_EMERGENCY_CALL]
-    ):
-        return False
-    guard.count_drop()
-    return True
+    return guard.drops_message(source_key_from_sockaddr(sockaddr), data)
 
 
 def receive_datagram(fd: int) -> bytes | None:

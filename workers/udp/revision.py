@@ -7,10 +7,8 @@ from typing import TYPE_CHECKING
 from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
-from proxy.limits.counters import DATAGRAMS_FROM_BANNED_SOURCES, SOURCES_EVICTED_FROM_FLOOD_TABLE
-from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.policy_counters import PolicyCounters
-from workers.runtime.bans import SourceBanManager, create_ban_manager
+from workers.runtime.bans import create_ban_manager, create_flood_guard
 from workers.runtime.dialogs import dialog_tracking_settings_from_config
 from workers.runtime.features import FeatureResources, install_policy, install_reloadable_features
 from workers.settings.registrar_rules import (
@@ -18,9 +16,6 @@ from workers.settings.registrar_rules import (
     build_registrar_rules,
     configured_domains,
     local_host_names,
-)
-from workers.settings.routing_rules import (
-    build_emergency_matcher,
 )
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.authentication import apply_auth_settings
@@ -72,23 +67,6 @@ class PreparedWorkerConfig:
         if worker.dialog_tracker is not None:
             worker.dialog_tracker.store.rules = dialog_tracking_settings_from_config(process_context)
         apply_auth_settings(process_context, worker)
-
-
-def create_flood_guard(process_context: ChildProcessContext, bans: SourceBanManager | None) -> FloodGuard | None:
-    """Create the flood guard, or return None if `[flood]` does not enable it."""
-    sources = process_context.tables.flood_sources
-    if sources is None or bans is None:
-        return None
-    counters = process_context.tables.process_table.counters(process_context.process_table_row)
-    is_emergency = build_emergency_matcher(process_context.config).matches_datagram
-    return FloodGuard(
-        sources,
-        counters,
-        DATAGRAMS_FROM_BANNED_SOURCES,
-        SOURCES_EVICTED_FROM_FLOOD_TABLE,
-        bans.on_rate_exceeded,
-        is_emergency,
-    )
 
 
 def _peer_hosts(process_context: ChildProcessContext) -> set[bytes]:

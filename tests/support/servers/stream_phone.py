@@ -17,8 +17,17 @@ from proxy.streams.framing import SipStreamFramer
 class StreamPhone(Phone):
     """A `Phone` that opens a connection and advertises an unreachable address."""
 
-    def __init__(self, user: str, server: tuple[str, int], transport: str = "TCP") -> None:
+    def __init__(
+        self,
+        user: str,
+        server: tuple[str, int],
+        transport: str = "TCP",
+        local: str = "",
+        proxy_header: bytes = b"",
+        http_headers: tuple[tuple[str, str], ...] = (),
+    ) -> None:
         super().__init__(user, server)
+        self.local, self.proxy_header, self.http_headers = local, proxy_header, http_headers
         self.sock.close()
         self.transport = transport
         self.framer = SipStreamFramer()
@@ -29,12 +38,15 @@ class StreamPhone(Phone):
 
     def connect(self) -> None:
         """Open or reopen the connection."""
-        self.sock = socket.create_connection(self.server, timeout=20)
+        self.sock = socket.create_connection(self.server, 20, (self.local, 0) if self.local else None)
+        if self.proxy_header:
+            self.sock.sendall(self.proxy_header)
         if self.transport in ("TLS", "WSS"):
             self.sock = insecure_tls_context().wrap_socket(self.sock)
         self.ws = WSConnection(ConnectionType.CLIENT) if self.transport in ("WS", "WSS") else None
+        self.partial_message = b""
         if self.ws:
-            upgrade = Request(host="sip.test", target="/", subprotocols=["sip"])
+            upgrade = Request(host="sip.test", target="/", subprotocols=["sip"], extra_headers=list(self.http_headers))
             self.sock.sendall(self.ws.send(upgrade))
             self.ws.receive_data(self.sock.recv(65_536))
             next(self.ws.events())
@@ -66,5 +78,8 @@ class StreamPhone(Phone):
             if isinstance(event, Ping):
                 self.sock.sendall(self.ws.send(event.response()))
             elif isinstance(event, Message):
-                messages.append(event.data.encode())
+                self.partial_message += event.data.encode()
+                if event.message_finished:
+                    messages.append(self.partial_message)
+                    self.partial_message = b""
         return messages

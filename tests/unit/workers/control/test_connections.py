@@ -526,15 +526,19 @@ def test_connections_of_banned_source_are_closed(context):
         assert len(server.loop.connections) == 2
         now_ms = int(1_000 * server.loop.now)
         sources.insert_and_ban(parse_source_key("127.0.0.1"), now_ms + 9_000, now_ms)
+        server.now += 1.5
+        server.run_iterations(1)
         process.enforce_bans()
         assert phone.recv(9) == b""
         assert len(server.loop.connections) == 1
-        with server.connect() as new_client:
+        with server.connect(), server.connect(), server.connect(), server.connect(), server.connect() as new_client:
+            assert len(server.loop.connections) == 5, "a few are admitted, for emergency calls"
             assert new_client.recv(9) == b""
         server.now += 9.5
         server.run_iterations(1)
         process.enforce_bans()
-        assert server.loop.connection_limiter.banned_sources == frozenset(), "the ban has expired"
+        assert server.loop.connection_limiter.allowance_by_banned_source == {}, "the ban has expired"
+        context.tables.flood_sources = None
         for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
             context.config = with_setting(context.config, "streams", name, value)
         process.prepare_reload(context)()

@@ -25,14 +25,13 @@ from proxy.sip.address import Address
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.table_adapters import create_script_table_adapter
 from workers.control.commands import CommandRegistry
-from workers.runtime.bans import SourceBanManager, create_ban_manager
+from workers.runtime.bans import SourceBanManager, create_ban_manager, create_flood_guard
 from workers.runtime.logs import Log
 from workers.settings.limits import FloodSettings
 from workers.settings.sections import Config
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANS_TABLE_NAME
 from workers.tables.shared_files import open_shared_tables
-from workers.udp.revision import create_flood_guard
 
 REQUEST = b"OPTIONS sip:a@b SIP/2.0\r\n\r\n"
 TEN_YEARS = 3_650 * 86_400

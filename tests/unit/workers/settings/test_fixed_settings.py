@@ -424,7 +424,7 @@ def test_admission_enforces_per_source_limit_and_bans(config):
     other_source, trusted = parse_source_key("203.0.113.1"), parse_source_key("192.0.2.9")
     assert [admission.try_admit(other_source) for _ in range(4)] == [True, True, True, False]
     assert all(admission.try_admit(trusted) for _ in range(4))
-    admission.banned_sources = frozenset({trusted})
+    admission.allowance_by_banned_source = {trusted: 0}
     assert not admission.try_admit(trusted)
     assert admission.open_connection_count == 7
     for source in range(13):
