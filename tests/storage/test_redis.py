@@ -165,6 +165,8 @@ def test_redis_over_tls(certificate, make_nodes, make_phone, tmp_path):
         url = server.database_url().replace("redis://", "rediss://").replace(f":{server.port}/", f":{port}/")
         with pytest.raises(SipherdError, match="certificate verify failed"):
             check_database(url)
+        with pytest.raises(SipherdError, match="Hostname mismatch"):
+            check_database(f"{url.replace('127.0.0.1', 'localhost')}?ssl_ca_certs={certificate}")
         nodes = make_nodes(f"{url}?ssl_ca_certs=../certificate.pem")
         assert make_phone(nodes[0]).try_register("alice") == 200
         assert set(server.registered_cseq_by_user()) == {"alice"}

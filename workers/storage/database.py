@@ -27,6 +27,7 @@ from workers.storage.database_errors import (
     database_error_text,
     is_read_only_error,
 )
+from workers.storage.database_tls import mysql_tls_options, reject_unencrypted_mysql
 from workers.storage.driver_statements import DriverQuery, DriverRows
 from workers.storage.row_writer import dialect_family
 
@@ -397,7 +398,10 @@ def _mysql_engine(url: URL, is_read_only: bool, timeout_s: int) -> Engine:
     }
     # one connection for the work, and one for the thread that probes a server that is down
     options = {name: value for name, value in arguments.items() if name not in url.query}
-    engine = create_engine(url, connect_args=options, poolclass=NullPool)
+    tls_options = mysql_tls_options(url)
+    engine = create_engine(url, connect_args=options | tls_options, poolclass=NullPool)
+    if tls_options.get("ssl_mode") == "REQUIRED":
+        event.listen(engine, "connect", reject_unencrypted_mysql, insert=True)
     event.listen(engine, "connect", _prepare_mysql_reader if is_read_only else _prepare_mysql_writer)
     event.listen(engine, "handle_error", add_sqlstate_to_mysql_error)
     return engine

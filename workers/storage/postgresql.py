@@ -17,6 +17,8 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
 from sqlalchemy.pool import NullPool
 
+from workers.storage.database_tls import postgresql_tls_options
+
 _SIGNAL_CHECK_INTERVAL_S: Final = 0.1  # interval between checks for signals
 _READ_TIMEOUT_OPTION: Final = "read_timeout"  # URL query parameter, as for MySQL
 _TARGET_SESSION_ATTRS_OPTION: Final = "target_session_attrs"
@@ -60,6 +62,7 @@ def make_postgresql_engine(
     options: dict[str, Any] = {
         "connect_timeout": connect_timeout_s,
         "prepare_threshold": None,  # pgbouncer may run the next transaction in another session
+        **postgresql_tls_options(url),
     }
     engine = create_engine(
         url.difference_update_query([_READ_TIMEOUT_OPTION]),

@@ -156,6 +156,8 @@ class Store(KeyValueLocationStore):
 
 def open_redis_client(url: str) -> Any:
     """Create a single-connection Redis client that never retries by itself."""
+    # Before version 6, the client accepts a certificate for any host.
+    tls_options: dict[str, Any] = {"ssl_check_hostname": True} if url.startswith("rediss:") else {}
     return redis.Redis.from_url(
         url,
         single_connection_client=True,
@@ -163,6 +165,7 @@ def open_redis_client(url: str) -> Any:
         retry=Retry(NoBackoff(), 0),
         socket_connect_timeout=CONNECT_TIMEOUT_S,
         socket_timeout=STORE_OPERATION_TIMEOUT_S,
+        **tls_options,
     )
 
 
