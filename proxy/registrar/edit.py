@@ -98,16 +98,20 @@ class LocationEditor:
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to forget a token")
 
-    def remove_aor(self, aor: bytes, now_ms: int) -> bool:
-        """Remove all bindings of an AoR; return False if it has none on this node."""
+    def remove_aor(self, aor: bytes, now_ms: int, may_be_incomplete: bool = False) -> bool:
+        """Remove all bindings of an AoR; return False if it has none on this node.
+
+        With `may_be_incomplete`, a tombstone is written even then, for bindings that are yet to be loaded.
+        """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, cas_token = self._read_bindings(aor)
             bindings = [binding for binding in stored if not binding.flags & TOMBSTONE_FLAG]
-            if cas_token == 0 or (stored and not bindings):
+            is_found = cas_token != 0 and bool(bindings or not stored)  # a corrupt record has no bindings
+            if not is_found and not (may_be_incomplete and self.registrar_rules.replicated):
                 return False
             version = self._next_version(stored, now_ms)
             if self._commit(aor, cas_token, stored, [], make_bindings_for_wildcard_contact(), version):
-                return True
+                return is_found
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
     def enforce_binding_limit_after_merge(

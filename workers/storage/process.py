@@ -41,6 +41,7 @@ from workers.runtime.health_problems import STATUS_KEY_FOR_HEALTH_PROBLEMS
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.settings import replicated_data
 from workers.settings.sections import Config
+from workers.storage.cache_verification import UserCacheVerifier
 from workers.storage.cdr_tables import CdrTableWriter
 from workers.storage.database import install_statement_counters
 from workers.storage.database_set import DatabaseSet
@@ -160,6 +161,7 @@ class StorageProcess:
         self.query_handler = StorageQueryHandler(process_context, self.database_set)
         self.required_table_checker = RequiredSqlTableChecker(process_context, self.database_set)
         self.subscriber_preloader = SubscriberPreloader(process_context, self.database_set)
+        self.user_cache_verifier = UserCacheVerifier(process_context, self.database_set)
         self.policy_sql_pool = PolicySqlPool(process_context, self.database_set.databases, self.query_handler)
         self.policy_sql_pool.wake_fd = self.wake_fd
         self.cdr_writer = CdrTableWriter(process_context, self.database_set.databases)
@@ -317,6 +319,7 @@ class StorageProcess:
             self.publish_status()
         has_more = (
             self.subscriber_preloader.tick(now, int(time.time()))
+            or self.user_cache_verifier.tick(int(time.time()), self.subscriber_preloader.renewed_at)
             or self.database_set.continue_rescan_of_recovered_databases()
         )
         has_more = self._continue_loads() or has_more

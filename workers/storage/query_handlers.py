@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache, lru_cache
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, lru_cache, partial
 from typing import Any, Final
 
 from sqlalchemy import Boolean, ColumnElement, Select, String, bindparam, exists, func, literal_column, or_, select
@@ -14,7 +14,12 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import Executable
 from sqlalchemy.sql.functions import FunctionElement
 
-from proxy.features.auth.user_queries import SUSPENSION_FIELDS
+from proxy.features.auth.user_queries import (
+    ALIAS_QUERY_KIND,
+    ALLOWED_URIS_QUERY_KIND,
+    SUBSCRIBER_QUERY_KIND,
+    SUSPENSION_FIELDS,
+)
 from proxy.features.policy_tools.dialplan import DIALPLAN_TABLE_COLUMNS
 from proxy.storage import schema
 from proxy.storage.queries import (
@@ -46,18 +51,6 @@ _subscriber_table_columns, _uri_table_columns, _alias_table_columns = (
     schema.uri_table.c,
     schema.dbaliases_table.c,
 )
-
-
-def _user_conditions(username: Any, domain: Any, fields: FieldValues) -> list[Any]:
-    """Return SQL conditions that select the rows of one user.
-
-    `username` and `domain` are the table's columns, and `fields` holds the two values to match. If
-    the domain value is None, any domain matches.
-    """
-    conditions = [username == _decode_field(fields[0])]
-    if fields[1] is not None:
-        conditions.append(domain_sql_condition(domain, _decode_field(fields[1])))
-    return conditions
 
 
 class _CaseInsensitiveLike(FunctionElement[bool]):
@@ -102,45 +95,61 @@ SUBSCRIBER_COLUMNS: Final = ("username", "domain", "password", "ha1", "ha1_sha25
 ALL_SUBSCRIBERS_QUERY: Final[Select[Any]] = select(literal_column("*")).select_from(schema.subscriber_table)
 DOMAIN_COLUMNS: Final = ("domain", "attrs", "accept_subdomain")
 ADDRESS_COLUMNS: Final = ("grp", "ip", "mask", "port", "proto", "pattern", "context_info")
+_ALIAS_COLUMNS: Final = ("alias_username", "alias_domain", "username", "domain")
+# by kind of `UserQuery`: the query for all rows, and the columns with the username and the domain
+_USER_TABLES: Final[dict[bytes, tuple[Select[Any], ColumnElement[str], ColumnElement[str]]]] = {
+    SUBSCRIBER_QUERY_KIND: (
+        ALL_SUBSCRIBERS_QUERY,
+        _subscriber_table_columns.username,
+        _subscriber_table_columns.domain,
+    ),
+    ALIAS_QUERY_KIND: (
+        select(*_alias_table_columns[_ALIAS_COLUMNS]),
+        _alias_table_columns.alias_username,
+        _alias_table_columns.alias_domain,
+    ),
+    ALLOWED_URIS_QUERY_KIND: (
+        select(_uri_table_columns.username, _uri_table_columns.uri_user),
+        _uri_table_columns.username,
+        _uri_table_columns.domain,
+    ),
+}
 
 
-def _select_subscriber(fields: FieldValues) -> Executable:
-    return ALL_SUBSCRIBERS_QUERY.where(
-        *_user_conditions(_subscriber_table_columns.username, _subscriber_table_columns.domain, fields)
-    )
+def _select_user(kind: bytes, fields: FieldValues) -> Executable:
+    """Return the query for the username and domain in `fields`, or for all rows. A domain of None matches any."""
+    query, name_column, domain_column = _USER_TABLES[kind]
+    if not fields:
+        return query
+    query = query.where(name_column == _decode_field(fields[0]))
+    return query if fields[1] is None else query.where(domain_sql_condition(domain_column, _decode_field(fields[1])))
 
 
 @cache
-def _select_subscribers_by_name(name_count: int, has_domain: bool) -> Select[Any]:
+def _select_users_by_name(kind: bytes, name_count: int, has_domain: bool) -> Select[Any]:
     """Return the query for the usernames in the parameters `name0`, `name1` and so on.
 
     With `has_domain`, it also needs the parameters from `_domain_patterns`.
     """
-    columns = _subscriber_table_columns
-    names = [bindparam(f"name{number}", type_=String()) for number in range(name_count)]
-    query = ALL_SUBSCRIBERS_QUERY.where(columns.username.in_(names))
-    domains = [_CaseInsensitiveLike(columns.domain, bindparam(name, type_=String())) for name in _domain_patterns("")]
+    query, name_column, domain_column = _USER_TABLES[kind]
+    query = query.where(name_column.in_([bindparam(f"name{number}", type_=String()) for number in range(name_count)]))
+    domains = [_CaseInsensitiveLike(domain_column, bindparam(name, type_=String())) for name in _domain_patterns("")]
     return query.where(or_(*domains)) if has_domain else query
 
 
-def _select_from_uri_table(fields: FieldValues) -> Executable:
-    return select(_uri_table_columns.username, _uri_table_columns.uri_user).where(
-        *_user_conditions(_uri_table_columns.username, _uri_table_columns.domain, fields)
-    )
-
-
-def _select_aliases(fields: FieldValues) -> Executable:
-    query = select(
-        _alias_table_columns.alias_username,
-        _alias_table_columns.alias_domain,
-        _alias_table_columns.username,
-        _alias_table_columns.domain,
-    )
-    if not fields:
-        return query
-    return query.where(
-        *_user_conditions(_alias_table_columns.alias_username, _alias_table_columns.alias_domain, fields)
-    )
+def fetch_rows_by_username(
+    databases: DatabaseSet, kind: bytes, domain: bytes | None, usernames: Iterable[bytes | None]
+) -> dict[bytes | None, list[FieldValues]]:
+    """Run a kind of `UserQuery` for several users with one SQL query. A `domain` of None matches any domain."""
+    names = sorted(set(map(_decode_field, usernames)))
+    values = {f"name{number}": name for number, name in enumerate(names)} | _domain_patterns(_decode_field(domain))
+    columns, rows = databases.fetch_driver_rows(_select_users_by_name(kind, len(names), domain is not None), **values)
+    rows_by_username: dict[bytes | None, list[FieldValues]] = defaultdict(list)
+    for row in rows:
+        is_subscriber = kind == SUBSCRIBER_QUERY_KIND
+        fields = subscriber_row_to_fields(columns, row) if is_subscriber else list(map(encode_column_value, row))
+        rows_by_username[fields[0]].append(fields)
+    return rows_by_username
 
 
 def _select_digest_algorithms_in_use(_fields: FieldValues) -> Executable:
@@ -178,9 +187,9 @@ def _select_cluster_nodes(_fields: FieldValues) -> Executable:
 
 BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[FieldValues], Executable]]]] = {
     # query type: (minimum number of fields, statement builder)
-    QueryKind.SUBSCRIBER: (FIELD_COUNT_OF_USER_QUERY, _select_subscriber),
-    QueryKind.READ_URI_TABLE: (FIELD_COUNT_OF_USER_QUERY, _select_from_uri_table),
-    QueryKind.ALIASES: (0, _select_aliases),
+    QueryKind.SUBSCRIBER: (FIELD_COUNT_OF_USER_QUERY, partial(_select_user, SUBSCRIBER_QUERY_KIND)),
+    QueryKind.READ_URI_TABLE: (FIELD_COUNT_OF_USER_QUERY, partial(_select_user, ALLOWED_URIS_QUERY_KIND)),
+    QueryKind.ALIASES: (0, partial(_select_user, ALIAS_QUERY_KIND)),
     QueryKind.DOMAINS: (0, build_domains_query),
     QueryKind.READ_ADDRESS_TABLE: (0, _select_addresses),
     QueryKind.DIALPLAN: (0, _select_dialplan),
@@ -269,18 +278,12 @@ class StorageQueryHandler:
         A `domain` of None matches any domain. Return False, without sending any result, if the SQL
         query fails.
         """
-        names = sorted({_decode_field(query.fields[0]) for query in queries})
-        values = {f"name{number}": name for number, name in enumerate(names)} | _domain_patterns(_decode_field(domain))
-        statement = _select_subscribers_by_name(len(names), domain is not None)
+        names = (query.fields[0] for query in queries)
         try:
-            column_names, rows = self.database_set.fetch_driver_rows(statement, **values)
+            rows_by_username = fetch_rows_by_username(self.database_set, SUBSCRIBER_QUERY_KIND, domain, names)
         except (SqlStatementRejected, DatabaseUnavailable):
             return False
         self.logged_errors.pop(QueryKind.SUBSCRIBER, None)
-        rows_by_username: dict[bytes | None, list[FieldValues]] = defaultdict(list)
-        for row in rows:
-            fields = subscriber_row_to_fields(column_names, row)
-            rows_by_username[fields[0]].append(fields)
         for query in queries:  # usernames are case-sensitive, see StorageQuery.encode
             self.send_result(query, QueryStatus.ANSWERED, rows_by_username.get(query.fields[0], []))
         return True

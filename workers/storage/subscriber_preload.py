@@ -72,6 +72,7 @@ class SubscriberPreloader:
         self._subscribers = UserTableCopier(databases, cache, query, _users.id, self._encode_subscriber)
         self._aliases = UserTableCopier(databases, cache, _ALL_ALIASES, _aliases.id, _encode_alias)
         self._wall_s = self._lookup_count = self._subscriber_count = 0
+        self.renewed_at = 0  # the Unix time at which the last renewal started
         self._renewal: Iterator[bool] = iter(())
         self._next_renewal_at = self._demand_period_ends_at = 0.0
         self._earlier_demand = self._count_demand()
@@ -121,6 +122,7 @@ class SubscriberPreloader:
         with suppress(DatabaseUnavailable, SqlStatementRejected):
             self._subscriber_count = sum(count for (count,) in self._databases.fetch_rows(_COUNT_SUBSCRIBERS))
         if self._subscriber_count <= limit:  # otherwise idle users would take the room of active ones
+            self.renewed_at = self._wall_s
             yield from self._copy_table(self._subscribers, age_s=0, max_age_s=0)
         elif had_room:
             self._process_context.log.warning(

@@ -12,6 +12,8 @@ each query runs once per node.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import cython
 
 from proxy.errors import LockTimeout, ShmError, TableFull
@@ -152,6 +154,16 @@ class UserCache:
         except (TableFull, LockTimeout):
             pass
         return False
+
+    def correct_result(self, key: bytes, outdated: CachedUserQueryResult, encoded_rows: bytes | None) -> None:
+        """Replace the rows of an entry and keep its age. Remove it if there are none, or if it has changed."""
+        received_at = outdated.result_received_at
+        with suppress(ShmError):
+            if encoded_rows is not None and self._write_entry_if_unchanged(
+                key, outdated.record_version, _RESULT_FOUND, received_at, received_at, encoded_rows
+            ):
+                return
+        self.invalidate(key)
 
     def invalidate(self, key: bytes) -> bool:
         """Remove a cached result, forcing a new query; return True if one was removed."""

@@ -141,3 +141,17 @@ class AllowedUrisQuery(UserQuery):
         """
         names = b"\0".join(row[1] for row in rows if row[0] == self.username and row[1])
         return names or None
+
+
+def query_for_cache_key(key: bytes, use_domain: bool, calculate_ha1: bool) -> UserQuery | None:
+    """Return the query whose result is cached under `key`, or None if the key is not that of a user query."""
+    kind, (domain, *parts) = key[:1], key[1:].split(b"\0")
+    if len(parts) == 1 and kind in (ALIAS_QUERY_KIND, ALLOWED_URIS_QUERY_KIND):
+        return AliasQuery(parts[0], domain) if kind == ALIAS_QUERY_KIND else AllowedUrisQuery(parts[0], domain)
+    if not parts or kind != SUBSCRIBER_QUERY_KIND:
+        return None
+    full_name = parts.pop() if parts[-1].startswith(parts[0] + b"@") else b""
+    realm = parts[1] if len(parts) > 1 else domain
+    return SubscriberQuery(
+        parts[0], realm, domain, use_domain=use_domain, calculate_ha1=calculate_ha1, full_name=full_name
+    )

@@ -110,7 +110,7 @@ class LocationCommands(CommandGroup):
     def ul_rm(self, table_name: str, aor: str) -> str:
         """Remove an AoR with all its contacts."""
         key = self._aor_key(table_name, aor)
-        if not self._location_editor.remove_aor(key, wall_ms()):
+        if not self._location_editor.remove_aor(key, wall_ms(), may_be_incomplete=True):
             raise CommandError(NOT_FOUND, "AOR not found")
         self._process_context.log.add_to_event_history(_operator_removal_event(key))
         return "OK"

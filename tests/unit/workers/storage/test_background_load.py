@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,8 @@ from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE, DIALOGS_TABLE_
 from proxy.shm.table_integrity import lacks_stored_records
 from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import NOW, empty_database, phone
+from workers.control.commands.command import CommandError
+from workers.control.commands.location import LocationCommands
 from workers.runtime.child import ChildProcessContext
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
@@ -137,3 +139,17 @@ def test_table_without_an_index_on_the_user_is_loaded_at_once(node):
     node.restart_with_rows(is_intact=False)
     node.execute("DROP INDEX username_domain_idx")
     assert (node.run(1)["loaded"], node.in_memory()) == (True, STORED)
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize("steps", range(5))
+def test_user_who_is_removed_during_the_load_keeps_no_registration(node, steps, crashes):
+    node.restart_with_rows(is_intact=False)
+    node.run(steps)
+    for aor in AORS[1:]:
+        with suppress(CommandError):
+            LocationCommands(node.context).ul_rm("location", aor.decode())
+    if crashes:
+        node.run(1), node.restart()
+    assert node.run(20)["loaded"]
+    assert node.in_memory() == node.in_database() == {(AORS[0], b"sip:old@h")}

@@ -11,14 +11,16 @@ from typing import Any
 
 import pytest
 
-from proxy.features.auth.result_cache import RESULT_NOT_FOUND
-from proxy.features.auth.user_queries import AliasQuery, SubscriberQuery
+from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND
+from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.limits.counters import AUTH_ACCEPTED
+from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, publish_health_value
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from tests.support.storage.sqlite_database import NOW, empty_database
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster import ClusterSettings
 from workers.settings.sections import Config
+from workers.storage.cache_verification import UserCacheVerifier
 from workers.storage.database_set import DatabaseSet
 from workers.storage.process import StorageProcess
 from workers.storage.subscriber_preload import MIN_LOOKUPS_FOR_PRELOAD, SubscriberPreloader
@@ -35,6 +37,7 @@ class Node:
         self.context, self.now, self.databases = context, NOW, DatabaseSet(context)
         self.cache = build_query_cache(context.config.auth, context.tables.access_control_tables)
         self.preloader = SubscriberPreloader(context, self.databases)
+        self.verifier = UserCacheVerifier(context, self.databases)
         self.add_users(NAMES, "Example.com")
 
     def add_users(self, names: list[str], domain: str) -> None:
@@ -58,6 +61,14 @@ class Node:
         while self.preloader.tick(self.now, self.now):
             pass
         return self.valid_users()
+
+    def verify(self, seconds: int, uses_table: bool = True) -> set[str]:
+        """Run the verifier after some time; return the users who are valid in an outage."""
+        self.now += seconds
+        publish_health_value(self.context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY, uses_table)
+        while self.verifier.tick(self.now, self.preloader.renewed_at):
+            pass
+        return self.valid_users(is_database_down=True)
 
     def valid_users(self, is_database_down: bool = False) -> set[str]:
         """Return the users whose original password the cache accepts."""
@@ -174,3 +185,56 @@ def test_reload_frees_the_old_preloader(context):
     process.prepare_reload(context)()
     process.database_set.close()
     assert old() is None
+
+
+@pytest.mark.parametrize("auth", [{}, {"calculate_ha1": True, "realm": "office"}, {"use_domain": False}])
+@pytest.mark.parametrize(
+    "change",
+    [
+        "DELETE FROM subscriber",
+        *(f"UPDATE subscriber SET {columns}" for columns in ("ha1 = '', password = 'new'", "suspended = 1")),
+    ],
+)
+def test_idle_user_who_is_changed_by_sql_is_not_valid_in_an_outage(node, change):
+    node.advance(lookups=MIN_LOOKUPS_FOR_PRELOAD)
+    assert node.verify(1) == {*NAMES}
+    node.execute(f"{change} WHERE id <= 3")
+    assert node.verify(TTL - 2) == {*NAMES[3:]}
+    node.execute(f"{change} WHERE id <= 9")
+    assert node.verify(TTL, uses_table=False) == {*NAMES[3:]}, "the passwords come from the policy"
+    breaker = node.databases.databases[0].breaker
+    breaker.is_enabled = False
+    assert node.verify(TTL) == {*NAMES[3:]}
+    breaker.is_enabled = True
+    assert (node.verify(1), node.valid_users()) == ({*NAMES[9:]}, set())
+
+
+@pytest.mark.parametrize("auth", [{"calculate_ha1": True}])
+def test_every_kind_of_cached_result_follows_the_database(node):
+    node.execute(
+        "INSERT INTO dbaliases (alias_username, alias_domain, username, domain) VALUES ('7', 'example.com', 'u1', 'a')"
+    )
+    node.execute("INSERT INTO uri (username, domain, uri_user) VALUES ('u1', 'example.com', 'sales')")
+    expected = {
+        AliasQuery(b"7", b"example.com").cache_key: b"u1\0a",
+        AllowedUrisQuery(b"u1", b"example.com").cache_key: b"sales",
+    }
+    for realm in (b"example.com", b"office"):
+        for name in (b"", b"u1@example.com"):
+            query = SubscriberQuery(b"u1", realm, b"example.com", use_domain=True, calculate_ha1=True, full_name=name)
+            expected[query.cache_key] = query.encode_result_rows([[b"u1", b"example.com", b"secret"]])
+    for key in expected:
+        node.cache.store_result(key, RESULT_FOUND, b"outdated", node.now)
+    node.verify(1)
+    assert {key: node.cache.get_result(key).encoded_rows for key in expected} == expected
+    for table in ("subscriber", "dbaliases", "uri"):
+        node.execute(f"DELETE FROM {table}")
+    node.verify(TTL)
+    assert node.cache.table.count == 0
+
+
+def test_users_who_are_renewed_in_bulk_are_not_queried_again(node, monkeypatch):
+    monkeypatch.setattr("workers.storage.cache_verification.fetch_rows_by_username", None)
+    for _ in range(30):
+        node.advance(lookups=MIN_LOOKUPS_FOR_PRELOAD)
+        assert node.verify(60) == {*NAMES}
