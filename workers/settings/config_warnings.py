@@ -14,7 +14,7 @@ from workers.settings.exposure import open_server_warnings, private_address_warn
 from workers.settings.file_access import missing_hold_music_warnings
 from workers.settings.ineffective import find_ineffective_settings, find_settings_unused_by_policy
 from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
-from workers.settings.node import guessable_secret_warnings
+from workers.settings.node_secret import guessable_secret_warnings
 from workers.settings.policy_importer import find_unusable_libraries
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.stir_warnings import find_stir_config_warnings

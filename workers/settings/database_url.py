@@ -10,7 +10,7 @@ from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urls
 
 from proxy.storage.backends import KeyValueBackend, backend_for_url
 from workers.settings.optional_packages import install_hint_for_missing_packages
-from workers.settings.text_files import read_text
+from workers.settings.secret_values import resolve_secret
 
 
 class _SqlDriver(NamedTuple):
@@ -28,8 +28,6 @@ DRIVERS: Final = {
     **dict.fromkeys(("mysql", "mysql+mysqldb", "mariadb", "mariadb+mysqldb"), _MYSQL_DRIVER),
     **dict.fromkeys(("postgresql", "postgres", "postgresql+psycopg"), _POSTGRESQL_DRIVER),
 }
-_SECRET_FROM_ENV_PREFIX: Final = "env:"
-_SECRET_FROM_FILE_PREFIX: Final = "file:"
 HOST_PATTERN: Final = re.compile(r"[\w.:-]+")
 # as in SQLAlchemy, the password may contain # ? /
 USERINFO_PATTERN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")
@@ -179,24 +177,3 @@ def _has_valid_port(parts: SplitResult) -> bool:
         return parts.port != 0
     except ValueError:
         return False
-
-
-def resolve_secret(value: str, directory: Path) -> str:
-    """Return the secret that a setting's value stands for.
-
-    `env:NAME` is read from an environment variable, and `file:NAME` from a file, relative to
-    `directory`. Any other value is returned unchanged. Raise ValueError if the variable or file
-    cannot be read.
-    """
-    if value.startswith(_SECRET_FROM_ENV_PREFIX):
-        name = value.removeprefix(_SECRET_FROM_ENV_PREFIX)
-        if name not in os.environ:
-            raise ValueError(f"needs the environment variable {name}, which is not set")
-        return os.environ[name].strip()
-    if value.startswith(_SECRET_FROM_FILE_PREFIX):
-        path = directory / value.removeprefix(_SECRET_FROM_FILE_PREFIX)
-        try:
-            return read_text(path).strip()
-        except (OSError, UnicodeDecodeError):
-            raise ValueError(f"needs the file {path}, which cannot be read") from None
-    return value

@@ -1,10 +1,10 @@
 """Settings for the node's identity, listeners, worker processes, log and metrics."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable
 from itertools import chain
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
@@ -17,6 +17,7 @@ from workers.settings.value_types import (
     FilePath,
     ListenAddress,
     Seconds,
+    Secret,
     SettingsSection,
     SizeInBytes,
     TlsAddress,
@@ -28,12 +29,13 @@ from workers.settings.value_types import (
 )
 
 _METRICS_PORT = 9090
-# Every secret that the manual or the examples show, or showed in a released version.
-PUBLIC_EXAMPLE_SECRETS = (
-    "change me to something long and random",
-    "a secret of this example, replace it",
-    "a long word that both servers know",
-)
+_MIN_SECRET_LENGTH = 16
+
+
+def _validate_secret(value: str) -> str:
+    if len(value) < _MIN_SECRET_LENGTH:
+        raise ValueError(f"must have at least {_MIN_SECRET_LENGTH} characters")
+    return value
 
 
 class NodeSettings(SettingsSection):
@@ -50,10 +52,13 @@ class NodeSettings(SettingsSection):
     site: Annotated[StrictStr, Field(max_length=64, examples=["berlin"])] = ""
     """Name of this node's site (data centre). Nodes of the same site share gateway health."""
 
-    secret: Annotated[StrictStr | None, Field(min_length=16, examples=[PUBLIC_EXAMPLE_SECRETS[0]])] = None
+    secret: Annotated[
+        Annotated[Secret, AfterValidator(_validate_secret)] | None, Field(repr=False, examples=["file:node.secret"])
+    ] = None
     """Key for signing Via branches and Record-Route headers; use the same on all nodes of a
     cluster, for example from `openssl rand -hex 32`. If omitted, the first start generates one in
     `runtime_dir`. After a change, in-dialog requests of established calls are rejected.
+    `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
 
     runtime_dir: Annotated[FilePath, AfterValidator(validate_directory_path), SettingUnitAnnotation("folder")] = Path(
@@ -68,6 +73,21 @@ class NodeSettings(SettingsSection):
     nodes; others get 403. Set it to false if a firewall or the policy restricts access. If it is
     omitted, all clients are served, with a warning.
     """
+
+    _secret_reference: str = ""
+
+    @property
+    def secret_reference(self) -> str:
+        """The `env:NAME` or `file:NAME` from which `secret` was read; empty if it was not read from anywhere."""
+        return self._secret_reference
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _store_secret_reference(cls, data: Any, validate: Callable[[Any], Self]) -> Self:
+        node = validate(data)
+        if isinstance(data, dict) and data.get("secret") != node.secret:
+            node._secret_reference = data["secret"]
+        return node
 
 
 class ListenSettings(SettingsSection):
@@ -196,16 +216,3 @@ class MetricSettings(SettingsSection):
         tuple[CounterName, ...], Field(max_length=bounds.MAX_POLICY_METRICS, examples=[["from_abroad"]]), RELOADABLE
     ] = ()
     """Custom counters for the policy: `count("from_abroad")` increments the statistic `policy:from_abroad`."""
-
-
-def guessable_secret_warnings(node: NodeSettings) -> Iterator[str]:
-    """Yield a warning if `[node] secret` is easy to guess, which would let an attacker forge Route headers.
-
-    This applies to a published example secret, and to a value that starts with `env:` or `file:`,
-    because this setting uses such a value literally.
-    """
-    remedy = "replace it with the output of `openssl rand -hex 32`"
-    if node.secret in PUBLIC_EXAMPLE_SECRETS:
-        yield f"[node] secret is a published example, so anyone can forge Route headers: {remedy}"
-    elif node.secret is not None and node.secret.startswith(("env:", "file:")):
-        yield f"[node] secret is used as written, and not read from env: or file:; {remedy}"

@@ -8,7 +8,14 @@ from pydantic import AfterValidator, Field, StrictStr
 
 from workers.settings.declaration import RELOADABLE
 from workers.settings.optional_packages import install_hint_for_missing_packages
-from workers.settings.value_types import FilePath, SettingsSection, WholeNumber, WholeSeconds, require_readable_file
+from workers.settings.value_types import (
+    FilePath,
+    Secret,
+    SettingsSection,
+    WholeNumber,
+    WholeSeconds,
+    require_readable_file,
+)
 
 APNS_PROVIDERS: Final = ("apns", "apns.dev")  # `pn-provider` values
 FCM_PROVIDERS: Final = ("fcm",)
@@ -56,9 +63,10 @@ def _validate_apple_key(value: Path) -> Path:
 class PushSettings(SettingsSection):
     """Push notifications for mobile apps (RFC 8599); see docs/mobile.md."""
 
-    url: Annotated[StrictStr, AfterValidator(validate_http_url)] = ""
+    url: Annotated[Secret, AfterValidator(validate_http_url), Field(repr=False)] = ""
     """URL of a push gateway, which receives one POST per notification. Push is disabled unless
-    this, `apple_key` or `google_account` is set.
+    this, `apple_key` or `google_account` is set. `"env:NAME"` and `"file:NAME"` read it from an
+    environment variable or a file.
     """
 
     apple_key: Annotated[

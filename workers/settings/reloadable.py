@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from workers.settings.declaration import RELOADABLE
+from workers.settings.node_secret import is_legacy_secret
 from workers.settings.sections import Config
 from workers.settings.value_types import SettingsSection
 
@@ -51,6 +52,8 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
     now = restart_only_settings(config)
     if config.control.api_token and old.get("control", {}).get("api_token"):
         del now["control"]["api_token"]  # it can be replaced, but the API cannot be started or stopped
+    if is_legacy_secret(config.node, old.get("node", {}).get("secret")):
+        del now["node"]["secret"]
     for section, other in (("dialog", "location"), ("location", "dialog")):
         old_tags = [old.get(name, {}).get("sharing_tag") for name in (section, other)]
         if old_tags == ["", now[section]["sharing_tag"]] and not config.cluster.anycast:

@@ -13,8 +13,9 @@ from typing import Annotated
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, StrictInt, StrictStr, ValidationInfo
 
 from proxy.limits.source_keys import Network
-from workers.settings.database_url import parse_database_url, resolve_secret
+from workers.settings.database_url import parse_database_url
 from workers.settings.declaration import SettingUnitAnnotation
+from workers.settings.secret_values import resolve_secret
 
 SIP_PORT = 5060
 SIPS_PORT = 5061

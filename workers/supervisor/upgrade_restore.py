@@ -17,6 +17,7 @@ from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import LogPipe, LogSink
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
+from workers.settings.node_secret import keep_legacy_secret
 from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.sections import Config
@@ -123,6 +124,7 @@ def adopt_inherited_resources(
     upgrade_state.check_compatibility()
     if differences := restart_required_errors(upgrade_state.settings, config):
         raise SipherdError(f"{config.path}: {'; '.join(differences)}")
+    keep_legacy_secret(config.node, upgrade_state.settings.get("node", {}).get("secret"))
     log_output = _restore_log_pipe_and_sink(config, upgrade_state)
     log = log_output.create_supervisor_log()
     reload_state, script = _adopt_config_revision(config, upgrade_state)
