@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import io
 import itertools
+import os
 import shutil
 import sqlite3
 import subprocess
@@ -206,3 +207,45 @@ def test_shipped_logrotate_rules_lose_no_cdr_and_reopen_the_log(node, sides, tmp
     assert (node.directory / "sipherd.log.1").stat().st_size
     sipherd(node, "cdr", "replay", *rotated)
     assert column(node, "from_tag", "acc") == ["c0", "c1", "c2"]
+
+
+@pytest.mark.parametrize(("umask", "directory_exists"), [(0o022, False), (0o077, False), (0o022, True)])
+def test_whole_directory_is_restored_with_its_access(node, tmp_path, capsys, umask, directory_exists):
+    directory, archive = node.directory, tmp_path / "backup"
+    (directory / "data").mkdir(0o710), directory.chmod(0o750)
+    files = [directory / name for name in (".env", "data/ca", "data/prices")]
+    for file in files:
+        file.touch(0o640)
+    os.mkfifo(directory / "pipe"), (directory / "loop").symlink_to("."), (directory / "dangling").symlink_to("gone")
+    sipherd(node, "backup", directory / "monday")
+    with closing(sqlite3.connect(files[-1])) as prices:
+        prices.executescript("PRAGMA journal_mode=WAL; CREATE TABLE prices AS SELECT 7")
+        sipherd(node, "backup", archive)
+    left_out = capsys.readouterr().out.rpartition("Left out")[2]
+    assert all(f"/{name}: " in left_out for name in ("pipe", "loop", "dangling", "monday", "var"))
+    before = {path: Access.of(path) for path in (directory, directory / "data", *files)}
+    shutil.rmtree(directory)
+    if directory_exists:
+        directory.mkdir()
+    previous_umask = os.umask(umask)
+    try:
+        sipherd(node, "restore", archive)
+    finally:
+        os.umask(previous_umask)
+    assert {path: Access.of(path) for path in before} == before
+    with closing(sqlite3.connect(files[-1])) as prices:
+        assert prices.execute("SELECT * FROM prices").fetchall() == [(7,)]
+
+
+def test_commands_work_without_the_environment_of_the_service(make_node, tmp_path, capsys):
+    secrets = '[webhook]\nurl = "env:UNSET_1"\nsecret = "env:UNSET_2"\n[control]\npassword = "env:UNSET_3"\n'
+    node = make_node(SQLITE, secrets)
+    node.runtime_dir.mkdir()
+    sipherd(node, "db", "create")
+    with pytest.raises(SipherdError, match="UNSET_1"):
+        sipherd(node, "check")
+    node.configure('urls = ["env:UNSET_0", "sqlite:///data.db"]\nmode = "full-sharing-cachedb-cluster"', secrets)
+    for command in ("backup", "restore"):
+        sipherd(node, command, tmp_path / "backup")
+        output = capsys.readouterr().out
+        assert all(word in output for word in ("Database 0 is LEFT OUT", "UNSET_1", "UNSET_2", "UNSET_3", "data.db"))

@@ -39,14 +39,18 @@ class Access(BaseModel):
         status = path.stat()
         access = cls(mode=status.st_mode & 0o777)
         with suppress(KeyError):
-            access.user, access.group = pwd.getpwuid(status.st_uid).pw_name, grp.getgrgid(status.st_gid).gr_name
+            access.user = pwd.getpwuid(status.st_uid).pw_name
+        with suppress(KeyError):
+            access.group = grp.getgrgid(status.st_gid).gr_name
         return access
 
     def apply(self, path: Path) -> None:
         """Give a file these permissions, and the owner if that is possible here."""
         path.chmod(self.mode & 0o777)
         with suppress(LookupError, PermissionError):
-            shutil.chown(path, self.user, self.group)
+            shutil.chown(path, group=self.group)
+        with suppress(LookupError, PermissionError):
+            shutil.chown(path, self.user)
 
 
 class Member(BaseModel):
@@ -70,6 +74,14 @@ class Manifest(BaseModel):
     created_at: float
     runtime_dir_access: Access
     members: list[Member] = []  # in the order of the tar file
+    directories: dict[str, Access] = {}  # of the configuration and its files, named like those; absent in version 1.0.0
+
+
+def is_backup(path: Path) -> bool:
+    """Return True if a file starts like an archive of `sipherd backup`."""
+    with suppress(OSError, EOFError, zlib.error, tarfile.TarError), tarfile.open(path, "r:gz") as archive:
+        return (first := archive.next()) is not None and first.name.startswith("config/0-")
+    return False
 
 
 def hash_file(path: Path) -> str:

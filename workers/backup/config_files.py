@@ -7,9 +7,12 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
+from urllib.parse import unquote
 
 from proxy.errors import ConfigError
+from workers.backup.directory_scan import DirectoryScan
 from workers.settings.policy_code import compile_policy
+from workers.settings.secret_values import ENV_PREFIX, FILE_PREFIX
 from workers.settings.sections import Config
 from workers.settings.toml_file import parse_config_toml, read_config_text
 
@@ -17,26 +20,38 @@ _URL_PARAMETER_VALUE: Final = re.compile(r"[?&]\w+=([^&]+)")  # such as a databa
 _QUOTED_FILE_NAME: Final = re.compile(r"""(?<=["'])[\w./-]+\.\w+(?=["'])""")
 
 
-def find_config_files(config: Config, extra_files: Iterable[Path]) -> dict[str, Path]:
+def find_config_files(config: Config, extra_files: Iterable[Path], scan: DirectoryScan) -> dict[str, Path]:
     """Return the files by the path under which they are restored, which may be relative to the configuration file."""
     directory, script = config.path.parent, config.routing.script
     settings = parse_config_toml(config.path, read_config_text(config.path))
-    names = [
-        name
-        for text in _iter_strings(settings)
-        for name in (text.removeprefix("file:"), *_URL_PARAMETER_VALUE.findall(text))
-    ]
+    names = [text.removeprefix(FILE_PREFIX) for text in _iter_strings(settings)]
+    names += (_name_of(file, directory) for file in scan.find_files(directory))
+    for value in (value for url in config.storage.urls for value in _URL_PARAMETER_VALUE.findall(url)):
+        names.append(_name_of(Path(unquote(value)), directory))
     if script_name := settings.get("routing", {}).get("script"):
-        names += (os.path.join(os.path.dirname(script_name), name) for name in _find_policy_files(script))
+        policy_files = [*_find_policy_files(script)]
+        if not script.is_relative_to(directory):
+            policy_files += (_name_of(file, script.parent) for file in scan.find_files(script.parent))
+        names += (os.path.join(os.path.dirname(script_name), name) for name in policy_files)
     paths = {os.path.normpath(name): Path(os.path.normpath(directory / name)) for name in names}
     paths = {
         name: path
         for name, path in paths.items()
         if os.path.isfile(path) and path not in (config.path, config.log.file, config.dialog.cdr_file)
     }
-    for path in map(Path.absolute, extra_files):
-        paths[str(path.relative_to(directory) if path.is_relative_to(directory) else path)] = path
+    for extra in (Path(os.path.abspath(each)) for each in extra_files):
+        paths |= {_name_of(path, directory): path for path in (scan.find_files(extra) if extra.is_dir() else [extra])}
     return paths
+
+
+def list_variables(config: Config) -> list[str]:
+    """Return the names of the environment variables that the configuration reads."""
+    texts = _iter_strings(parse_config_toml(config.path, read_config_text(config.path)))
+    return sorted({text.removeprefix(ENV_PREFIX) for text in texts if text.startswith(ENV_PREFIX)})
+
+
+def _name_of(path: Path, directory: Path) -> str:
+    return str(path.relative_to(directory) if path.is_relative_to(directory) else path)
 
 
 def _iter_strings(value: object) -> Iterator[str]:

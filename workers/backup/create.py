@@ -6,6 +6,7 @@ is in the archive at least once, and no database's position lies beyond the CDR 
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from collections.abc import Callable, Iterable
@@ -15,11 +16,20 @@ from tempfile import TemporaryDirectory
 
 from proxy.errors import SipherdError
 from workers.backup.archive import Access, Manifest, Member, MemberKind, hash_file, sync_to_disk, write_archive
-from workers.backup.config_files import find_config_files
-from workers.backup.databases import copy_sqlite_database, describe_other_databases, list_sqlite_files
+from workers.backup.config_files import find_config_files, list_variables
+from workers.backup.databases import (
+    copy_sqlite_database,
+    describe_other_databases,
+    is_sqlite_database,
+    list_sqlite_files,
+)
+from workers.backup.directory_scan import RUNTIME_DIR_NOTE, STAGING_PREFIX, DirectoryScan
 from workers.backup.libraries import find_library_directory, pack_libraries
 from workers.backup.table_dump import TABLE_CLASS_BY_ID, dump_table, list_table_files
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
+from workers.settings.file import load_config
+from workers.settings.node_secret import LEGACY_SECRET_FILE
+from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
 from workers.system.rotated_files import list_recent_rotated_files
 from workers.system.version import VERSION
@@ -39,27 +49,41 @@ class _Snapshot:
         )
         self.copies: dict[str, Path] = {}  # by name in the archive
         self.sources: list[Path] = []
+        self._scan = DirectoryScan(config)
 
     def take(self, extra_files: Iterable[Path]) -> None:
         """Copy everything that belongs in the archive."""
         config, runtime_dir = self._config, self._config.node.runtime_dir
         databases = list_sqlite_files(config)
         self._add("config", config.path.name, config.path)
-        for name, path in find_config_files(config, extra_files).items():
+        for name, path in find_config_files(config, extra_files, self._scan).items():
             if path not in databases:
-                self._add("file", name, path)
+                self._add("file", name, path, copy_sqlite_database if is_sqlite_database(path) else shutil.copyfile)
         if (libraries := find_library_directory(config)).is_dir():
             self._add("libraries", libraries.name, libraries, pack_libraries)
         present = {path.name for path in runtime_dir.iterdir()}
-        for name in sorted(present & {NODE_SECRET_FILE, CDR_JOURNAL_FILE}):
+        for name in sorted(present & {NODE_SECRET_FILE, LEGACY_SECRET_FILE, CDR_JOURNAL_FILE}):
             self._add("runtime", name, runtime_dir / name)
         for name, table_id in list_table_files(config).items():
             if name in present:
                 self._add("table", name, runtime_dir / name, partial(dump_table, TABLE_CLASS_BY_ID[table_id]))
         for number, path in enumerate(databases):
-            self._add("database", str(number), path, copy_sqlite_database)
+            if "urls" in config.storage.model_fields_set or path.exists():  # the default database may be unused
+                self._add("database", str(number), path, copy_sqlite_database)
         if cdr_file := config.dialog.cdr_file:
             self._add_cdr_files(cdr_file)
+
+    def describe_omissions(self) -> list[str]:
+        """Return a line for everything that a restore cannot bring back."""
+        left_out, saved = {self._config.node.runtime_dir: RUNTIME_DIR_NOTE} | self._scan.left_out, set(self.sources)
+        return [
+            *(
+                f"  {os.fsencode(path).decode(errors='replace')}: {reason}"
+                for path, reason in left_out.items()
+                if path not in saved
+            ),
+            *(f"  the environment variable {name}" for name in list_variables(self._config)),
+        ]
 
     def _add_cdr_files(self, cdr_file: Path) -> None:
         inodes = {path: path.stat().st_ino for path in list_recent_rotated_files(cdr_file) if path.is_file()}
@@ -75,6 +99,10 @@ class _Snapshot:
         target = self.copies[f"{kind}/{number}-{source.name}"] = self._directory / str(number)
         copy(source, target)
         self.sources.append(source)
+        for parent in Path(name).parents if kind in ("config", "file") else ():
+            self.manifest.directories[str(parent)] = Access.of(
+                Path(os.path.normpath(self._config.path.parent / parent))
+            )
         self.manifest.members.append(
             Member(
                 kind=kind,
@@ -86,18 +114,19 @@ class _Snapshot:
         )
 
 
-def create_backup(config: Config, archive: Path, extra_files: Iterable[Path] = ()) -> list[str]:
+def create_backup(config_path: Path, archive: Path, extra_files: Iterable[Path] = ()) -> list[str]:
     """Write a backup and return the lines of a report. An earlier archive is replaced only by a complete one."""
+    config = load_config(Path(os.path.abspath(config_path)), NeededSecrets.NONE)
     if not archive.parent.is_dir():
         raise SipherdError(f"the directory {archive.parent} does not exist")
     if archive.exists() and not archive.is_file():
         raise SipherdError(f"{archive} is not a regular file: name the archive, such as sipherd.tar.gz")
     if not config.node.runtime_dir.exists():
         raise SipherdError(f"{config.node.runtime_dir} does not exist, so this node has never run")
-    with TemporaryDirectory(prefix=".sipherd-backup-", dir=archive.parent) as directory:
+    with TemporaryDirectory(prefix=STAGING_PREFIX, dir=archive.parent) as directory:
         snapshot, unfinished = _Snapshot(config, Path(directory)), Path(directory, "archive")
         snapshot.take(extra_files)
-        if archive.exists() and any(map(archive.samefile, snapshot.sources)):
+        if archive.exists() and archive.stat().st_size and any(map(archive.samefile, snapshot.sources)):
             raise SipherdError(f"{archive} is one of the node's own files: choose another name for the archive")
         write_archive(unfinished, snapshot.manifest, snapshot.copies)
         unfinished.rename(archive)
@@ -106,5 +135,7 @@ def create_backup(config: Config, archive: Path, extra_files: Iterable[Path] = (
     return [
         f"{archive} holds these files. Keep it private, because of passwords and keys.",
         *files,
+        "Left out; --include adds a file:",
+        *snapshot.describe_omissions(),
         *describe_other_databases(config),
     ]

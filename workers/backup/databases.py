@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
+from workers.settings.secret_values import UNSET_DATABASE_PREFIX
 from workers.settings.sections import Config
 from workers.storage.setup import sqlite_file
 
+SQLITE_SUFFIXES: Final = ("-wal", "-shm", "-journal")  # of the files that belong to a database
+_SQLITE_MAGIC: Final = b"SQLite format 3\0"
 _LOCK_TIMEOUT_S: Final = 30.0
 # by the start of the URL: the programs for a backup and for a restore
 _TOOLS: Final = {
@@ -29,9 +32,19 @@ def list_sqlite_files(config: Config) -> list[Path]:
 def describe_other_databases(config: Config) -> Iterator[str]:
     """Yield a note for each database that an archive does not hold."""
     for number, url in enumerate(config.storage.urls):
+        if url.startswith(UNSET_DATABASE_PREFIX):
+            variable = url.removeprefix(UNSET_DATABASE_PREFIX)
+            yield f"Database {number} is LEFT OUT, because {variable} is not set. Set it if that is an SQLite database."
         for schemes, (backup, restore) in _TOOLS.items():
             if url.startswith(schemes):
                 yield f"Database {number} is not in the archive: back it up with {backup}, restore with {restore}."
+
+
+def is_sqlite_database(path: Path) -> bool:
+    """Return True if a file is an SQLite database, whatever its name."""
+    with suppress(OSError), path.open("rb") as file:
+        return file.read(len(_SQLITE_MAGIC)) == _SQLITE_MAGIC
+    return False
 
 
 def copy_sqlite_database(path: Path, copy: Path) -> None:

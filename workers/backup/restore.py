@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,27 +19,27 @@ from proxy.dialog.header import format_cdr_dialog_id
 from proxy.errors import SipherdError
 from proxy.shm import table_ids
 from proxy.storage import schema
-from workers.backup.archive import Access, Manifest, Member, hash_file, sync_to_disk, unpack_archive
-from workers.backup.databases import describe_other_databases, empty_tables, list_sqlite_files
+from workers.backup.archive import Access, Manifest, Member, sync_to_disk, unpack_archive
+from workers.backup.config_files import list_variables
+from workers.backup.config_restore import OUTSIDE_DIRECTORY, ConfigRestore, Report, create_staging_file, make_directory
+from workers.backup.databases import SQLITE_SUFFIXES, describe_other_databases, empty_tables, list_sqlite_files
 from workers.backup.libraries import find_library_directory, restore_libraries
 from workers.backup.table_dump import TABLE_CLASS_BY_ID, list_table_files, load_table, read_dump
 from workers.cli.cdr_reader import CdrReader
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
 from workers.settings.file import load_config
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
+from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
 from workers.system.rotated_files import MAX_ROTATED_FILES, list_recent_rotated_files
 from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
 from workers.tables.users import DB_QUERY_CACHE_FILE, DIALPLAN_LIST_FILE, DOMAIN_AND_ADDRESS_LISTS_FILE
 
-_SQLITE_SUFFIXES: Final = ("", "-wal", "-shm", "-journal")
 _DATABASE_CACHES: Final = (DB_QUERY_CACHE_FILE, DOMAIN_AND_ADDRESS_LISTS_FILE, DIALPLAN_LIST_FILE, "gateways-*.book")
 _MIRROR_BY_TABLE_ID: Final = {
     table_ids.LOCATION_TABLE_ID: schema.location_table,
     table_ids.DIALOGS_TABLE_ID: schema.dialog_table,
 }
-_OUTSIDE_DIRECTORY: Final = "NOT restored, because it is outside the configuration's directory; use --all-files"
-Report = Callable[[str], object]
 
 
 def verify_backup(archive: Path) -> str:
@@ -64,21 +64,15 @@ def restore_backup(
         manifest, files = unpack_archive(archive, Path(directory))
         members = list(zip(manifest.members, files, strict=True))
         report(_describe(archive, manifest))
-        for member, content in members:
-            if member.kind in ("config", "file"):
-                target = (
-                    config_path if member.kind == "config" else Path(os.path.normpath(config_path.parent / member.name))
-                )
-                is_allowed = restores_all_files or target.is_relative_to(config_path.parent)
-                report(f"  {target}: {_restore_config_file(member, content, target, is_allowed)}")
-        config = load_config(config_path)
+        ConfigRestore(manifest, config_path, restores_all_files, report).run(members)
+        config = load_config(config_path, NeededSecrets.NONE)
         libraries = find_library_directory(config)
         for member, content in members:
             if member.kind == "libraries":
                 is_allowed = restores_all_files or libraries.is_relative_to(config_path.parent) or libraries.exists()
-                result = restore_libraries(content, libraries, member.access) if is_allowed else _OUTSIDE_DIRECTORY
+                result = restore_libraries(content, libraries, member.access) if is_allowed else OUTSIDE_DIRECTORY
                 report(f"  {libraries}: {result}")
-        _make_directory(config.node.runtime_dir, manifest.runtime_dir_access)
+        make_directory(config.node.runtime_dir, manifest.runtime_dir_access)
         lock = lock_runtime_dir(config.node.runtime_dir)
         try:
             _StateRestore(config, members, is_first_node, report).run()
@@ -86,43 +80,13 @@ def restore_backup(
             os.close(lock)
     for note in describe_other_databases(config):
         report(note)
+    if variables := list_variables(config):
+        report(f"The server needs these environment variables, which the archive lacks: {', '.join(variables)}.")
 
 
 def _describe(archive: Path, manifest: Manifest) -> str:
     date = time.strftime("%F %T UTC", time.gmtime(manifest.created_at))
     return f"{archive} is an intact backup of node {manifest.node_id} from {date}, with {len(manifest.members)} files."
-
-
-def _make_directory(path: Path, access: Access) -> None:
-    if not path.exists():
-        path.mkdir(parents=True)
-        access.apply(path)
-
-
-def _staging_path(target: Path) -> Path:
-    """Create and return a private, empty file from which `target` can be installed by a rename."""
-    staged = target.with_name(f".{target.name}.restoring")
-    staged.unlink(missing_ok=True)
-    staged.touch(0o600, exist_ok=False)
-    return staged
-
-
-def _restore_config_file(member: Member, content: Path, target: Path, is_allowed: bool) -> str:
-    """Create a file if it is missing, and return what was done."""
-    if target.exists():
-        return (
-            "unchanged"
-            if hash_file(target) == member.sha256
-            else "KEPT, but differs; to restore it, move it away first"
-        )
-    if not is_allowed:
-        return _OUTSIDE_DIRECTORY
-    target.parent.mkdir(parents=True, exist_ok=True)
-    shutil.copyfile(content, staged := _staging_path(target))
-    member.access.apply(staged)
-    sync_to_disk(staged)
-    staged.rename(target)
-    return "restored"
 
 
 def _find_ended_calls(dialog_dump: Path, cdr_files: Iterable[Path]) -> set[str]:
@@ -188,13 +152,16 @@ class _StateRestore:
         if member.kind == "database":
             databases = {str(number): file for number, file in enumerate(list_sqlite_files(config))}
             if member.name not in databases:
-                raise SipherdError(f"the archive has more SQLite databases than [storage] urls in {config.path}")
+                raise SipherdError(
+                    f"the archive has more SQLite databases than [storage] urls in {config.path}; "
+                    "if a URL is in an environment variable, set it"
+                )
             return databases[member.name]
         return None
 
     def _prepare(self, member: Member, content: Path, target: Path) -> None:
-        _make_directory(target.parent, Access.of(self._runtime_dir))
-        staged = self._staged[target] = _staging_path(target)
+        make_directory(target.parent, Access.of(self._runtime_dir))
+        staged = self._staged[target] = create_staging_file(target)
         if member.kind == "table":
             self._prepare_table(member, content, staged)
         else:
@@ -236,7 +203,7 @@ class _StateRestore:
         mark = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
         for target, staged in self._staged.items():
             kept = target.with_name(f"replaced-{mark}-{target.name}")
-            for suffix in _SQLITE_SUFFIXES:  # an old write-ahead log would corrupt the restored database
+            for suffix in ("", *SQLITE_SUFFIXES):  # an old write-ahead log would corrupt the restored database
                 with suppress(FileNotFoundError):
                     os.rename(f"{target}{suffix}", f"{kept}{suffix}")
             staged.rename(target)

@@ -176,7 +176,9 @@ def reload(config: Path) -> int:
 @register_subcommand("check", CONFIG_ARGUMENT)
 def check_config_and_policy(config: Path) -> None:
     """Check the configuration and the policy. Errors are printed, with exit status 1."""
-    settings = _load_config_file(config)
+    from workers.settings.file import load_config
+
+    settings = load_config(config)
     from workers.settings.policy_script import compile_script, run_script
     from workers.settings.script_lint import lint_script
 
@@ -299,14 +301,16 @@ def show_supervisor_pid(config: Path) -> int:
 @register_subcommand(
     "backup",
     _declare_argument("archive", type=Path, help="the file to write, such as sipherd.tar.gz"),
-    _declare_argument("--include", action="append", type=Path, default=[], metavar="FILE", help="a further file"),
+    _declare_argument(
+        "--include", action="append", type=Path, default=[], metavar="FILE", help="a further file or directory"
+    ),
     CONFIG_ARGUMENT,
 )
 def back_up_node(archive: Path, include: list[Path], config: Path) -> None:
     """Write the node's configuration and state to an archive. The server may be running."""
     from workers.backup.create import create_backup
 
-    print(*create_backup(_load_config_file(config), archive, include), sep="\n")
+    print(*create_backup(config, archive, include), sep="\n")
 
 
 @register_subcommand(
@@ -446,8 +450,9 @@ def db_export(config: Path) -> None:
 
 def _load_config_file(config: Path) -> Config:
     from workers.settings.file import load_config
+    from workers.settings.secret_values import NeededSecrets
 
-    return load_config(config)
+    return load_config(config, NeededSecrets.DATABASES)
 
 
 def _read_password() -> str:

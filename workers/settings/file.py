@@ -17,20 +17,24 @@ from pydantic_core import ErrorDetails
 
 from proxy.errors import ConfigError
 from workers.settings.cross_checks import find_cross_setting_errors
+from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
 from workers.settings.toml_file import DEFAULT_RUNTIME_DIR, parse_config_toml, read_config_text
 from workers.settings.toml_lines import find_key_lines, line_of_key
 from workers.settings.value_types import SettingsSection
 
 
-def load_config(path: Path) -> Config:
-    """Load the configuration file. Raise a ConfigError that lists every error in it."""
+def load_config(path: Path, secrets: NeededSecrets = NeededSecrets.ALL) -> Config:
+    """Load the configuration file. Raise a ConfigError that lists every error in it.
+
+    A secret that is not needed gets a placeholder if its environment variable is unset.
+    """
     path = path.absolute()
     text = read_config_text(path)
-    return _validate_config(path, text, parse_config_toml(path, text))
+    return _validate_config(path, text, parse_config_toml(path, text), secrets)
 
 
-def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
+def _validate_config(path: Path, text: str, data: dict[str, Any], secrets: NeededSecrets) -> Config:
     lines = find_key_lines(text)
     messages: list[tuple[int, str]] = []
     if "path" in data:
@@ -40,7 +44,7 @@ def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
         data["node"].setdefault("runtime_dir", DEFAULT_RUNTIME_DIR)
     data.setdefault("storage", {})
     try:
-        config = Config.model_validate({**data, "path": path}, context={"folder": path.parent})
+        config = Config.model_validate({**data, "path": path}, context={"folder": path.parent, "secrets": secrets})
     except ValidationError as failure:
         for error in _drop_redundant_length_errors(failure.errors()):
             key_path = tuple(str(part) for part in error["loc"])

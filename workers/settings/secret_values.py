@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from enum import Enum
 from pathlib import Path
 from typing import Final
 
@@ -10,6 +11,25 @@ from workers.settings.text_files import read_text
 
 ENV_PREFIX: Final = "env:"
 FILE_PREFIX: Final = "file:"
+UNSET_DATABASE_PREFIX: Final = "unset://"  # followed by the variable's name; stands for an unknown database URL
+
+
+class NeededSecrets(Enum):
+    """The environment variables that a command needs. One that runs from cron or a shell lacks those of the service."""
+
+    ALL = "all"
+    DATABASES = "databases"
+    NONE = "none"
+
+
+def is_unset_variable(value: str) -> bool:
+    """Return True for an `env:NAME` whose variable does not exist."""
+    return value.startswith(ENV_PREFIX) and value.removeprefix(ENV_PREFIX) not in os.environ
+
+
+def make_placeholder(setting: str | None) -> str:
+    """Return an unguessable value that is valid for a secret setting, the webhook's included."""
+    return "https://unset.invalid/" if setting == "url" else f"whsec_{os.urandom(16).hex()}"
 
 
 def resolve_secret(value: str, directory: Path) -> str:

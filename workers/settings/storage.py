@@ -16,6 +16,7 @@ from proxy.storage.modes import (
     LocationMode,
 )
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
+from workers.settings.secret_values import UNSET_DATABASE_PREFIX
 from workers.settings.value_types import (
     DatabaseUrl,
     FilePath,
@@ -87,7 +88,7 @@ class StorageSettings(SettingsSection):
                 "mode sql-only supports only one database: it keeps no copy from which to update a second one"
             )
         if not self.uses_key_value_store:
-            if self.mode == FULL_SHARING:
+            if self.mode == FULL_SHARING and not any(url.startswith(UNSET_DATABASE_PREFIX) for url in self.urls):
                 raise ValueError(f"mode {FULL_SHARING} needs a key-value store: redis://host")
             return self
         if "mode" not in self.model_fields_set:

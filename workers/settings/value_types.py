@@ -15,7 +15,14 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from proxy.limits.source_keys import Network
 from workers.settings.database_url import parse_database_url
 from workers.settings.declaration import SettingUnitAnnotation
-from workers.settings.secret_values import resolve_secret
+from workers.settings.secret_values import (
+    ENV_PREFIX,
+    UNSET_DATABASE_PREFIX,
+    NeededSecrets,
+    is_unset_variable,
+    make_placeholder,
+    resolve_secret,
+)
 
 SIP_PORT = 5060
 SIPS_PORT = 5061
@@ -129,13 +136,21 @@ def _resolve_path(value: object, info: ValidationInfo) -> Path:
     return Path(os.path.normpath(directory.joinpath(value).absolute()))
 
 
+def _needed_secrets(info: ValidationInfo) -> NeededSecrets:
+    return NeededSecrets((info.context or {}).get("secrets", NeededSecrets.ALL))
+
+
 def _resolve_database_url(value: object, info: ValidationInfo) -> object:
     directory: Path = info.context["folder"] if info.context else Path.cwd()
+    if isinstance(value, str) and is_unset_variable(value) and _needed_secrets(info) is NeededSecrets.NONE:
+        return UNSET_DATABASE_PREFIX + value.removeprefix(ENV_PREFIX)
     return parse_database_url(value, directory) if isinstance(value, str) else value
 
 
 def _resolve_secret_setting(value: object, info: ValidationInfo) -> object:
     directory: Path = info.context["folder"] if info.context else Path.cwd()
+    if isinstance(value, str) and is_unset_variable(value) and _needed_secrets(info) is not NeededSecrets.ALL:
+        return make_placeholder(info.field_name)
     return resolve_secret(value, directory) if isinstance(value, str) else value
 
 
