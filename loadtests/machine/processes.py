@@ -114,6 +114,16 @@ def count_open_fds(pid: int) -> int:
         return 0
 
 
+def list_open_files(pid: int) -> list[str]:
+    """Return what each open file descriptor of a process refers to."""
+    files = []
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):  # closed meanwhile
+                files.append(os.readlink(link))
+    return files
+
+
 def is_process_alive(pid: int) -> bool:
     """Return True if `pid` exists and is not a zombie."""
     stat = _read_proc_stat(pid)

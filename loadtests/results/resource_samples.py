@@ -47,9 +47,9 @@ def read_statistics(server: Sipherd, *names: str) -> dict[str, int]:
 
 
 def config_revision_by_pid(server: Sipherd) -> dict[int, int]:
-    """Return the configuration revision of each process except the supervisor, by PID."""
+    """Return the configuration revision of each process except the supervisor and replaced workers, by PID."""
     rows = send_command(server.runtime_dir, "ps", {})["result"]["Processes"]
-    return {row["PID"]: row["Edition"] for row in rows[1:]}
+    return {row["PID"]: row["Edition"] for row in rows[1:] if row.get("State", "serving") == "serving"}
 
 
 def compute_rise_of_trend_line(time_value_pairs: Sequence[tuple[float, float]]) -> float:

@@ -3,7 +3,7 @@
     python -m loadtests.speed.garbage [--ringing 20000] [--rate 1000] [--seconds 15]
 
 It runs with a policy that makes no reference cycles, one whose cycles die at once, and one whose cycles live across an
-`await`. The policy is reloaded under load, and before that in the idle worker. All times are CPU time of the worker.
+`await`. All times are CPU time of the worker.
 
 Exit status: 1 if a pause exceeds 10 ms, or collecting takes more than 2 % without cycles.
 """
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import sys
-import time
 from pathlib import Path
 from typing import Final
 
@@ -31,12 +30,9 @@ capacity = 100_000
 [limits]
 timer_c_seconds = 900
 """
-_SWEEP_WAIT_S: Final = 6
-# A library of the policy, so that a reload does not run it again.
 _PROBE: Final = """
 import gc, time
 from workers.udp.garbage import CycleCollector, MemoryGuard
-from workers.udp.old_policies import OldPolicyCollector
 
 pauses = []
 
@@ -53,7 +49,6 @@ def time_automatic_collection(phase, info):
 
 gc.callbacks.append(time_automatic_collection)
 CycleCollector.tick, MemoryGuard.check = timed(CycleCollector.tick), timed(MemoryGuard.check)
-OldPolicyCollector.tick = timed(OldPolicyCollector.tick)
 """
 _POLICY: Final = """
 import json, time
@@ -98,22 +93,15 @@ def _measure(args: argparse.Namespace, directory: Path, garbage: str) -> dict[st
     address = server.host, server.port
     with server, Phone("alice", address) as caller, Phone("bob", address) as callee, Phone("probe", address) as probe:
         callee.register()
-        server.run_command("reload", "-c", str(server.config_path)).check_returncode()
-        time.sleep(_SWEEP_WAIT_S)
-        idle_reload_s = _read_times(probe)[2]
         for _ in range(args.ringing):
             caller.send(caller.build_invite(f"sip:bob@{DOMAIN}"))
             callee.respond(callee.expect(method="INVITE"), 180, "Ringing")
         before = _read_times(probe)
         run_load_generator(server, "call", "-u", 1_000, "-r", args.rate, "-d", args.seconds)
         cpu_s, collecting_s, longest_s = _read_times(probe)
-        server.run_command("reload", "-c", str(server.config_path)).check_returncode()
-        run_load_generator(server, "call", "-u", 1_000, "-r", args.rate, "-d", _SWEEP_WAIT_S)
         return {
             "cpu_percent": round(100 * collecting_s / (cpu_s - before[0]), 2),
             "longest_pause_ms": round(1_000 * max(before[2], longest_s), 1),
-            "idle_reload_pause_ms": round(1_000 * idle_reload_s, 1),
-            "busy_reload_pause_ms": round(1_000 * _read_times(probe)[2], 1),
             "memory_mb": processes.private_memory_bytes(server.worker_pids()[0]) >> 20,
         }
 

@@ -74,8 +74,6 @@ class PasswordLookup(PolicyBackgroundTask):
         super().__init__(worker)
         self._password_source_handler = find_password
         self._pending_query = pending_query
-        # keeps the policy loaded across a reload (see `PeriodicJobRun`)
-        self._reference_keeping_policy_loaded = find_password.__globals__.get("on_request")
         assert isinstance(pending_query.query, SubscriberQuery)
         self._subscriber_query = pending_query.query
 

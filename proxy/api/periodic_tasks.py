@@ -60,8 +60,6 @@ class PeriodicJobRun(PolicyBackgroundTask):
         super().__init__(worker)
         self._job_name = job.__name__
         self._on_finished = on_finished
-        # This reference keeps the policy loaded if a reload replaces it meanwhile.
-        self._reference_keeping_policy_loaded = job.__globals__.get("on_request")
 
     def on_policy_returned(self) -> None:
         """Mark the job's run as finished."""

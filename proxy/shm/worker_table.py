@@ -235,6 +235,11 @@ class WorkerTable:
         """Return the slots whose workers handle calls, including those that are draining."""
         return self._active_and_draining_slots()[1]
 
+    def serving_slots(self) -> list[int]:
+        """Return the slots of the workers that have not been replaced, which get all new work."""
+        replaced = (WorkerCommand.DRAIN, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES)
+        return [slot for slot in self.active_slots() if self.get_supervisor_command(slot) not in replaced]
+
     def draining_slots(self) -> list[int]:
         """Return the slots of the workers that take no new calls but finish their active ones."""
         return self._active_and_draining_slots()[2]

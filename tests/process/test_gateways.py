@@ -233,7 +233,7 @@ def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
     server.config_path.write_text(server.config_path.read_text() + MORE)
     (server.directory / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
     server.signal(signal.SIGHUP)
-    wait_for(lambda: {row["Edition"] for row in server.ctl("ps")["Processes"]} == {2})
+    wait_for(lambda: server.revisions() == {2})
     assert call(server).contact_uri == f"sip:{trunk.address}"
 
 

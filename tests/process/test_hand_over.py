@@ -180,6 +180,6 @@ def test_reload_waits_for_running_handover(exchange):
     server.signal(signal.SIGHUP)
     exchange.generation(2)
     exchange.generation(3)  # the reload restores the configured number of workers
-    assert " reloaded edition=2" in server.log
+    wait_for(lambda: " reloaded edition=2" in server.log)
     exchange.ring(2)
     exchange.finish()

@@ -351,10 +351,10 @@ def test_replacement_worker_inherits_no_extra_descriptors(server):
 
 
 def test_server_survives_signal_storm(server):
-    # No SIGUSR2, because these stub workers never report readiness for an upgrade.
-    storm = [signal.SIGHUP, signal.SIGUSR1, signal.SIGTTIN, signal.SIGTTOU]
+    # These stub workers cannot take over, so test_signal_storm.py sends the signals that start new ones.
+    storm = [signal.SIGUSR1, signal.SIGCHLD]
     for iteration in range(60):
-        for number in [*storm, signal.SIGCHLD]:
+        for number in storm:
             server.signal(number)
         victim = server.workers()[iteration % 3]
         os.kill(victim, signal.SIGKILL)

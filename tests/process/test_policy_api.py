@@ -116,6 +116,7 @@ def test_reload_decides_whether_the_policy_routes_acks(make_server, tmp_path):
 
         (server.config_path.parent / "policy.py").write_text(ACK_POLICY.replace("ACKS", "False"))
         os.kill(server.process.pid, signal.SIGHUP)
-        wait_for(lambda: table_value(server, "seen", "start False") == len(server.workers()))
+        wait_for(lambda: " reloaded " in server.log)
+        assert table_value(server, "seen", "start False") == len(server.workers())
         establish_call(alice, bob)
         assert table_value(server, "seen", "ACK") == 1

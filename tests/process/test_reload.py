@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from loadtests.phones.phone import Phone
 from loadtests.phones.wire import ReceivedSipMessage
 from proxy.errors import ExitStatus
 from tests.process.sip_phone import OptionsPhone
@@ -53,10 +54,6 @@ def write(server: Server, status: int, text: str = SELF_TESTING_POLICY) -> None:
     (server.directory / "policy.py").write_text(text.replace("STATUS", str(status)))
 
 
-def revisions(server: Server) -> set[int]:
-    return {row["Edition"] for row in server.ctl("ps")["Processes"][1:]}
-
-
 def reload(server: Server) -> str:
     """Send SIGHUP, wait for the outcome, and return the new log output."""
     before, earlier_log = reload_count(server), server.log
@@ -82,13 +79,13 @@ def status_of(phone: OptionsPhone, call_id: str, user: str = "any") -> int:
 
 def test_new_policy_and_settings_apply_to_all_processes(make_server):
     server = policy_server(make_server)
-    assert revisions(server) == {1}
+    assert server.revisions() == {1}
     with OptionsPhone(server) as phone:
         assert status_of(phone, "a") == 210
         write(server, 220)
         server.config_path.write_text(server.config_path.read_text() + "[registrar]\nmax_expires = 3600\n")
         reload(server)
-        wait_for(lambda: revisions(server) == {2})
+        wait_for(lambda: server.revisions() == {2})
         assert {status_of(phone, f"b{number}") for number in range(20)} == {220}
     assert "reloaded edition=2 changed=registrar.max_expires,policy" in server.log
 
@@ -112,7 +109,7 @@ def test_reload_command_reports_the_outcome(make_server):
     assert "[registrar] max_expires must be at least" in first
     assert "unknown setting [registrar] min" in second
     assert last == "Nothing has changed."
-    wait_for(lambda: revisions(server) == {3})  # each process applies it in its next iteration
+    wait_for(lambda: server.revisions() == {3})  # each process applies it in its next iteration
     server.stop()
     assert run_reload_command(server)[0] == ExitStatus.NOT_RUNNING
 
@@ -126,17 +123,17 @@ def test_reload_command_reports_the_outcome(make_server):
     ],
 )
 def test_invalid_settings_are_rejected_with_reason(shared_server, case, reason):
-    (before,), good = revisions(shared_server), shared_server.config_path.read_text()
+    (before,), good = shared_server.revisions(), shared_server.config_path.read_text()
     shared_server.config_path.write_text(good.replace('[node]\nruntime_dir = "var"\n', case) + "")
     if "[node]" in case:
         shared_server.config_path.write_text(good.replace("[node]\n", case))
     elif "[registrar]" in case:
         shared_server.config_path.write_text(good + case)
     assert reason in reload(shared_server)
-    assert revisions(shared_server) == {before}
+    assert shared_server.revisions() == {before}
     shared_server.config_path.write_text(good)
     reload(shared_server)
-    wait_for(lambda: revisions(shared_server) == {before + 1})
+    wait_for(lambda: shared_server.revisions() == {before + 1})
 
 
 @pytest.mark.parametrize(
@@ -152,7 +149,7 @@ def test_invalid_settings_are_rejected_with_reason(shared_server, case, reason):
     ],
 )
 def test_invalid_policy_is_rejected_with_reason(shared_server, text, reason):
-    before = revisions(shared_server)
+    before = shared_server.revisions()
     write(shared_server, 0, text)
     assert reason in reload(shared_server)
     with OptionsPhone(shared_server) as phone:
@@ -161,7 +158,7 @@ def test_invalid_policy_is_rejected_with_reason(shared_server, text, reason):
             os.kill(pid, signal.SIGKILL)
         wait_for(lambda: phone.is_answered("z", 0.2) or phone.send_options("any", "z"))
         assert {status_of(phone, f"c{number}") for number in range(20)} == {210}
-    assert revisions(shared_server) == before
+    assert shared_server.revisions() == before
 
 
 def test_pending_request_finishes_with_old_policy(make_server):
@@ -172,9 +169,70 @@ def test_pending_request_finishes_with_old_policy(make_server):
         wait_for(lambda: server.ctl("get_statistics", "rcv_requests")["core:rcv_requests"] >= 10)
         write(server, 220)
         reload(server)
-        wait_for(lambda: revisions(server) == {2})
+        wait_for(lambda: server.revisions() == {2})
         assert status_of(other, "new") == 220
         assert {phone.receive_final_response().status for _ in range(10)} == {210}
+
+
+BLOCKING_POLICY = """
+import pathlib, time, prometheus_client, setproctitle, sipherd
+
+LOOKUPS = prometheus_client.Counter("lookups", "A second one with this name is an error")
+gate = pathlib.Path(__file__).with_name("gate")
+while "udp worker" in setproctitle.getproctitle() and gate.exists():
+    assert not gate.read_text()
+    time.sleep(0.01)
+
+@sipherd.on_every_request
+async def route(request):
+    request.reply(STATUS)
+"""
+
+
+def test_old_workers_serve_while_new_ones_load_the_policy(make_server):
+    server = make_server(SETTINGS, "sip", BLOCKING_POLICY.replace("STATUS", "210")).start()
+    gate = server.directory / "gate"
+    write(server, 220, BLOCKING_POLICY)
+    with OptionsPhone(server) as phone:
+        for count, (open_gate, status) in enumerate([(lambda: gate.write_text("fail"), 210), (gate.unlink, 220)], 1):
+            gate.write_text("")
+            server.signal(signal.SIGHUP)
+            wait_for(lambda count=count: server.log.count("workers starting") == count)
+            assert {status_of(phone, f"during{count}-{number}") for number in range(10)} == {210}
+            open_gate()
+            wait_for(lambda count=count: reload_count(server) == count)
+            assert {status_of(phone, f"after{count}-{number}") for number in range(10)} == {status}
+    assert "new workers: udp worker" in server.log
+
+
+RING_TIMEOUT_POLICY = """
+import sipherd
+
+@sipherd.on_request("REGISTER")
+async def register(request):
+    request.save()
+
+@sipherd.on_request("INVITE")
+async def call(request):
+    request.create_dialog()
+    await request.relay(request.lookup(), timeout=6)
+    request.reply(486)
+"""
+
+
+def test_call_of_a_replaced_worker_that_crashes_still_times_out(make_server):
+    settings = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]') + "[dialog]\nenabled = true\n"
+    server = make_server(settings, "sip", RING_TIMEOUT_POLICY).start()
+    address, old_workers = ("127.0.0.1", server.port), server.workers()
+    with Phone("alice", address) as alice, Phone("bob", address) as bob:
+        bob.register()
+        alice.send(alice.build_invite("bob"))
+        bob.respond(bob.expect(method="INVITE"), 180, "Ringing")
+        alice.expect(180)
+        reload(server)
+        for pid in old_workers:
+            os.kill(pid, signal.SIGKILL)
+        assert alice.receive_matching(lambda message: message.status == 486, WAIT_TIMEOUT_S)
 
 
 def test_reloads_under_load_lose_nothing(make_server):
@@ -194,7 +252,7 @@ def test_reloads_under_load_lose_nothing(make_server):
                 for call_id in sent:
                     phone.send_options("any", call_id)
                 assert phone.are_answered(sent, WAIT_TIMEOUT_S), "a message was lost"
-        wait_for(lambda: revisions(server) == {good + 1})
+        wait_for(lambda: server.revisions() == {good + 1})
     statistics = server.ctl("get_statistics", "reloads", "reloads_refused")
     assert statistics == {"sipherd:reloads": good, "sipherd:reloads_refused": RELOADS - good}
 
@@ -203,7 +261,7 @@ def test_signals_during_reload_are_coalesced(make_server):
     server = policy_server(make_server)
     for _ in range(50):
         server.signal(signal.SIGHUP)
-    wait_for(lambda: min(revisions(server)) >= 2)
+    wait_for(lambda: min(server.revisions()) >= 2)
     before = reload_count(server)
     write(server, 230)
     server.signal(signal.SIGHUP)

@@ -149,7 +149,7 @@ def test_reload_applies_a_new_key_and_revocation_list(node):
     (node.directory / "sti-pa.crl").write_bytes(build_revocation_list(INTERMEDIATE, THEIR_SIGNER))
     node.server.signal(signal.SIGHUP)
     wait_for(lambda: "changed=stir.key,stir.revoked" in node.server.log)
-    wait_for(lambda: {row["Edition"] for row in node.server.ctl("ps")["Processes"]} == {2})
+    wait_for(lambda: node.server.revisions() == {2})
     verdicts = {node.verify(node.their_identity()) for _ in range(9)}
     assert verdicts == {"437 the certificate or one of its issuers is revoked"}
     assert claims_of(node.sign(), THEIR_SIGNER)["attest"] == "A"

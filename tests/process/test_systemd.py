@@ -66,7 +66,7 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Manager
 
 
 def test_ready_reloading_and_stopping_are_notified(make_server, manager):
-    server = make_server().launch()
+    server = make_server(SETTINGS, "sip").launch()
     wait_for(lambda: manager.has_received("READY=1\nSTATUS=running"))
     assert " running " in server.log
     server.signal(signal.SIGHUP)

@@ -117,7 +117,7 @@ def test_unreachable_collector_does_not_block_server(make_server: ServerFactory,
         file.write(f'[trace]\nhep = "udp:127.0.0.1:{find_free_port()}"\n')
     traced.server.signal(signal.SIGHUP)
     wait_for(lambda: " reloaded " in traced.server.log)
-    wait_for(lambda: len({process["Edition"] for process in ctl("ps")["Processes"]}) == 1)
+    wait_for(lambda: len(traced.server.revisions()) == 1)
     assert ctl("trace")["global"] == "on"
     with traced.phone("alice") as alice:
 

@@ -12,8 +12,6 @@ from typing import Any
 import pytest
 
 from proxy.core import proxy_core
-from tests.support.features.digest_auth import AuthWorld
-from tests.support.workers.changed_settings import IDLE_LOOP
 from tests.support.workers.child_fixtures import context, lines, log  # noqa: F401 - fixtures
 from tests.support.workers.reload_supervisor import NEW, NEW_CODE
 from tests.support.workers.reload_supervisor import World as Supervisor
@@ -25,7 +23,6 @@ from workers.storage.database import Database
 from workers.storage.gateway_tables import GatewayTableLoader
 from workers.storage.setup import create_tables, run_in_db_transaction
 from workers.testing.policy_kit import PolicyKit
-from workers.udp.revision import PreparedWorkerConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 CODE_PATHS = (ROOT / "ARCHITECTURE.md").read_text().partition("\n## Code paths\n")[2].partition("\n## ")[0]
@@ -72,11 +69,6 @@ def reloads(context: ChildProcessContext) -> None:  # noqa: F811
             process.poll()
         supervisor.tick()
     assert supervisor.config == NEW
-    directory = context.config.node.runtime_dir / "worker"
-    directory.mkdir()
-    node = AuthWorld(directory)
-    context.listeners = node.listeners
-    PreparedWorkerConfig(context, node.script).apply_to_worker(node.worker, IDLE_LOOP)
 
 
 def reads_a_row(context: ChildProcessContext) -> None:  # noqa: F811

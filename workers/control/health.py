@@ -281,15 +281,21 @@ def _workers_frozen_for_ms(sources: HealthCheckInputs, now_ms: int) -> int:
 
 
 def _heartbeat_ages_ms(sources: HealthCheckInputs, now_ms: int) -> dict[int, int]:
-    """Return the heartbeat age in milliseconds of each serving worker, by worker slot."""
-    worker_table, ages = sources.worker_table, {}
-    for index in range(MAX_WORKER_SLOTS):
-        if worker_table.get_supervisor_command(index) is not WorkerCommand.SERVE:
-            continue
-        row = sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + index)
-        if worker_table.lifecycle_phase(index) is WorkerPhase.SERVING and _has_heartbeat(row):
-            ages[index] = max(0, now_ms - row.last_heartbeat_at)
-    return ages
+    """Return the heartbeat age in milliseconds of each serving worker, by worker slot.
+
+    In the moment of a hand-over, those are the new workers that are about to serve.
+    """
+    table = sources.worker_table
+    states = [(table.get_supervisor_command(index), table.lifecycle_phase(index)) for index in range(MAX_WORKER_SLOTS)]
+    wanted = {(WorkerCommand.SERVE, WorkerPhase.SERVING)}
+    if wanted.isdisjoint(states) and any(command is WorkerCommand.DRAIN for command, _ in states):
+        wanted = {(WorkerCommand.INITIALIZE, WorkerPhase.READY), (WorkerCommand.SERVE, WorkerPhase.READY)}
+    rows = {
+        index: sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + index)
+        for index, state in enumerate(states)
+        if state in wanted
+    }
+    return {index: max(0, now_ms - row.last_heartbeat_at) for index, row in rows.items() if _has_heartbeat(row)}
 
 
 def _has_heartbeat(row: ProcessRow) -> bool:

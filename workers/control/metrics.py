@@ -399,7 +399,7 @@ class NodePrometheusCollector(Collector):
         rows = [({"process": row.role}, row) for row in self._process_context.tables.process_table.occupied_rows()]
         yield _build_gauge(
             "process_starts",
-            "Number of starts of the process; above 1, it has been restarted.",
+            "Number of starts of the process; above 1, it has been restarted or replaced.",
             [(label, row.start_count) for label, row in rows],
         )
         yield _build_gauge(

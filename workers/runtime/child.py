@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from workers.runtime.log_levels import SharedLogLevels
     from workers.runtime.logs import Log
     from workers.runtime.mailbox import IpcMailbox
-    from workers.runtime.revision import ConfigReloadCoordinator
+    from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
     from workers.tables.shared_files import SharedTables
     from workers.tables.streams import StreamListenersAndQueues
 
@@ -123,6 +123,7 @@ class ChildProcessContext:
     policy_bytecode: bytes  # the policy, compiled
     # prepares for a new configuration revision; run() may replace it
     reload_prepare_callback: ReloadPrepareCallback
+    _config_reload_applier: ConfigReloadApplier | None  # None in a worker
 
     def __init__(self, ready: Callable[[], object], **values: object) -> None:
         for name, value in values.items():
@@ -139,6 +140,24 @@ class ChildProcessContext:
         self.log.on_failure = partial(report_failure, self.log, counters)
         count_lost = partial(counters.add, CALL_AND_REGISTRATION_EVENTS_LOST)
         self.log.set_event_history_queue(self.tables.history_event_inbox, count_lost)
+
+    def pin_revision(self, proposed: ConfigRevision | None) -> None:
+        """Make a worker keep one revision for life: the one that a reload proposes, or else the committed one."""
+        self._config_reload_applier = None
+        if proposed is not None:
+            self.config, self.policy_bytecode = proposed.config, proposed.policy_bytecode
+            state = self.config_reload_state
+            state.set_active_revision(self.process_table_row, state.proposed_revision_number)
+
+    @property
+    def revision_number(self) -> int:
+        """The number of the configuration revision that this process runs."""
+        return self.config_reload_state.get_active_revision(self.process_table_row)
+
+    @property
+    def has_committed_revision(self) -> bool:
+        """False in a worker whose reload is undecided, or that a reload has replaced. It must not publish settings."""
+        return self.revision_number == self.config_reload_state.committed_revision_number
 
     def disable_heartbeat(self) -> None:
         """Turn off heartbeats and configuration reloads in this process.
@@ -158,7 +177,8 @@ class ChildProcessContext:
         if self._on_ready_callback is not None:
             self._on_ready_callback()
             self._on_ready_callback = None
-        self._config_reload_applier.process_pending_reload(self)
+        if self._config_reload_applier is not None:
+            self._config_reload_applier.process_pending_reload(self)
 
     def heartbeat_without_reload(self) -> None:
         """Update the heartbeat without applying a pending reload."""

@@ -6,6 +6,8 @@ A revision is one numbered version of the configuration and policy. It is exchan
 The supervisor proposes a revision. Each process prepares for it and records whether it can apply
 it. The supervisor then either commits the revision, so that all processes apply it, or withdraws
 it, so that none does. A process that is forked later starts with the committed revision.
+
+Workers take no part, because a reload replaces them.
 """
 
 from __future__ import annotations

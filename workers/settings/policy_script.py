@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     from proxy.features.tasks.plain_data import PlainDataCodec
     from proxy.features.tasks.task import Task
 
-# Reference count of an idle handler: the `RoutingScript`, its namespace and getrefcount's argument.
-_REFCOUNT_OF_UNUSED_HANDLER: Final = 3
 # As in proxy/api/public/decorators.py, which the supervisor must not import.
 _HANDLER_LIST_VARIABLE_NAME: Final = "__sipherd_handlers__"
 
@@ -57,15 +55,6 @@ class RoutingScript:
     def find_libraries(self, only_required: bool = False) -> list[str]:
         """Return the non-local modules that the policy imports, even inside a function."""
         return [] if self.code is None else self.code.find_libraries(self.importer.modules, only_required)
-
-    def list_definitions(self) -> list[object]:
-        """Return the classes and functions that the script and its local modules define at their top level."""
-        return [
-            value
-            for names in (self.namespace, *map(vars, self.importer.modules.values()))
-            for value in names.values()
-            if issubclass(type(value), type | FunctionType) and value.__module__ == names.get("__name__")
-        ]
 
     def create_task_codec(self) -> PlainDataCodec:
         """Return the serializer for the arguments and results of this script's tasks."""
@@ -154,18 +143,6 @@ class RoutingScript:
             name = self.namespace["__file__"]
             raise ConfigError([f"{name}: self_test of the routing script failed: {error!r}."]) from error
 
-    def unload_if_no_handler_running(self) -> bool:
-        """Free the memory of a routing script that a reload has replaced.
-
-        Return False, and free nothing, while a request is still running the script's handler. The
-        script must be freed explicitly because its functions and namespace form a reference cycle,
-        which a busy worker would collect only late.
-        """
-        if sys.getrefcount(self.on_request) > _REFCOUNT_OF_UNUSED_HANDLER:
-            return False
-        self.namespace.clear()
-        return True
-
 
 def load_policy(path: Path) -> RoutingScript:
     """Compile and run a routing script. Raise ConfigError with file and line on failure."""
@@ -242,7 +219,7 @@ def _decorated_script(
         used_names: All names and attributes that occur in the policy's code.
         registrations: One entry for each handler that a decorator has registered.
     """
-    from proxy.api.public.handlers import ROUTE_FUNCTION_GLOBAL_NAME, PolicyHandlers
+    from proxy.api.public.handlers import PolicyHandlers
 
     registered = [registration.function for registration in registrations]
     for name, value in namespace.items():
@@ -252,8 +229,8 @@ def _decorated_script(
         is_script_function = inspect.isfunction(value) and value.__globals__ is namespace
         if is_first_api and is_script_function and value not in registered:
             raise _undecorated_handler_error(path, name, value)
-    handlers = PolicyHandlers(registrations, namespace, used_names)
-    policy = cast("Policy", namespace[ROUTE_FUNCTION_GLOBAL_NAME])
+    handlers = PolicyHandlers(registrations, used_names)
+    policy = cast("Policy", handlers.route)
     return RoutingScript(policy, handlers.on_reply, namespace, used_names, handlers)
 
 

@@ -1,6 +1,6 @@
 """Worker generations: replacing all workers without losing a call or a datagram.
 
-Any change to the worker count, the listening addresses or the program starts new workers. They
+A reload, an upgrade or a change of the worker count starts new workers. They
 initialize alongside the old ones; when all are ready, the old ones publish the calls they still own
 and stop reading, and the new ones read from the same sockets. Messages for an old worker's calls
 are passed to it until it has none left and exits.
@@ -28,6 +28,7 @@ from workers.supervisor.slots import (
 from workers.system.wakeups import signal_eventfd
 
 if TYPE_CHECKING:
+    from workers.runtime.revision import ConfigRevision
     from workers.supervisor.resources import SupervisorResources
     from workers.supervisor.system import SystemCalls
 
@@ -68,7 +69,6 @@ class RollingWorkerRestart:
         self.starting_generation: WorkerGeneration | None = None
         self.last_generation_number = max(generation.number for generation in children.generations)
         self.target_worker_count = len(self.serving_generation.slots)
-        self._must_wait_for_start_handover = False
         self.new_generation_abort_reason = ""  # why the last incoming generation was abandoned
 
     # -- queries -----------------------------------------------------------------------------------
@@ -128,11 +128,11 @@ class RollingWorkerRestart:
     # -- starting a generation ---------------------------------------------------------------------
 
     def start_generation(
-        self, reason: str, worker_count: int, endpoints: tuple[Endpoint, ...], wait_for_explicit_handover: bool = False
+        self, reason: str, worker_count: int, endpoints: tuple[Endpoint, ...], revision: ConfigRevision | None = None
     ) -> None:
         """Start a new generation of worker processes to replace the serving ones.
 
-        They take over as soon as all are ready or, with `wait_for_explicit_handover`, only when
+        They take over as soon as all are ready or, with a reload's proposed `revision`, only when
         `hand_over_to_new_workers()` is called. Raise `SipherdError`, with nothing changed, if their
         sockets or files cannot be opened.
         """
@@ -149,16 +149,12 @@ class RollingWorkerRestart:
             for index, worker_index in enumerate(worker_indexes)
         ]
         incoming = WorkerGeneration(number, endpoints, slots, WorkerGenerationState.PREPARING, now + BOOT_DEADLINE_S)
+        incoming.proposed_revision = revision
         for slot in slots:
             slot.respawn_at = now  # retried if the fork below fails
             self._worker_table.init_slot(slot.index, number, WorkerCommand.INITIALIZE)
         self._child_process_slots += slots
-        (
-            self.starting_generation,
-            self.last_generation_number,
-            self.new_generation_abort_reason,
-            self._must_wait_for_start_handover,
-        ) = (incoming, number, "", wait_for_explicit_handover)
+        self.starting_generation, self.last_generation_number, self.new_generation_abort_reason = incoming, number, ""
         self.target_worker_count = len(slots)  # later requests change the count from here
         self._log.notice("workers starting", generation=number, workers=len(slots), why=reason)
         for slot in slots:
@@ -218,7 +214,7 @@ class RollingWorkerRestart:
         for slot in incoming.slots:
             slot.was_ever_ready = True  # no way back now: a worker that exits is restarted
         incoming.version = self.publish_worker_commands()
-        incoming.state = WorkerGenerationState.REPLACING_OLD_WORKERS
+        incoming.state, incoming.proposed_revision = WorkerGenerationState.REPLACING_OLD_WORKERS, None
         incoming.deadline = self._os_interface.now() + _WORKER_HANDOVER_TIMEOUT_S
 
     def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
@@ -281,7 +277,7 @@ class RollingWorkerRestart:
         if generation.state is WorkerGenerationState.REPLACING_OLD_WORKERS:
             if self._have_workers_read_commands(generation.version) or now >= generation.deadline:
                 self._complete_handover(now)
-        elif self.is_new_generation_ready and not self._must_wait_for_start_handover:
+        elif self.is_new_generation_ready and generation.proposed_revision is None:
             self.hand_over_to_new_workers()
         elif now >= generation.deadline and not self.is_new_generation_ready:
             self.abandon_new_generation(f"not ready within {BOOT_DEADLINE_S:.0f} s")

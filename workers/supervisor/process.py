@@ -463,9 +463,11 @@ class Supervisor:
     def _child_main(self, slot: ChildProcessSlot) -> int:
         """Run a child's entry point in the forked process and return its exit status."""
         try:
-            child = self.resources.init_forked_child(
-                slot, self.child_process_slots, self.worker_generations.all_generations
-            )
+            generations = self.worker_generations.all_generations
+            child = self.resources.init_forked_child(slot, self.child_process_slots, generations)
+            for generation in generations:
+                if generation.number == slot.generation:
+                    child.pin_revision(generation.proposed_revision)
             return run_child_entry_point(child, slot.spec)
         except RESOURCE_SHORTAGE_ERRORS as error:
             self.log.error("process failed to start", what=slot.process_title, reason=describe_error(error))

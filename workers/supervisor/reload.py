@@ -1,8 +1,8 @@
 """Reload (SIGHUP): all processes apply the new settings and policy, or none does.
 
 The files are validated in a separate process. The resulting revision is offered to every process
-and committed when all are ready. If the worker count or the UDP listeners change, new workers
-replace the old ones.
+except the workers. New workers then load it while the old ones serve, so a slow policy delays no
+request and starts in a clean interpreter. When all are ready, the revision is committed and they take over.
 """
 
 from __future__ import annotations
@@ -69,14 +69,17 @@ class ReloadProcedure:
         try:
             self.supervisor_resources.systemd_notifier.notify_reloading()
             revision = yield from self._validate()
-            replaces_workers = self._start_workers_if_needed(revision.config)
-            yield from self._ask_processes_to_prepare(replaces_workers)
+            yield from self._ask_processes_to_prepare()
+            yield from self._start_workers(revision)
         except ConfigError as error:
             yield WaitCondition(partial(self._reject, error.errors))
         except (SipherdError, *RESOURCE_SHORTAGE_ERRORS) as error:
             yield WaitCondition(partial(self._reject, [describe_error(error)]))
         else:
-            yield WaitCondition(partial(self._commit, revision, replaces_workers))
+            previous = ConfigRevision(self.supervisor_resources.config, self.supervisor_resources.policy_bytecode)
+            yield WaitCondition(partial(self._commit, revision))
+            yield WaitCondition(lambda: self.worker_generations.starting_generation is None)
+            yield WaitCondition(partial(self._report_success, previous, revision))
 
     def _validate(self) -> ReloadOrUpgradeSteps[ConfigRevision]:
         """Validate the configuration files in a separate process and return the new revision."""
@@ -99,81 +102,65 @@ class ReloadProcedure:
             raise SipherdError(f"validation failed: {exit}")
         return resources.config_reload_state.load_revision()
 
-    def _start_workers_if_needed(self, config: Config) -> bool:
-        """Start new workers if their count or UDP listeners change; return True if so."""
-        serving = self.worker_generations.serving_generation
-        count = target_worker_count(config, len(serving.slots))
-        if (config.listen.udp, count) == (serving.endpoints, len(serving.slots)):
-            self.worker_generations.target_worker_count = count
-            return False
-        self.worker_generations.start_generation("reload", count, config.listen.udp, wait_for_explicit_handover=True)
-        return True
-
-    def _ask_processes_to_prepare(self, replaces_workers: bool) -> ReloadOrUpgradeSteps[None]:
-        """Ask all processes to prepare for the new configuration, and wait for their results.
-
-        `replaces_workers` is True if the reload starts new workers, which must then become ready
-        too. Raise SipherdError if a process cannot apply the configuration or does not respond in
-        time.
-        """
+    def _ask_processes_to_prepare(self) -> ReloadOrUpgradeSteps[None]:
+        """Offer the revision to the processes; raise SipherdError if one cannot apply it or does not respond."""
         self.supervisor_resources.config_reload_state.ask_processes_to_prepare_reload()
         self.supervisor_resources.wake_all_children()
+        names_by_vote = self._process_names_with_prepare_result
         yield WaitCondition(
-            lambda: (
-                bool(self._rejection_reason(replaces_workers)) or not self._unprepared_process_names(replaces_workers)
-            ),
+            lambda: bool(names_by_vote(False)) or not names_by_vote(None),
             RELOAD_PREPARE_TIMEOUT_S,
             _RELOAD_PROGRESS_POLL_INTERVAL_S,
         )
-        if reason := self._rejection_reason(replaces_workers):
-            raise SipherdError(reason)
-        if unprepared := self._unprepared_process_names(replaces_workers):
+        if rejecting := names_by_vote(False):
+            raise SipherdError(f"{rejecting} cannot apply the configuration: see its log message")
+        if unprepared := names_by_vote(None):
             raise SipherdError(f"{unprepared} did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s")
 
-    def _rejection_reason(self, replaces_workers: bool) -> str:
-        """Return why a process could not apply the new configuration, or "" if none failed."""
-        if replaces_workers and self.worker_generations.starting_generation is None:
-            return f"new workers: {self.worker_generations.new_generation_abort_reason}"
-        rejecting = self._process_names_with_prepare_result(False)
-        return f"{rejecting} cannot apply the configuration: see its log message" if rejecting else ""
+    def _start_workers(self, revision: ConfigRevision) -> ReloadOrUpgradeSteps[None]:
+        """Start workers with the revision and wait until they are ready; raise SipherdError if they fail.
 
-    def _unprepared_process_names(self, replaces_workers: bool) -> str:
-        """Return the names of the processes that have not yet prepared for the new configuration.
-
-        The result is "" if all of them have.
+        This comes last, because they need the gateway tables that the storage process has loaded for the revision.
         """
-        awaits_workers = replaces_workers and not self.worker_generations.is_new_generation_ready
-        return self._process_names_with_prepare_result(None) or ("the new workers" if awaits_workers else "")
+        generations = self.worker_generations
+        count = target_worker_count(revision.config, len(generations.serving_generation.slots))
+        generations.start_generation("reload", count, revision.config.listen.udp, revision)
+        yield WaitCondition(lambda: generations.starting_generation is None or generations.is_new_generation_ready)
+        if generations.starting_generation is None:
+            raise SipherdError(f"new workers: {generations.new_generation_abort_reason}")
 
     def _process_names_with_prepare_result(self, vote: bool | None) -> str:
         """Return the comma-separated names of the processes that gave a certain response to a reload.
 
         `vote` selects the response: True for processes that can apply the new configuration, False
-        for those that cannot, and None for those that have not responded yet. Processes that still
-        run an older program version take no part in the reload and are left out.
+        for those that cannot, and None for those that have not responded yet. Workers, and processes
+        that still run an older program version, do not vote.
         """
         resources = self.supervisor_resources
         return ", ".join(
             slot.process_title
             for slot in self.child_slots
             if slot.pid
+            and not slot.generation
             and slot.program_number == resources.live_upgrade_history.exec_sequence_number
             and resources.config_reload_state.is_config_accepted_by_process(slot.row) is vote
         )
 
-    def _commit(self, revision: ConfigRevision, replaces_workers: bool) -> bool:
+    def _commit(self, revision: ConfigRevision) -> bool:
         resources = self.supervisor_resources
-        old_config = resources.config
-        changes_policy = not is_same_policy_bytecode(resources.policy_bytecode, revision.policy_bytecode)
         resources.apply_config_revision(revision)
         resources.config_reload_state.commit_or_abort_reload(should_commit=True)
         resources.wake_all_children()
-        if replaces_workers:
-            self.worker_generations.hand_over_to_new_workers()
+        self.worker_generations.hand_over_to_new_workers()
+        return True
+
+    def _report_success(self, previous: ConfigRevision, revision: ConfigRevision) -> bool:
+        resources = self.supervisor_resources
+        changes_policy = not is_same_policy_bytecode(previous.policy_bytecode, revision.policy_bytecode)
         resources.systemd_notifier.notify_ready(
             f"running, edition {resources.config_reload_state.committed_revision_number}"
         )
-        changed = [f"{section}.{name}" for section, name in changed_settings(old_config, revision.config)]
+        changed = [f"{section}.{name}" for section, name in changed_settings(previous.config, revision.config)]
         if omitted := changed[_MAX_REPORTED_SETTING_CHANGES:]:
             changed[_MAX_REPORTED_SETTING_CHANGES:] = [f"{len(omitted)} more"]
         summary = ",".join([*changed, *(["policy"] if changes_policy else [])]) or "nothing"

@@ -10,6 +10,7 @@ from typing import Final
 
 from workers.runtime.child import ChildProcessSpec, ExitCode
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
+from workers.runtime.revision import ConfigRevision
 from workers.settings.value_types import Endpoint
 
 
@@ -111,6 +112,7 @@ class WorkerGeneration:
     state: WorkerGenerationState
     deadline: float = NO_DEADLINE
     version: int = 0  # worker table version that all workers must see before the next step
+    proposed_revision: ConfigRevision | None = None  # what its workers load, until the reload is committed
 
     @property
     def running_workers(self) -> list[ChildProcessSlot]:

@@ -209,13 +209,14 @@ class ProcessCpuSampler:
         """
         previous_cpu_ns, self._cpu_ns_by_pid = self._cpu_ns_by_pid, {}
         workers, all_processes = [], []
+        draining = self._process_context.tables.worker_table.draining_slots()  # would halve the average
         for row, pid in self._process_table.pids().items():
             cpu_ns = self._cpu_ns_by_pid[pid] = self._cpu_time_ns_getter(pid)
             if pid not in previous_cpu_ns or cpu_ns < previous_cpu_ns[pid]:  # new, or gone
                 continue
             percent = 100 * (cpu_ns - previous_cpu_ns[pid]) / 1e9 / elapsed_s
             all_processes.append(percent)
-            if row >= FIRST_WORKER_PROCESS_TABLE_ROW:
+            if row >= FIRST_WORKER_PROCESS_TABLE_ROW and row - FIRST_WORKER_PROCESS_TABLE_ROW not in draining:
                 workers.append(percent)
         if all_processes:
             usage = CpuUsage(mean(workers), mean(all_processes))

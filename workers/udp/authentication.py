@@ -33,6 +33,7 @@ from proxy.features.auth.user_queries import (
 from proxy.features.policy_tools.dialplan import Dialplan
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.database_table_cache import DatabaseRow, pack_row_chunk, unpack_rows
+from proxy.shm.node_health import STORED_HASHES_KEY, publish_health_value, read_health_indicator
 from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
@@ -101,8 +102,6 @@ class AuthDataLoader:
         )
         self.next_digest_algorithm_query_at = 0.0
         self.are_digest_algorithms_known = False
-        # available hashes: MD5, SHA-256, SHA-512-256
-        self.available_digest_hashes: tuple[bool, bool, bool] | None = None
         self.is_worker_serving = False
         self.content_hash_by_table: dict[int, int] = {}  # content hashes of the lists in use
         self.table_ids_loading_from_shm: set[int] = set()
@@ -171,13 +170,16 @@ class AuthDataLoader:
         self.are_digest_algorithms_known = True
         if result.rows:
             sha256, sha512_256 = (field in (b"1", b"True") for field in result.rows[0])
-            self.available_digest_hashes = True, sha256, sha512_256
+            bits = 1 | sha256 << 1 | sha512_256 << 2
+            publish_health_value(self.process_context.tables.periodic_task_runs, STORED_HASHES_KEY, bits)
             self.choose_offered_digest_algorithms()
 
     def choose_offered_digest_algorithms(self) -> None:
-        """Choose the digest algorithms to offer in challenges, according to which password hashes the database has."""
-        if self.available_digest_hashes is not None and Authentication in self.worker.features:
-            self.worker.features[Authentication].offer_only_algorithms_with_stored_ha1(self.available_digest_hashes)
+        """Offer the digest algorithms for which the database had password hashes when any worker last asked."""
+        bits = read_health_indicator(self.process_context.tables.periodic_task_runs, STORED_HASHES_KEY)
+        if bits and (auth := self.worker.features.get(Authentication)) is not None:
+            self.are_digest_algorithms_known = True
+            auth.offer_only_algorithms_with_stored_ha1((True, bool(bits & 2), bool(bits & 4)))
 
     def apply_updates_from_shared_memory(self) -> None:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
@@ -222,18 +224,6 @@ class AuthDataLoader:
         else:
             for _ in steps:
                 pass
-
-    def reload_all_tables(self) -> None:
-        """Schedule new database queries for the `domain`, `address` and `dialplan` tables.
-
-        The domain list in shared memory is loaded again at once, without waiting for the query.
-        """
-        self.applied_version_by_table[DOMAIN_CACHED_TABLE_ID] = 0
-        self.choose_offered_digest_algorithms()
-        self.next_digest_algorithm_query_at = self.worker.now
-        if self.process_context.is_first_process_of_role:
-            self.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_CACHED_TABLE_ID, self.worker.now)
-        self.apply_updates_from_shared_memory()
 
     def query_table(self, table_id: int) -> None:
         """Query the database for the domain, address or dialplan list, and schedule a retry in case
@@ -455,5 +445,5 @@ def send_credentials_to_other_workers(process_context: ChildProcessContext, noti
     """
     tables = process_context.tables
     for worker in tables.worker_table.active_slots():
-        if worker != process_context.index and tables.inboxes[worker] is not None:
+        if worker != process_context.index:
             send_internal_message(process_context, worker, InternalMessage.CREDENTIALS_RESULT, notification)

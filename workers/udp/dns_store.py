@@ -6,18 +6,20 @@ They are in a shared file, so that a worker also has them after a crash, an upgr
 from __future__ import annotations
 
 import marshal
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from proxy.core.next_hop.dns_cache import DnsQuery, DnsResult, Naptr, Srv
 from proxy.errors import ShmError, TableFull
 from proxy.shm.script_records import SharedKeyValueStore
+from proxy.sip.address import Address, address_from_sockaddr
 
 MAX_STALE_S: Final = 3 * 86_400  # RFC 8767 §5
 _MARSHAL_VERSION: Final = 2  # fixed, because the file outlives the Python version
 _MAX_EVICTIONS_PER_WRITE: Final = 4
-_RECORD_FACTORIES: Final[dict[str, Callable[[Any], Any]]] = {"SRV": Srv._make, "NAPTR": Naptr._make}
+_SOURCES: Final = "SOURCES"  # a pseudo record type
+_RECORD_FACTORIES: Final[dict[str, Callable[[Any], Any]]] = {"SRV": Srv._make, "NAPTR": Naptr._make, _SOURCES: tuple}
 
 
 class LastKnownDnsResults:
@@ -47,6 +49,16 @@ class LastKnownDnsResults:
             if payload is not None and self._table.expires_at(key) > self._wall_ms():
                 return DnsResult(tuple(map(_RECORD_FACTORIES.get(query.record_type, bytes), marshal.loads(payload))))
         return None
+
+    def store_sources(self, name: bytes, accepted_until: Mapping[Address, float]) -> None:
+        """Store the current and former addresses of a gateway, each with the Unix time at which it expires."""
+        records: Any = tuple((address.sockaddr, until) for address, until in accepted_until.items())
+        self.store(DnsQuery(name, _SOURCES), DnsResult(records))
+
+    def load_sources(self, name: bytes) -> dict[Address, float]:
+        """Return the addresses that any worker has stored with `store_sources`."""
+        records: Any = (self.load(DnsQuery(name, _SOURCES)) or DnsResult(())).records
+        return {address_from_sockaddr(sockaddr): until for sockaddr, until in records}
 
 
 def _table_key(query: DnsQuery) -> bytes:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import mmap
 import time
-import weakref
 from collections.abc import Callable
 from typing import Final
 
@@ -32,20 +31,12 @@ _OUT_OF_MEMORY_MESSAGE: Final = (
 )
 
 
-class _SweepMarker:
-    """A cycle at the end of the old generation. When it is collected, all objects before it have been examined."""
-
-    def __init__(self) -> None:
-        self.cycle = self
-
-
 class CycleCollector:
     """Collects garbage in short steps. Objects that exist at its creation are never collected."""
 
     def __init__(self, cpu_time: Callable[[], float] = time.thread_time) -> None:
         self._cpu_time = cpu_time
         self._next_slice_at = 0.0  # in CPU time
-        self._sweep_markers: weakref.WeakSet[_SweepMarker] = weakref.WeakSet()
         gc.freeze()
         self.is_incremental = heap_slices.locate_old_generation()
         gc.set_threshold(*_AUTOMATIC_THRESHOLDS)
@@ -55,28 +46,16 @@ class CycleCollector:
         """Collect the young objects, and some of the old ones. Call this many times a second."""
         gc.collect(1)
         started_at = self._cpu_time()
-        if started_at < self._next_slice_at and not self.is_sweeping:
+        if started_at < self._next_slice_at:
             return
         slice_started_at = started_at
         while slice_started_at - started_at < _MAX_SLICE_TIME_S:
             object_count = heap_slices.rejuvenate_oldest_objects()
             freed, now = gc.collect(1), self._cpu_time()
-            if freed <= object_count * _REWARDING_GARBAGE_SHARE and not self.is_sweeping:
+            if freed <= object_count * _REWARDING_GARBAGE_SHARE:
                 self._next_slice_at = now + (now - slice_started_at) / _SLICE_CPU_SHARE
                 return
             slice_started_at = now
-
-    def start_sweep(self) -> None:
-        """Examine slices at every tick, until all present objects have had their turn. Without slices, do nothing."""
-        if self.is_incremental:
-            marker = _SweepMarker()
-            self._sweep_markers.add(marker)
-            gc.collect(1)  # makes the marker old
-
-    @property
-    def is_sweeping(self) -> bool:
-        """True until the latest sweep has ended."""
-        return bool(self._sweep_markers)
 
 
 class MemoryGuard:

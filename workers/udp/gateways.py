@@ -18,12 +18,13 @@ from workers.runtime.gateways import (
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS, build_media_relay_sets
 from workers.runtime.worker_sync import acknowledge_cache_refresh
-from workers.settings.sections import Config
+from workers.system.clocks import wall_ms
+from workers.udp.dns_store import LastKnownDnsResults
 from workers.udp.media import MediaRelayListUpdater
 
 
 class GatewayConfigUpdater:
-    """Applies gateway and media relay changes from a reload or the database to a worker."""
+    """Applies gateway and media relay changes from the database to a worker."""
 
     def __init__(
         self,
@@ -35,12 +36,11 @@ class GatewayConfigUpdater:
         self._process_context = process_context
         self._worker = worker
         self._media_relay_updater = media_relay_updater
-        self._config: Config | None = None  # configuration at the last refresh
         self._gateway_definitions = GatewayDefinitionSource(process_context.config.node.runtime_dir, tables.gateways)
         self._gateway_state_store = GatewayStateStore(
             tables.gateway_states, process_context.config.node.id, worker.record_version_clock
         )
-        self._gateway_ip_addresses = GatewayAddresses(worker)
+        self._gateway_ip_addresses = GatewayAddresses(worker, LastKnownDnsResults(tables.dns_results, wall_ms))
         worker.internal_message_handlers[int(InternalMessage.PROBE_GATEWAY)] = GatewayProber(worker).send_options_ping
         worker.internal_message_handlers[int(InternalMessage.REGISTER_TRUNK)] = self._start_outbound_registration
         worker.internal_message_handlers[int(InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)] = (
@@ -64,7 +64,7 @@ class GatewayConfigUpdater:
 
     def tick(self) -> None:
         """Apply any changed gateway definitions to this worker, and refresh the gateways' resolved
-        IP addresses. Called once a second and after a reload.
+        IP addresses. Called once a second.
         """
         self.apply_updates_from_shared_memory()
         self._gateway_ip_addresses.refresh_addresses()
@@ -72,21 +72,25 @@ class GatewayConfigUpdater:
     def apply_updates_from_shared_memory(self) -> None:
         """Rebuild the worker's gateways and media relays if their definitions have changed."""
         table, config = self._process_context.tables.gateways, self._process_context.config
-        is_new = self._gateway_definitions.reload_if_changed(config.gateways)
-        if is_new:
-            self._worker.features[Gateways] = gateways = build_gateways(self._gateway_definitions, table)
-            gateways.configure_failover_timeouts(config.gateways)
-            sync_gateway_disabled_flags(self._gateway_definitions, table, self._gateway_state_store)
-            # their addresses are protected from the first request on
-            self._gateway_ip_addresses.refresh_addresses()
-        if is_new or config is not self._config:  # a reload resets the worker's local host names
-            self._config = config
-            treat_advertised_hosts_as_local(self._worker, self._gateway_definitions.gateway_sets)
-            if self._media_relay_updater is not None:
-                self._media_relay_updater.configure_media_relays(
-                    build_media_relay_sets(config.media, self._gateway_definitions.data_from_database),
-                    config.media.music,
-                )
+        if not self._gateway_definitions.reload_if_changed(config.gateways):
+            return
+        self._worker.features[Gateways] = gateways = build_gateways(self._gateway_definitions, table)
+        gateways.configure_failover_timeouts(config.gateways)
+        self._gateway_ip_addresses.refresh_addresses()  # they are protected from the first request on
+        treat_advertised_hosts_as_local(self._worker, self._gateway_definitions.gateway_sets)
+        if self._media_relay_updater is not None:
+            self._media_relay_updater.configure_media_relays(
+                build_media_relay_sets(config.media, self._gateway_definitions.data_from_database), config.media.music
+            )
+        if self._process_context.has_committed_revision:
+            self.publish_disabled_flags()
+
+    def publish_disabled_flags(self) -> None:
+        """Store in shared memory which gateways and media relays are disabled."""
+        table = self._process_context.tables.gateways
+        sync_gateway_disabled_flags(self._gateway_definitions, table, self._gateway_state_store)
+        if self._media_relay_updater is not None:
+            self._media_relay_updater.tick()
 
     def _on_gateway_reload_request(self, reply_address: bytes) -> None:
         """Load the latest gateway definitions now, and confirm this to the process that asked."""

@@ -86,7 +86,6 @@ class WorkerLifecycle:
         self.worker_table.report_phase(self.worker_index, WorkerPhase.READY)
         while True:
             command = self.worker_table.get_supervisor_command(self.worker_index)
-            # after reading the command, so a committed revision is applied before serving
             self.process_context.heartbeat()
             if command is not WorkerCommand.INITIALIZE:
                 return command is not WorkerCommand.EXIT
@@ -205,6 +204,12 @@ class WorkerLifecycle:
             self.on_request_rejection_change()
 
     # -- remaining work ----------------------------------------------------------------------------
+
+    @property
+    def is_replaced_and_idle(self) -> bool:
+        """True if this worker has been replaced, and only absorbs retransmissions."""
+        is_replaced = self.current_supervisor_command in _COMMANDS_THAT_START_DRAINING
+        return is_replaced and not self.worker_table.active_calls(self.worker_index)
 
     def _report_drain_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""

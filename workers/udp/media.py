@@ -88,6 +88,7 @@ class MediaRelayListUpdater:
     """Keeps a worker's media relay sets and their enabled state up to date."""
 
     def __init__(self, process_context: ChildProcessContext, worker: WorkerContext, sockets: MediaRelaySockets) -> None:
+        self._process_context = process_context
         self._relay_status_table = process_context.tables.gateways
         self._relay_sets: MediaRelaySets = {}
         # (set, relay) pairs disabled in that set but enabled in another
@@ -124,7 +125,7 @@ class MediaRelayListUpdater:
         if disabled != self._partly_disabled_set_relay_pairs:
             self._partly_disabled_set_relay_pairs = disabled
             self._relay_client.set_relays(wrap_media_relays_as_gateways(sets, self._relay_status_table), disabled)
-        for entry in iter_media_relays(sets):
+        for entry in iter_media_relays(sets) if self._process_context.has_committed_revision else ():
             row = self._relay_status_table.find_row(entry.name.encode())
             if row >= 0:
                 self._relay_status_table.write_u32(

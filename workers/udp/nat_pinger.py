@@ -66,7 +66,7 @@ class NatPinger:
         if now < self.next_tick_at:
             return
         self.next_tick_at = now + TICK_INTERVAL_S
-        workers = self.process_context.tables.worker_table.active_slots()
+        workers = self.process_context.tables.worker_table.serving_slots()
         # while tracing, responses must take the normal path to be seen
         is_enabled = interval and self.traffic_stats.sip_trace_tap is None
         responses, self.datagram_dispatcher.received_keepalive_responses = (

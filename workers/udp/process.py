@@ -48,7 +48,7 @@ from proxy.storage.modes import MIRRORED_TO_DB_MODES, SQL_ONLY, SYNCHRONOUS_WRIT
 from proxy.storage.rejected_writes import RejectedWritesCache
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
-from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import enable_dialog_tracking
 from workers.runtime.features import install_fixed_features
 from workers.runtime.internal_messages import InternalMessage
@@ -72,9 +72,8 @@ from workers.udp.loop_io import Poller
 from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.nat_pinger import NatPinger
 from workers.udp.neighbours import SocketWorkStealer
-from workers.udp.old_policies import OldPolicyCollector
 from workers.udp.overload import LostRequestWatch, OverloadLogger, random_salt_for_load_shedding
-from workers.udp.policy_versions import PolicyVersions
+from workers.udp.policy_tasks import TaskLinks
 from workers.udp.request_recovery import RequestRecoveryAfterCrash
 from workers.udp.resolver import DnsResolver, SocketStateCallback
 from workers.udp.revision import PreparedWorkerConfig
@@ -139,7 +138,8 @@ class UdpWorker:
             self.resolver,
             poller_class(self.poller),
         )
-        self.policies = PolicyVersions(process_context, revision.policy_script, self.loop, self.poller)
+        self.policy_script = revision.policy_script
+        self.task_links = TaskLinks(process_context, self.policy_script, self.loop, self.poller)
         error_counts = self.worker_context.registrar.error_counts
         self.counter_publisher = WorkerCounterPublisher(
             counters, self.transaction_layer, self.resolver, error_counts, sockets
@@ -155,12 +155,12 @@ class UdpWorker:
         next_sockets = wrap_datagram_sockets(process_context.other_worker_sockets_by_fd)
         self.next_worker_socket_watcher = SocketWorkStealer(next_sockets, self.loop, self.poller)
         self._setup_features(revision)
-        process_context.reload_prepare_callback = self.prepare_reload
 
     def _setup_features(self, revision: PreparedWorkerConfig) -> None:
         """Set up overload control, dialogs, media relays, storage, gateways and the worker's other
         components, with their periodic tasks.
         """
+        self.worker_context.set_time(time.monotonic(), wall_ms())
         self._schedule_once_per_second_tasks()
         self._setup_dialog_tasks()
         self._setup_media_relays()
@@ -168,8 +168,11 @@ class UdpWorker:
         self._setup_storage()
         self._setup_overload_control()
         self._setup_policy_tasks()
-        self._apply_config_revision(revision)
+        revision.apply_to_worker(self.worker_context, self.loop)
+        if self.database_lists is not None:
+            self.database_lists.choose_offered_digest_algorithms()
         self._setup_gateways()
+        self._publish_settings()
 
     def _setup_http_lookups(self) -> None:
         """Connect the worker to the `lookups` child process, which performs HTTP requests for it.
@@ -188,7 +191,7 @@ class UdpWorker:
             [
                 self.counter_publisher.copy_counters_to_shared_memory,
                 self._trim_memory,
-                self.policies.tick,
+                self._maintain_task_links,
                 tracing.apply_active_traces,
             ]
         )
@@ -279,36 +282,17 @@ class UdpWorker:
         elif process_context.config.cluster.has_several_active_nodes:
             worker.features[NewBindingWait] = NewBindingWait(worker, process_context.tables.change_ring)
 
-    def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback | None:
-        """Prepare a new configuration revision; return the function that applies it, or None until it is ready.
+    def _publish_settings(self) -> None:
+        """Tell the other processes what the policy and the settings require, unless their reload is still undecided."""
+        context, script = self.process_context, self.policy_script
+        if context.has_committed_revision:
+            publish_subscribed_event_names(context.tables.periodic_task_runs, script.on_event)
+            reads_subscribers = context.config.auth.enabled and script.find_password is None
+            publish_health_value(context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY, reads_subscribers)
+            self.gateways.publish_disabled_flags()
 
-        Requests in progress continue with the settings and the policy they started with.
-        """
-        policy = self.policies.prepare(process_context)
-        if policy is None:
-            return None
-        revision = PreparedWorkerConfig(process_context, policy.script)
-
-        def commit() -> None:
-            self.policies.commit(policy)
-            self._apply_config_revision(revision)
-            self.gateways.tick()
-            if self.database_lists is not None:
-                self.database_lists.reload_all_tables()
-            self.policy_tasks.run_start_handlers()
-
-        return commit
-
-    def _apply_config_revision(self, revision: PreparedWorkerConfig) -> None:
-        """Switch the worker to the settings and policy of a configuration revision."""
-        self.policy_script = revision.policy_script
-        self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
-        self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
-        publish_subscribed_event_names(self.process_context.tables.periodic_task_runs, self.policy_script.on_event)
-        reads_subscribers = self.process_context.config.auth.enabled and self.policy_script.find_password is None
-        publish_health_value(self.process_context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY, reads_subscribers)
-        revision.apply_to_worker(self.worker_context, self.loop)
-        self._install_policy()
+    def _maintain_task_links(self) -> None:
+        self.task_links.tick(keeps_processes=not self.lifecycle.is_replaced_and_idle)
 
     def _install_policy(self) -> None:
         """Install the policy in the core, wrapped to reject new requests if the worker is stopping."""
@@ -317,8 +301,10 @@ class UdpWorker:
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""
         self.periodic_tasks = create_task_scheduler(self.process_context, self.worker_context)
+        self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
         self.loop.once_per_second_tasks.append(self._run_periodic_tasks)
         self.policy_tasks = PolicyEventHandlers(self.worker_context)
+        self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
         self.worker_context.internal_message_handlers[InternalMessage.POLICY_EVENT] = self.policy_tasks.on_event
 
     def _run_periodic_tasks(self) -> None:
@@ -331,10 +317,8 @@ class UdpWorker:
         gc.collect()  # so that the first tick does not examine everything that the policy has loaded
         guard = MemoryGuard(self.process_context.config.workers.memory_mb, collector.is_incremental)
         layer, errors = self.transaction_layer, self.worker_context.policy_error_counter
-        old_policies = OldPolicyCollector(self.policies, collector)
 
         def check_memory() -> None:
-            old_policies.tick(layer.capacity_slots_used)
             guard.check(layer.capacity_slots_used, errors.memory_error_count)
 
         self.loop.timeout_check_callbacks.append(collector.tick)
@@ -352,6 +336,7 @@ class UdpWorker:
         self.wait_for_initial_data()
         if not lifecycle.wait_until_started():
             return 0
+        self._publish_settings()
         recovery = RequestRecoveryAfterCrash(process_context, loop.proxy_core, self.stored_requests)
         recovery.resume_orphaned_requests()
         loop.timeout_check_callbacks.append(recovery.tick)
@@ -448,7 +433,7 @@ class UdpWorker:
     def _wait_for_task_processes(self, deadline: float) -> None:
         """Wait at start-up until the tasks are ready. If one cannot start, only a restarted worker goes on."""
         try:
-            while not self.policies.current.poll_ready() and time.monotonic() < deadline:
+            while not self.task_links.poll_ready() and time.monotonic() < deadline:
                 self.lifecycle.wait_for_supervisor(_STARTUP_POLL_INTERVAL_MS)
         except ConfigError:
             if not self.process_context.predecessor_last_heartbeat_at:
@@ -491,12 +476,12 @@ def load_initial_policy(process_context: ChildProcessContext) -> RoutingScript:
     """Load the routing policy when the worker starts.
 
     Raise `ConfigError` if the policy calls an asynchronous operation without the required `await`.
-    A restarted worker skips that check, because it is slow.
+    Only the server's first worker checks that, because it is slow; a reload or an upgrade has its own validation.
     """
     file = process_context.config.routing.script
     script = run_script(process_context.policy_bytecode, file)
-    # skip the slow check when a worker is restarted
-    if process_context.is_first_process_of_role and not process_context.predecessor_last_heartbeat_at:
+    has_predecessor = process_context.predecessor_last_heartbeat_at or process_context.listener_ids_by_draining_worker
+    if process_context.is_first_process_of_role and not has_predecessor:
         from workers.settings.script_lint import reject_missing_awaits
 
         reject_missing_awaits(process_context.policy_bytecode, script, file)
@@ -666,7 +651,7 @@ def run(process_context: ChildProcessContext) -> int:
     """Run a UDP worker process and return its exit code."""
     memory.set_memory_limit(process_context.config.workers.memory_mb)
     allocator.install_object_allocator()
-    collector = CycleCollector()  # before the policy is loaded, which a reload turns into garbage
+    collector = CycleCollector()  # before the policy is loaded, because its data may become garbage
     worker = UdpWorker(process_context, SystemPoller)
     worker.schedule_garbage_collection(collector)
     wait_for_storage_ready(process_context)

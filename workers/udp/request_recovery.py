@@ -15,6 +15,8 @@ from proxy.features.dialog_tracking.takeover import CallSetupFailover, resume_st
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest, make_stored_request_key
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
+from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
@@ -45,6 +47,8 @@ class RequestRecoveryAfterCrash:
         self.cluster_state = process_context.tables.cluster_state
         self.sharing_tag = process_context.config.location.sharing_tag.encode()
         self.last_expiry_sweep_at = 0.0
+        # the running workers of older generations, and whether each had unfinished requests when it was last seen
+        self._is_busy_by_predecessor = dict.fromkeys(process_context.listener_ids_by_draining_worker, True)
         self.cluster_sync_deadline = 0.0  # until then, a node that is not synced resumes nothing
         self.is_waiting_for_cluster_sync = False
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
@@ -64,6 +68,8 @@ class RequestRecoveryAfterCrash:
         """Run the periodic work: react to a failover by taking over or giving up pending requests,
         and delete the stored requests that have expired.
         """
+        if self._is_busy_by_predecessor and self._has_busy_predecessor_exited():
+            self._take_over_requests()
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
             if self.is_waiting_for_cluster_sync:
@@ -78,10 +84,33 @@ class RequestRecoveryAfterCrash:
     def resume_orphaned_requests(self) -> None:
         """Route again the requests that a crashed worker or failed node has left behind.
 
-        Each worker takes those whose Call-ID it owns.
+        Each worker takes those whose Call-ID it owns. A planned hand-over leaves none behind, so the
+        tables are not searched while requests wait, unless the cluster is recovering from a fault.
         """
         self.proxy_core.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         self.cluster_sync_deadline = self.proxy_core.worker.now + _MAX_CLUSTER_SYNC_WAIT_S
+        is_planned = self._is_busy_by_predecessor and not self.process_context.predecessor_last_heartbeat_at
+        has_all_peers = self.cluster_state is None or self.cluster_state.peer_sync_state() == PEERS_IN_SYNC
+        if not (is_planned and has_all_peers and self._is_synced()):
+            self._take_over_requests()
+
+    def _has_busy_predecessor_exited(self) -> bool:
+        """Return True if a replaced worker has crashed or been stopped with unfinished requests since the last call."""
+        table, has_exited = self.process_context.tables.worker_table, False
+        for index in [*self._is_busy_by_predecessor]:
+            is_reused = table.generation(index) >= table.generation(self.process_context.index)
+            if not is_reused:
+                has_reported = table.lifecycle_phase(index) in (WorkerPhase.DRAINING, WorkerPhase.EMPTY)
+                self._is_busy_by_predecessor[index] = not has_reported or table.active_calls(index) > 0
+            if is_reused or table.get_supervisor_command(index) is WorkerCommand.NO_WORKER:
+                has_exited |= self._is_busy_by_predecessor.pop(index)
+        return has_exited
+
+    def _is_synced(self) -> bool:
+        state = self.cluster_state
+        return state is None or all(map(state.is_synced, self.process_context.config.cluster.cluster_ids))
+
+    def _take_over_requests(self) -> None:
         if self.orphaned_call_takeover is not None:
             self.orphaned_call_takeover.resend_final_responses()
         self._resume_all()
@@ -92,11 +121,8 @@ class RequestRecoveryAfterCrash:
         A change between active and backup may have made this node responsible for those requests.
         If this node has just restarted, it first waits until its replicated data is in sync.
         """
-        cluster_state = self.cluster_state
-        is_synced = cluster_state is None or all(
-            cluster_state.is_synced(cluster.id) for cluster in self.process_context.config.cluster.clusters
-        )
-        self.is_waiting_for_cluster_sync = not is_synced and self.proxy_core.worker.now < self.cluster_sync_deadline
+        may_wait = self.proxy_core.worker.now < self.cluster_sync_deadline
+        self.is_waiting_for_cluster_sync = may_wait and not self._is_synced()
         if self.is_waiting_for_cluster_sync:
             return
         if self.orphaned_call_takeover is not None:

@@ -56,11 +56,6 @@ class TaskLink:
         """True if the task's process has repeatedly ended before it was ready."""
         return self._failed_starts >= _MAX_FAILED_STARTS
 
-    @property
-    def is_closed(self) -> bool:
-        """True if the link has neither a connection nor a call."""
-        return not self._connections and not self._queue
-
     def poll_ready(self) -> bool:
         """Start the process if necessary, and return True once it is ready. This needs no running event loop."""
         self._connect()

@@ -17,23 +17,17 @@ from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.errors import ConfigError
 from proxy.registrar.lookup import Target
 
-# the name of `HandlerDispatcher.route` in the policy's namespace
-ROUTE_FUNCTION_GLOBAL_NAME: Final = "__sipherd_policy__"
 _DECORATORS_ALLOWING_MANY_HANDLERS: Final = ("on_start", "on_event", "every")
 
 
 class PolicyHandlers:
     """The handlers that one policy has registered with decorators, wrapped so that a worker can
     call them with its internal objects.
-
-    After a reload, the old policy is freed once nothing refers to its route function. Requests in
-    progress and running tasks hold such a reference, which keeps their policy alive.
     """
 
     def __init__(
         self,
         registered_handlers: Sequence[HandlerRegistration],
-        namespace: dict[str, object],
         used_names: Collection[str],
     ) -> None:
         _reject_duplicate_handlers(registered_handlers)
@@ -57,27 +51,24 @@ class PolicyHandlers:
         on_branch = self._single_handler_of_kind("on_branch")
         dispatcher = HandlerDispatcher(initial_handlers, in_dialog, on_reply, "accept_quality_report" in used_names)
         on_every_request = self._single_handler_of_kind("on_every_request")
-        namespace[ROUTE_FUNCTION_GLOBAL_NAME] = (
-            dispatcher.route if on_every_request is None else CatchAllRequestDispatcher(on_every_request).route
-        )
+        self.route = dispatcher.route if on_every_request is None else CatchAllRequestDispatcher(on_every_request).route
         self.handles_invites = "INVITE" in initial_handlers or on_every_request is not None
         self.handles_acks = any(item.options.get("acks") for item in registered_handlers)
         self.on_reply = None if on_reply is None else dispatcher.run_on_reply_handler
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
         source = self._single_handler_of_kind("password_source")
-        self.find_password = source and _wrap_requestless_handler(source, namespace, _decode_password_arguments)
+        self.find_password = source and _wrap_requestless_handler(source, _decode_password_arguments)
         self.on_start = [
-            _wrap_requestless_handler(item.function, namespace)
-            for item in self._registered_handlers_of_kind("on_start")
+            _wrap_requestless_handler(item.function) for item in self._registered_handlers_of_kind("on_start")
         ]
         self.periodic_jobs = [
-            item.options["schedule"](_wrap_requestless_handler(item.function, namespace))
+            item.options["schedule"](_wrap_requestless_handler(item.function))
             for item in self._registered_handlers_of_kind("every")
         ]
         self.on_event: dict[str, list[Callable[..., Any]]] = {}
         for item in self._registered_handlers_of_kind("on_event"):
             for name in item.methods_or_events:
-                task = _wrap_requestless_handler(item.function, namespace, _build_event_arguments)
+                task = _wrap_requestless_handler(item.function, _build_event_arguments)
                 self.on_event.setdefault(name, []).append(task)
 
     def _registered_handlers_of_kind(self, kind: str) -> list[HandlerRegistration]:
@@ -122,17 +113,15 @@ def _call_on_branch(handler: Callable[..., Any], request: Any, target: Target, g
 
 
 def _wrap_requestless_handler(
-    handler: Callable[..., Any], namespace: dict[str, object], convert: Callable[..., Sequence[object]] = lambda: ()
+    handler: Callable[..., Any], convert: Callable[..., Sequence[object]] = lambda: ()
 ) -> Any:
     """Adapt a policy handler that has no request, such as `on_start`, to receive a `sipherd.Server`.
 
-    `convert` builds the handler's other arguments from the internal ones. `namespace` is the policy
-    module's globals, through which a running handler keeps its policy loaded across a reload.
+    `convert` builds the handler's other arguments from the internal ones.
     """
 
     @wraps(handler)
     async def run_handler(runner: Any, *arguments: Any) -> Any:
-        _policy = namespace.get(ROUTE_FUNCTION_GLOBAL_NAME)  # keeps the policy loaded across a reload
         return await handler(create_public_server_api(runner), *convert(*arguments))
 
     return run_handler

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from functools import partial
+from typing import Protocol
 
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
@@ -22,28 +24,49 @@ MIN_GRACE_PERIOD_S = 300
 _MAX_GRACE_PERIOD_S = 3_600
 _MAX_FORMER_ADDRESSES = 64  # per gateway
 _MAX_LOOKUPS_PER_S = 100  # DNS lookups per second
+_STORE_INTERVAL_S = 10  # for unchanged addresses
+
+
+class SourceStore(Protocol):
+    """Keeps the gateways' addresses for the worker's successor, with the Unix times until which they are accepted."""
+
+    def store_sources(self, name: bytes, accepted_until: Mapping[Address, float]) -> None:
+        """Replace the addresses stored under a name."""
+
+    def load_sources(self, name: bytes) -> dict[Address, float]:
+        """Return the addresses stored under a name."""
 
 
 class _AddressHistory:
     """The current addresses of a gateway's host name, and those that it has had within the grace period."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: bytes, store: SourceStore | None, wall: int) -> None:
         self.current: frozenset[Address] = frozenset()
-        self._accepted_until: dict[Address, float] = {}
+        self._name, self._store, self._stored_at = name, store, 0
+        stored = {} if store is None else store.load_sources(name)
+        self._accepted_until = {address: until for address, until in stored.items() if until > wall}
 
-    def update(self, addresses: frozenset[Address], now: float, grace_s: float) -> list[Address]:
-        """Store the current addresses, and return all from which requests are accepted."""
-        former = self._accepted_until | dict.fromkeys(self.current, now + grace_s)
-        accepted = [(address, until) for address, until in former.items() if until > now and address not in addresses]
+    @property
+    def accepted(self) -> list[Address]:
+        """The addresses from which requests are accepted."""
+        return sorted([*self.current, *self._accepted_until], key=lambda address: address.hostport)
+
+    def update(self, addresses: frozenset[Address], wall: int, grace_s: float) -> None:
+        """Record the current addresses."""
+        former = self._accepted_until | dict.fromkeys(self.current, wall + grace_s)
+        accepted = [(address, until) for address, until in former.items() if until > wall and address not in addresses]
         self._accepted_until = dict(accepted[-_MAX_FORMER_ADDRESSES:])
+        if self._store is not None and (addresses != self.current or abs(wall - self._stored_at) >= _STORE_INTERVAL_S):
+            self._stored_at = wall
+            self._store.store_sources(self._name, self._accepted_until | dict.fromkeys(addresses, wall + grace_s))
         self.current = addresses
-        return sorted([*addresses, *self._accepted_until], key=lambda address: address.hostport)
 
 
 class GatewayAddresses:
     """Keeps the source addresses of all gateways up to date through periodic DNS lookups."""
 
-    def __init__(self, worker: WorkerContext) -> None:
+    def __init__(self, worker: WorkerContext, store: SourceStore | None = None) -> None:
+        self._store = store
         self._worker = worker
         self._gateways: Gateways | None = None
         # gateways with host names, each with the time of its next DNS lookup
@@ -91,11 +114,15 @@ class GatewayAddresses:
                     if hop.transport not in (b"", *self._worker.server_identity.transports):
                         continue
                     self._lookup_queue.append((self._worker.now, gateway, hop))
-                    self._histories[gateway, hop] = old_histories.get((gateway.name, hop)) or _AddressHistory()
-                    addresses = old_addresses.get(gateway.name, ())
+                    history = old_histories.get((gateway.name, hop)) or self._load_history(hop)
+                    self._histories[gateway, hop] = history
+                    addresses = old_addresses.get(gateway.name) or history.accepted
                 else:
                     addresses = (address,)
                 gateways.index_by_source_address.set_addresses(gateway, addresses)
+
+    def _load_history(self, hop: NextHop) -> _AddressHistory:
+        return _AddressHistory(b"%b:%d;%b" % (hop.host, hop.port, hop.transport), self._store, self._worker.wall)
 
     def _on_resolved(
         self, gateways: Gateways, gateway: Gateway, history: _AddressHistory, dns_result: NextHopResult
@@ -109,4 +136,5 @@ class GatewayAddresses:
                 gateways.state_table, gateway.state_table_row, addresses, not history.current <= addresses
             )
         grace_s = min(max(register_s, MIN_GRACE_PERIOD_S), _MAX_GRACE_PERIOD_S)
-        gateways.index_by_source_address.set_addresses(gateway, history.update(addresses, self._worker.now, grace_s))
+        history.update(addresses, self._worker.wall, grace_s)
+        gateways.index_by_source_address.set_addresses(gateway, history.accepted)

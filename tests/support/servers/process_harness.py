@@ -47,8 +47,16 @@ class Server(PreloadedServer):
         return self
 
     def children(self) -> dict[str, int]:
-        """Return the PIDs of the child processes by title."""
-        return {row["Type"]: row["PID"] for row in self.ctl("ps")["Processes"][1:]}
+        """Return the PIDs of the child processes by title, without the workers that were replaced."""
+        return {row["Type"]: row["PID"] for row in self._current_processes()}
+
+    def revisions(self) -> set[int]:
+        """Return the configuration revisions of those processes."""
+        return {row["Edition"] for row in self._current_processes()}
+
+    def _current_processes(self):
+        rows = self.ctl("ps")["Processes"][1:]
+        return [row for row in rows if row.get("State") not in ("draining", "empty")]
 
     def workers(self) -> list[int]:
         """Return the PIDs of the three workers, waiting until none is being replaced."""

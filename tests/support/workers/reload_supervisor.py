@@ -43,12 +43,15 @@ class World:
         self.slots = [slot(1), slot(2)]
         self.children = [Process(self.config_reload_state, 1), Process(self.config_reload_state, 2)]
         self.live_upgrade_history = LiveUpgradeHistory()
-        self.generations = SimpleNamespace(  # a stub: no new workers are needed here
+        self.generations = SimpleNamespace(  # a stub whose new workers are ready at once
             can_start_generation=True,
             target_worker_count=2,
             starting_generation=None,
             serving_generation=SimpleNamespace(slots=self.slots, endpoints=OLD.listen.udp),
             next_deadline=lambda now: NO_DEADLINE,
+            is_new_generation_ready=True,
+            start_generation=lambda *arguments: setattr(self.generations, "starting_generation", arguments),
+            hand_over_to_new_workers=lambda: setattr(self.generations, "starting_generation", None),
             tick=lambda now: None,
             apply_target_worker_count=lambda: None,
         )

@@ -39,9 +39,16 @@ class Harness:
             stack.callback(os.close, fd)
         context.listeners = [Address.parse(b"127.0.0.1", sock.getsockname()[1]) for sock in listening]
         context.policy_bytecode = compile_script(context.config.routing.script)
+        context.config_reload_state.set_active_revision(3, context.config_reload_state.committed_revision_number)
         self.context, self.worker_table = context, context.tables.worker_table
         self.worker = UdpWorker(context)
         self.users = 0
+
+    def replace_worker(self) -> UdpWorker:
+        """Let a new worker serve with the context's current settings and policy, as a reload does."""
+        self.worker = UdpWorker(self.context)
+        self.command(WorkerCommand.SERVE)
+        return self.worker
 
     def command(self, command: WorkerCommand, retained_listeners: int = 0) -> bool:
         """Give the worker a command; return False if it then exits."""

@@ -110,18 +110,6 @@ def test_slow_password_source_times_out_with_503(tmp_path):
     assert (status(kit.advance(2.1)), kit.count("sipherd:auth_fetch_failures")) == (503, 1)
 
 
-def test_replaced_script_is_kept_while_find_password_runs(tmp_path):
-    (script := tmp_path / "slow.py").write_text(POLICY.replace("sleep(0.5)", "sleep(9)"))
-    kit = PolicyKit(script)
-    kit.web.answers["http://192.0.2.80/"] = (200, b"")
-    authenticate(kit, "alice")
-    kit.advance(2.1)  # the request has already timed out
-    kit.world.core.policy = load_policy(script).on_request
-    assert not kit.world.script.unload_if_no_handler_running()
-    kit.advance(9)
-    assert kit.world.script.unload_if_no_handler_running()
-
-
 def test_error_in_find_password_fails_only_that_lookup(kit):
     authenticate(kit, "broken")
     assert status(kit.advance(0.6)) == 503

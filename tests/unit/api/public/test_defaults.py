@@ -229,22 +229,6 @@ def test_handlers_in_an_imported_module_survive_a_reload(tmp_path, monkeypatch):
         del sys.modules["api_test_calls"]
 
 
-def test_replaced_policy_is_freed_only_when_no_request_or_task_uses_it(tmp_path):
-    sleeper = "@sipherd.on_start\nasync def start(server):\n    await server.sleep(100)\n"
-    kit = kit_for(tmp_path, sleeper, invite_handler("await request.sleep(200)\nrequest.reply(404)"))
-    script, core = kit.world.script, kit.world.core
-    kit.advance(0)
-    core.policy = None
-    assert not script.unload_if_no_handler_running()  # the start handler is running
-    core.policy = script.on_request
-    kit.request("INVITE", BOB)
-    core.policy = None
-    kit.advance(150)
-    assert not script.unload_if_no_handler_running()  # the INVITE handler is running
-    kit.advance(150)
-    assert script.unload_if_no_handler_running()
-
-
 def test_exception_in_a_library_is_logged_with_the_policys_line(tmp_path):
     kit = kit_for(tmp_path, invite_handler("import json\njson.loads(request.uri.user)"))
     assert kit.request("INVITE", BOB)[-1].message.status == 500

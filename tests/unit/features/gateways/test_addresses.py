@@ -21,6 +21,7 @@ from proxy.gateways.route_table import RouteTable
 from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.shm import gateway_table
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
+from proxy.shm.script_records import SharedKeyValueStore
 from tests.support.calls.bench import world
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
@@ -33,6 +34,7 @@ from workers.runtime.gateways import (
 )
 from workers.settings.gateways import GatewaySetSettings
 from workers.testing.fake_worker import address
+from workers.udp.dns_store import LastKnownDnsResults
 
 NORTH = address("192.0.2.50:5060")
 MOVED = address("192.0.2.51:5060")
@@ -98,6 +100,20 @@ def test_operator_command_overrides_carrier_state_in_table(tmp_path):
         router = build_router_from_dr_rules(route_table, read, members, node.table)
         node.table.write_u32(node.table.find_row(b"#c"), IS_DISABLED_FIELD, in_table)
         assert bool(router.select_gateways("1", 0, random.random)) != in_table
+
+
+def test_new_worker_trusts_the_addresses_of_its_predecessor_before_dns_responds(tmp_path):
+    node = Node(tmp_path)
+    table = SharedKeyValueStore.create(str(tmp_path / "dns.table"), 64, seed=7)
+    store = LastKnownDnsResults(table, lambda: node.worker.wall_ms)
+    node.addresses = GatewayAddresses(node.worker, store)
+    for node.dns_result in (NextHopResult((NORTH,)), NextHopResult((MOVED,))):
+        node.matched_gateways()
+    node.reload()
+    node.addresses, node.dns_result = GatewayAddresses(node.worker, store), NextHopResult((), DNS_TIMEOUT)
+    assert node.matched_gateways() == ["north", "north"]
+    node.dns_result = NextHopResult((MOVED,))
+    assert node.matched_gateways(MIN_GRACE_PERIOD_S) == ["", "north"]
 
 
 def test_address_removed_from_dns_is_trusted_only_for_a_grace_period(tmp_path):

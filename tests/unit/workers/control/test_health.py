@@ -89,6 +89,15 @@ def status_and_reason(pages: HealthCheckInputs, later_ms: int = 0) -> tuple[int,
     return int(result.status), result.reason
 
 
+@pytest.mark.parametrize("command", [WorkerCommand.INITIALIZE, WorkerCommand.SERVE])
+def test_node_is_serving_in_the_moment_of_a_hand_over(pages, command):
+    pages.worker_table.set_command(0, WorkerCommand.DRAIN)
+    pages.worker_table.init_slot(1, 2, command)
+    assert status_and_reason(pages)[0] == 1
+    pages.worker_table.report_phase(1, WorkerPhase.READY)
+    assert status_and_reason(pages) == (0, "serving")
+
+
 def test_first_worker_row_matches_supervisor_layout():
     assert FIRST_WORKER_PROCESS_TABLE_ROW == ROW_OF_THE_FIRST
 

@@ -227,15 +227,6 @@ def test_one_worker_loads_lists_and_all_apply_them(context, tables, tmp_path_fac
     tables.domain_and_address_rows.publish_rows(DOMAIN_CACHED_TABLE_ID, [])
     first.play(1), other.play(1)
     assert (first.serves, other.serves) == (False, False)
-    for loading in (first, other):
-        loading.lists.reload_all_tables()
-    assert QueryKind.DOMAINS in first.play(2)
-    assert QueryKind.READ_STORED_HA1_ALGORITHMS in first.query_kinds
-    assert other.play(1) == []
-    assert other.serves
-    other.world.worker.server_identity.domains.load_rows([])  # as if the objects had been recreated
-    other.lists.reload_all_tables()
-    assert other.serves
 
 
 def test_a_list_that_changes_while_it_is_read_is_read_again(context, tables, tmp_path_factory):

@@ -443,16 +443,6 @@ def test_calls_that_do_not_match_configuration_are_reported(text, expected, tmp_
     assert lint_findings(file, load_config(settings)) == ([f"3: {expected}"] if expected else [])
 
 
-def test_replaced_policy_is_kept_while_a_request_uses_it(tmp_path):
-    script = load_policy(write_policy(tmp_path, "async def on_request(request): pass\n"))
-    running = script.on_request(None)
-    assert not script.unload_if_no_handler_running()
-    running.close()
-    del running
-    assert script.unload_if_no_handler_running()
-    assert not script.namespace
-
-
 @pytest.mark.parametrize("call", ["park('1')", "fetch('1')", "on_hang_up('a')", "create_dialog()", "profile_size('a')"])
 def test_dialog_features_require_dialog_tracking(call, tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"

@@ -97,7 +97,7 @@ def test_reload_without_worker_count_keeps_count_set_by_signal(system):
     script = [system.send(signal.SIGTTIN), *system.passes(5), system.send(signal.SIGHUP)]
     assert system.run(*script, *system.passes(5), system.send(signal.SIGTERM)) == 0
     assert len(worker_indexes_of(system)) == 3
-    assert system.count_logged("workers serving") == 1
+    assert system.count_logged("workers serving") == 2
 
 
 @pytest.mark.parametrize(("count", "last"), [(2, "reloaded"), (3, "old workers exited")])
@@ -162,9 +162,7 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
     script = [*reload(2, 3, 4, 5), *reload(6, 3), *reload(2, 5), *reload(7)]
 
     def first_ones_end() -> None:
-        system.generations.start_generation(
-            "a reload", 1, (Endpoint("127.0.0.8", 5060),), wait_for_explicit_handover=True
-        )
+        system.generations.start_generation("a reload", 1, (Endpoint("127.0.0.8", 5060),), revision(1, OTHER))
         system.calls |= {0: 0, 1: 0}
 
     assert system.run(*script, first_ones_end, *system.passes(2), system.send(signal.SIGQUIT)) == 0
@@ -181,7 +179,7 @@ def test_call_at_old_worker_may_ring_until_timer_c(system):
 
 def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
     generations = system.generations
-    generations.start_generation("a reload", 2, (OTHER,), wait_for_explicit_handover=True)
+    generations.start_generation("a reload", 2, (OTHER,), revision(1, OTHER))
     system.step_children()
     generations.tick(1e6)
     assert generations.is_new_generation_ready, "waiting for the handover does not time out"

@@ -201,3 +201,10 @@ def test_no_phone_is_marked_unresponsive_while_the_worker_drops_datagrams(harnes
     assert harness.world.location.scan(0, 1_000) == records
     harness.pinged(2 * INTERVAL)
     assert harness.world.location.scan(0, 1_000) != records
+
+
+def test_draining_worker_has_no_share_of_the_pings(harness):
+    harness.context.tables.worker_table.set_command(1, WorkerCommand.DRAIN)
+    harness.context.tables.worker_table.increment_command_number()
+    harness.pinged()
+    assert harness.pinged() == PHONES

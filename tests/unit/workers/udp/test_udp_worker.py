@@ -23,7 +23,6 @@ from loadtests.phones.wire import build_register
 from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS, UDP
 from proxy.core.async_operations import AsyncOperation
-from proxy.core.local_names import ServerIdentity
 from proxy.core.registry import FeatureRegistry
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.layout import LEG_FLAG_LOST_IN_CRASH
@@ -70,6 +69,7 @@ from workers.runtime.gateways import gateway_snapshot_path
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.media_relays import build_media_relay_sets, set_relay_enabled
+from workers.runtime.revision import ConfigRevision
 from workers.settings.phones import RegistrarSettings
 from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.routing import ResolverSettings as Settings
@@ -162,19 +162,14 @@ def test_the_registrar_follows_its_settings(context):
     assert (rules.cseq_delay, rules.match_call_id, rules.node) == (3, True, 7)
 
 
-def test_reload_applies_media_relays_and_names_with_unchanged_gateways(context, tmp_path_factory):
+def test_worker_applies_gateways_but_publishes_only_a_committed_revision(context, tmp_path_factory):
     teams = {"uri": "sip:192.0.2.50", "our_name": "sbc.example.com:5061", "enabled": False}
 
-    def configure(relay: str) -> None:
-        context.config = Config.model_validate(
-            {
-                "node": context.config.node,
-                "gateways": {"phones": {"members": {"teams": teams}, "silence": 3}},
-                "media": {"rtpengine": [relay], "music": f"/{relay}.wav"},
-            }
-        )
-
-    configure("192.0.2.7:2223")
+    sets = {"phones": {"members": {"teams": teams}, "silence": 3}}
+    media = {"rtpengine": ["192.0.2.8:2223"], "music": "/192.0.2.8:2223.wav"}
+    config = Config.model_validate({"node": context.config.node, "gateways": sets, "media": media})
+    context.config_reload_state.ask_processes_to_prepare_reload()
+    context.pin_revision(ConfigRevision(config, b""))
     directory, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
     worker = FakeWorker(directory, RoutingScript(empty_policy), dialogs=calls).worker
     relay_updater = MediaRelayListUpdater(context, worker, MediaRelaySockets(lambda fd: None))
@@ -184,9 +179,10 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(context, 
         "its requests are recognised by source address"
     )
     assert gateways.timeouts_by_set_name["phones"].response_timeout == 3
+    assert not gateways.state_table.is_disabled(gateways.state_table.find_row(b"teams"))
+    context.config_reload_state.commit_or_abort_reload(should_commit=True)
+    follower.publish_disabled_flags()
     assert gateways.state_table.is_disabled(gateways.state_table.find_row(b"teams"))
-    configure("192.0.2.8:2223")
-    worker.server_identity = ServerIdentity([V4], ())  # as after a reload
     follower.tick()
     assert worker.features.get(Gateways) is gateways
     assert worker.server_identity.advertised_name_by_hostport == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
@@ -719,9 +715,6 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(context, tmp_path):
         ] * 2
         assert wakes_only_one(harness.worker.poller, sockets[1].fd)
         assert worker.nat_ping_scheduler.cluster is context.tables.cluster_state is not None
-        siblings = sockets[0].anycast_router
-        context.reload_prepare_callback(context)()
-        assert sockets[1].anycast_router is siblings, "a reload keeps what peers have announced"
         by_tcp = address_with_transport(V4, TCP)
         context.listeners[1] = Address.parse(b"192.0.2.1", 5060)
         listener = SimpleNamespace(advertised_address=by_tcp)
@@ -803,7 +796,7 @@ def test_reload_keeps_domains_from_database(context, tmp_path):
             DOMAIN_CACHED_TABLE_ID, [[b"new.example", None, b"0"]]
         )
         harness.worker.loop.run_timers(worker.now + 1.0)
-        context.reload_prepare_callback(context)()
+        worker = harness.replace_worker().worker_context
         assert worker.server_identity.domains.is_local_host(b"new.example")
         assert worker.registrar.rules.domains.is_local_host(b"new.example")
         queries = context.tables.storage_query_inbox
@@ -844,12 +837,8 @@ def test_reload_keeps_offered_digest_algorithms(context, tmp_path):
     with worker_with_settings(context, tmp_path / "own", storage=storage, auth={"enabled": True}) as harness:
         result = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"0", b"0"]])
         harness.worker.database_lists.on_digest_algorithm_query_result(SimpleNamespace(result=result))
-        nonces = harness.worker.worker_context.features[Authentication].nonce_issuer
-        context.reload_prepare_callback(context)()
+        harness.replace_worker()
         assert harness.worker.worker_context.features[Authentication].offered_algorithms == (MD5,)
-        assert harness.worker.worker_context.features[Authentication].nonce_issuer is nonces, (
-            "a nonce is never issued twice"
-        )
 
 
 def test_later_of_two_list_loads_wins(context, tmp_path):
@@ -941,7 +930,7 @@ def test_reload_applies_gateways_and_worker_registers_trunk_on_request(context, 
         worker, uri = (harness.worker.worker_context, f"sip:127.0.0.1:{harness.phone.getsockname()[1]}")
         gateways = {"out": {"members": {"a": {"uri": uri}}}}
         context.config = Config.model_validate({"node": context.config.node, "gateways": gateways})
-        context.reload_prepare_callback(context)()
+        worker = harness.replace_worker().worker_context
         assert [*worker.features[Gateways].sets] == ["out"]
         entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
         worker.internal_message_handlers[InternalMessage.REGISTER_TRUNK](GatewayRegistration("c", 1, 0, entry).as_json)

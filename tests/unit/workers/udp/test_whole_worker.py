@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import gc
-import itertools
 import os
 import select
 import socket
 import time
-import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -34,7 +32,6 @@ from proxy.tracing.traces import STATUS_PAGE_AS_TRACE_DESTINATION, Trace, encode
 from proxy.transaction.layer import TransactionUser
 from tests.support.calls.call_messages import invite, response
 from tests.support.calls.scripted_phone import ScriptedPhone
-from tests.support.shm import processes
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.forked_process import forked_process
 from tests.support.workers.udp_worker import Harness
@@ -42,14 +39,12 @@ from workers.control.commands.dialog_base import mark_dialog_for_termination
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.settings.node import ListenSettings
-from workers.settings.phones import RegistrarSettings
 from workers.settings.policy_script import compile_script
 from workers.settings.routing import ResolverSettings
 from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamListenersAndQueues
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
-from workers.udp.garbage import CycleCollector
 from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S
 from workers.udp.process import UdpWorker, run
 from workers.udp.shutdown import wrap_policy_to_reject_new_requests
@@ -62,22 +57,6 @@ BYE = (
 )
 BATCH = 64
 SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
-REJECTING_POLICY = b"async def on_request(request): request.reply(499)"
-POLICY_WITH_CYCLES = b"""
-import gc, sipherd
-
-class Rates:
-    by_prefix = {str(prefix): [prefix] for prefix in range(10_000)}
-
-@sipherd.on_request("REGISTER")
-async def register(request):
-    try:
-        int("busy")
-    except ValueError as error:
-        saved_error = error
-    gc.collect(1)  # the cycle grows old, as it does while a call rings
-    request.reply(499)
-"""
 LOGGING_POLICY = b"""
 async def on_request(request): request.hide(), request.park(), request.change_from()
 async def find_password(user): return None
@@ -355,33 +334,11 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
         os.close(eventfd)
 
 
-def test_reload_applies_new_settings_and_policy(harness, tmp_path):
-    def granted() -> int:
-        (response,) = harness.send()
-        return int(response.named(b"Contact")[0].rpartition(b"expires=")[2])
-
-    harness.command(WorkerCommand.SERVE)
-    assert granted() > 600
-    context, file = harness.context, tmp_path / "policy.py"
-    registrar = {"min_expires": 60, "default_expires": 90, "max_expires": 90}
-    context.config = context.config.model_copy(update={"registrar": RegistrarSettings(**registrar)})
-    context.reload_prepare_callback(context)()
-    assert granted() <= 90
-    file.write_bytes(REJECTING_POLICY)
-    context.policy_bytecode = compile_script(file)
-    commit = context.reload_prepare_callback(context)
-    assert granted() <= 90, "nothing changes before the commit"
-    commit()
-    assert [response.status for response in harness.send()] == [499]
-
-
-def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp_path):
-    worker, core, file = (harness.worker.worker_context, harness.worker.loop.proxy_core, tmp_path / "policy.py")
-    file.write_bytes(LOGGING_POLICY)
+def test_worker_installs_all_policy_features(harness, tmp_path):
+    (file := tmp_path / "policy.py").write_bytes(LOGGING_POLICY)
     harness.context.policy_bytecode = compile_script(file)
-    before = harness.worker.policy_script.namespace
-    harness.context.reload_prepare_callback(harness.context)()
-    script = harness.worker.policy_script
+    script = harness.replace_worker().policy_script
+    worker, core = harness.worker.worker_context, harness.worker.loop.proxy_core
     handlers = (
         worker.policy_reply_handler,
         worker.features[PolicyServices].find_password,
@@ -394,55 +351,6 @@ def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp
         worker.features[CallTracker].stores_sdp,
         core.policy_rewrites_caller_id,
     ) == (True, True, True)
-    assert before
-    harness.worker.loop.run_timers(worker.now + 1.0)
-    assert (before, harness.worker.policies.replaced) == ({}, [])
-
-
-def test_old_policies_are_released_after_their_last_request(harness):
-    worker, calls, names = harness.worker, [], []
-    for _ in range(2):
-        calls.append(worker.policy_script.on_request)  # the reference that a running request holds
-        names.append(worker.policy_script.namespace)
-        harness.context.reload_prepare_callback(harness.context)()
-    for second, left in enumerate(([True, True], [True, False], [False, False]), 1):
-        worker.loop.run_timers(worker.worker_context.now + 2.0 * second)
-        assert [*map(bool, names)] == left
-        if calls:
-            calls.pop()
-
-
-@pytest.mark.optimised
-@pytest.mark.parametrize("fits_a_slice", [True, False])
-def test_old_policy_is_freed_although_garbage_refers_to_it(harness, tmp_path, fits_a_slice):
-    worker, context = harness.worker, harness.context
-    large_cycle = b"" if fits_a_slice else b"Rates.rows = [Rates() for _ in range(7_000)]"
-    (file := tmp_path / "policy.py").write_bytes(POLICY_WITH_CYCLES + large_cycle)
-    context.policy_bytecode = compile_script(file)
-    context.config = with_setting(context.config, "workers", "memory_mb", 16_000)
-    harness.command(WorkerCommand.SERVE)
-
-    def wait(seconds: int) -> None:
-        start = worker.worker_context.now
-        for second in (tenth / 10 for tenth in range(1, 10 * seconds + 1)):
-            worker.worker_context.set_time(start + second, worker.worker_context.wall_ms)
-            worker.loop.run_timers(start + second)
-
-    def action() -> None:
-        collector = CycleCollector(itertools.count(step=0.0005).__next__)
-        context.reload_prepare_callback(context)()
-        worker.policies.tick()
-        worker.policies.unloaded_definitions.clear()  # the first policy is older than the collector
-        worker.schedule_garbage_collection(collector)
-        full_collections = gc.get_stats()[2]["collections"]
-        rates = weakref.ref(worker.policy_script.namespace["Rates"])
-        assert [response.status for response in harness.send()] == [499]
-        context.reload_prepare_callback(context)()
-        wait(15)
-        assert (worker.policies.replaced, rates()) == ([], None)
-        assert (gc.get_stats()[2]["collections"] == full_collections) == (fits_a_slice and collector.is_incremental)
-
-    assert processes.run(action) == 0
 
 
 def test_stopping_worker_serves_then_drops_new_requests_and_reports_when_empty(harness):
